@@ -1,4 +1,4 @@
-"""Run the tutorial as a reader would: in one folder, in order, after the README's example, and twice each."""
+"""Run the tutorial as a reader would: in one folder, in order, after the README's example."""
 
 from __future__ import annotations
 
@@ -11,16 +11,22 @@ from pathlib import Path
 
 import nbformat
 import pytest
-from repetitions import EXHAUSTIVE
+from deadlines import DEADLINE, NEVER
+from tiers import EXHAUSTIVE
 
 from agentbook.jetstream import embedded
 from agentbook.settings import Settings
 
 HERE = Path(__file__).parent
-NBVAL = ["--nbval", "--nbval-current-env", "--nbval-cell-timeout=60", f"--nbval-sanitize-with={HERE / 'nbval.cfg'}"]
-ROUNDS = int(os.environ.get("NOTEBOOK_ROUNDS", "1"))
+NBVAL = [
+    "--nbval",
+    "--nbval-current-env",
+    f"--nbval-cell-timeout={DEADLINE}",
+    f"--nbval-sanitize-with={HERE / 'nbval.cfg'}",
+]
+ROUNDS = 2 if EXHAUSTIVE else 1
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.live
 
 
 def python(folder: Path, *arguments: str) -> None:
@@ -29,7 +35,7 @@ def python(folder: Path, *arguments: str) -> None:
         # nbval ends kernels with SIGKILL: what they leave behind ends by itself soon after.
         "AGENTBOOK_SERVER_GRACE": "2",
         # On a busy machine a stalled process must not discover the fence through a heartbeat first.
-        "AGENTBOOK_ACK_WAIT": "120",
+        "AGENTBOOK_ACK_WAIT": str(NEVER),
         # The outputs must be the same without Graphviz installed.
         "PATH": os.pathsep.join(each for each in os.get_exec_path() if not shutil.which("dot", path=each)),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
@@ -56,7 +62,7 @@ def folder(tmp_path_factory):
 @pytest.mark.parametrize("name", sorted(path.name for path in HERE.glob("*.ipynb")) * ROUNDS)
 def test_run_all_shows_what_is_saved_the_first_and_the_second_time(folder, name):
     notebook = nbformat.read(folder / name, as_version=4)
-    if os.environ.get("AGENTBOOK_LIBRARIES"):  # the skipped cells need the libraries of `make libraries`
+    if os.environ.get("AGENTBOOK_LIBRARIES"):  # the skipped cells need the libraries of `make soak NAME=libraries`
         for cell in notebook.cells:
             cell.metadata.tags = [tag.replace("-skip", "-ignore-output") for tag in cell.metadata.get("tags", ())]
     if EXHAUSTIVE or name.startswith("01_"):

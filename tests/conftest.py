@@ -18,9 +18,10 @@ from pathlib import Path
 
 import hypothesis
 import pytest
+import tiers
+from deadlines import NEVER
 from nats_servers import NatsServer
 from providers.server import ModelServer
-from repetitions import EXHAUSTIVE
 
 from agentbook.book import open as open_book
 from agentbook.clock import SettableClock
@@ -28,9 +29,10 @@ from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.streams import layout
 from agentbook.journal.fenced_writer import Writer
+from agentbook.runs.engine import Engine
 from agentbook.settings import Settings
 
-pytest_plugins = ["agentbook.testing"]
+pytest_plugins = ["agentbook.testing", "pytester"]
 
 STARTUP = Path(__file__).with_name("startup")
 runpy.run_path(str(STARTUP / "sitecustomize.py"))
@@ -39,25 +41,34 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONP
 _STREAMS_PER_SERVER = 400
 
 # A deadline would make every property a timed test, which fails on a busy machine.
-hypothesis.settings.register_profile("untimed", hypothesis.settings.default, deadline=None)
-hypothesis.settings.load_profile("untimed")
+_UNTIMED = hypothesis.settings(deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
+hypothesis.settings.register_profile("random", _UNTIMED, derandomize=False, print_blob=True)
+hypothesis.settings.register_profile("repeatable", _UNTIMED, derandomize=True)
+hypothesis.settings.load_profile("repeatable")
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # As where a shell begins the tests in its background: the processes that tests interrupt would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def pytest_generate_tests(metafunc):
+    tiers.refuse_slow_rule(metafunc.definition)
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config, items):
-    """Deselect the slowest tests, and order the files so that parallel workers keep both cores busy until the end.
+    tiers.mark_slow(items)
+    yield  # pytest applies -m and -k
+    if hasattr(config, "workerinput"):
+        _interleave_folders(config, items)
+
+
+def _interleave_folders(config, items):
+    """Order the files so that parallel workers keep both cores busy until the end.
 
     Each folder is spread over the run, so that tests that wait overlap with tests that compute. The last fifth has only
     the short files of `unit` and `live`, so that no worker is left running a long one alone.
     """
-    if not EXHAUSTIVE:
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("exhaustive")])
-        items[:] = [item for item in items if not item.get_closest_marker("exhaustive")]
-    if not hasattr(config, "workerinput"):
-        return
     folders = defaultdict(list)
     for path in dict.fromkeys(item.path for item in items):
         folders[path.relative_to(config.rootpath).parts[1]].append(path)
@@ -79,6 +90,14 @@ def pytest_collection():
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_periodic_repair():
+    """Keep the engines of this process from hiding a lost timer or task, by repairing its run before the deadline."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(Engine.__init__.__kwdefaults__, "reconcile_every", NEVER)
+        yield
 
 
 @pytest.fixture(scope="session")
@@ -117,7 +136,7 @@ def server(agentbook_server):
 
 @pytest.fixture
 def settings(agentbook_settings):
-    """Settings of a book on the shared server, with a namespace of its own and short waits."""
+    """Settings of a book on the shared server, with a namespace of its own."""
     return agentbook_settings
 
 

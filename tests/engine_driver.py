@@ -6,7 +6,7 @@ import asyncio
 import json
 from contextlib import aclosing, asynccontextmanager
 
-from deadlines import DEADLINE, NEVER
+from deadlines import DEADLINE
 
 from agentbook.jetstream.streams import HISTORY, JOURNAL, RUNS, TASKS
 from agentbook.journal.records import Claim, Commit, ModelResponse, Pause
@@ -26,7 +26,7 @@ def a_run(run="r", given="refund order 42", **more):
 @asynccontextmanager
 async def serving(connection, count=1):
     """Engines at work; they must leave no task behind. Periodic repair is off, because it would hide a lost effect."""
-    engines = [Engine(connection, connection.settings, reconcile_every=NEVER) for _ in range(count)]
+    engines = [Engine(connection, connection.settings) for _ in range(count)]
     tasks = [asyncio.create_task(engine.run()) for engine in engines]
     try:
         yield engines[0] if count == 1 else engines

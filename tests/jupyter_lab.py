@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import secrets
-import shutil
 import signal
 import socket
 import subprocess
@@ -15,13 +14,12 @@ import urllib.request
 from pathlib import Path
 
 import nbformat
-import pytest
 from deadlines import DEADLINE
 from playwright.sync_api import Locator, Page
+from prerequisites import require_node
 from processes import wait_until
 
 ROOT = Path(__file__).parents[1]
-CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 ARGUMENTS = [
     "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
     "--disable-component-update", "--disable-sync",
@@ -221,8 +219,7 @@ class NotebookPage:
 
     def violations(self, view: Locator) -> list[str]:
         """What axe-core finds wrong with the accessibility of a view."""
-        if not _AXE.exists():
-            pytest.skip("no node: run `npm ci` in widgets/")
+        require_node()
         if not self.page.evaluate("'axe' in window"):
             self.page.add_script_tag(path=_AXE)
         found = view.evaluate("async (view) => (await axe.run(view, { resultTypes: ['violations'] })).violations")

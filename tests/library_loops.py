@@ -1,7 +1,7 @@
 """One agent loop as people write it with each library. None of them knows agentbook.
 
-`LOOPS` holds the loops on the bare clients. With ``AGENTBOOK_LIBRARIES=1`` (``make libraries``) it also holds those of
-LangChain, LangGraph and the OpenAI Agents SDK, which are not installed in the main environment.
+`LOOPS` holds the loops on the bare clients. With ``AGENTBOOK_LIBRARIES=1`` (``make soak NAME=libraries``) it also holds
+those of LangChain, LangGraph and the OpenAI Agents SDK, which are not installed in the main environment.
 """
 
 import asyncio

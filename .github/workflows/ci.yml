@@ -11,7 +11,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -35,4 +35,4 @@ jobs:
           python-version: "3.12"
       - if: runner.os == 'Windows'
         run: command -v make || choco install make --no-progress
-      - run: make portable PYTHON=python
+      - run: make soak NAME=portable PYTHON=python

@@ -1,4 +1,4 @@
-# Runs CI nightly on every supported Python, against the newest dependencies.
+# Runs CI nightly on every supported Python, and the long checks.
 name: nightly
 on:
   schedule:
@@ -9,7 +9,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
@@ -20,7 +20,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: .ci/run
-  destroy:
+  soak:
     runs-on: ubuntu-latest
     timeout-minutes: 150
     strategy:
@@ -28,23 +28,22 @@ jobs:
       matrix:
         job:
           - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make chaos MINUTES=120
-          - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make bad-days
+          - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make soak NAME=bad-days
           - make chaos MINUTES=20 CLUSTER=1
-          - make races
-          - make races CLUSTER=1
-          - make topology
-          - make bridge-matrix
-          - make exhaustive
-          - make programs
-          - make differential
-          - sudo apt-get update && sudo apt-get install -y golang-go golang-golang-x-mod-dev && make proofs-interop
-          - make leaks
-          - make pydantic-ai-kills pydantic-ai-examples
+          - make soak NAME=races
+          - make soak NAME=races CLUSTER=1
+          - make soak NAME=topology
+          - make soak NAME=programs
+          - make soak NAME=differential
+          - sudo apt-get update && sudo apt-get install -y golang-go golang-golang-x-mod-dev && make soak NAME=proofs-interop
+          - make soak NAME=leaks
+          - make soak NAME=pydantic-ai-kills
+          - make soak NAME=pydantic-ai-examples
           - make guards
-          - make e2e
-          - make notebooks-update  # executes every notebook with nbconvert
-          # Crashes at every write, and simulates a power cut on a mounted disk image.
-          - sudo AGENTBOOK_SWEEP_EVERY=1 AGENTBOOK_REQUIRE=root "PATH=$PATH" make crash
+          - make soak NAME=kernels
+          - make notebooks  # executes every notebook with nbconvert
+          # Root can simulate a power cut on a mounted disk image.
+          - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make soak NAME=exhaustive
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -60,4 +59,4 @@ jobs:
         with:
           python-version: "3.11"
       - uses: mamba-org/setup-micromamba@v2
-      - run: make real-model
+      - run: make soak NAME=real-model

@@ -1,5 +1,5 @@
-# Pydantic AI has a few releases a week, and each may extend its conformance suite for durable engines.
-# LangChain, LangGraph and the OpenAI Agents SDK are tested only here, in their newest versions.
+# The other workflows use the lock file. This one tests the versions that users may have: the newest and the lowest
+# allowed dependencies, and the newest LangChain, LangGraph and OpenAI Agents SDK.
 name: weekly
 on:
   schedule:
@@ -8,21 +8,18 @@ on:
 permissions:
   contents: read
 jobs:
-  conformance:
-    runs-on: ubuntu-latest
-    timeout-minutes: 20
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.11"
-      - run: make conformance-newest
-  libraries:
+  soak:
     runs-on: ubuntu-latest
     timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        name: [newest, lowest, libraries, library-kills, library-examples]
+    env:
+      AGENTBOOK_REQUIRE: browser,node
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - run: make --keep-going libraries library-kills library-examples
+      - run: make soak NAME=${{ matrix.name }}

@@ -1,6 +1,7 @@
 """Agents that tests run in child processes, and the ledger in which they count what really started.
 
-The OpenAI Agents SDK has the same import name. Where it is installed (``make libraries``), this package is both.
+The OpenAI Agents SDK has the same import name. Where it is installed (``make soak NAME=libraries``), this package is
+both.
 """
 
 import pkgutil

@@ -1,4 +1,4 @@
-"""`make bench`, `make bench-quick`, `make -s bench-quick-ratios`: ours and the floor, in turn, on one server.
+"""`make bench`: ours and the floor, in turn, on one server.
 
 python -m bench [--quick] [--ratios] [WORKLOAD …]
 """

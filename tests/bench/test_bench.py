@@ -1,4 +1,4 @@
-"""The bench itself works, and nothing has become several times dearer. No figure to quote: the machine is shared."""
+"""The benchmarks run. These tests assert no speed: `make bench` measures it."""
 
 from __future__ import annotations
 
@@ -13,19 +13,10 @@ from bench.workloads import Figures, w1, w3, w5_new, w7, w8, w9, w10, w12
 pytestmark = pytest.mark.live
 
 
-@pytest.mark.exhaustive
-def test_a_step_costs_a_few_times_the_floor(tmp_path) -> None:
-    figures = w1(tmp_path, n=60, rounds=2, durabilities=["process"])
-    # The time that the process computed, which other work disturbs less than the clock.
-    assert 0.5 < figures["w1_cpu_unsafe_process"].ratio < 8
-
-
-@pytest.mark.exhaustive  # tests/live/journal/test_memo.py also checks the storage per turn
 def test_a_conversation_stores_each_result_once(tmp_path) -> None:
     assert 1 < median(w12(tmp_path, turns=60, rounds=1, size=16_384)["w12_stored"].values) < 1.8
 
 
-@pytest.mark.exhaustive
 def test_a_resumed_run_repeats_nothing(tmp_path) -> None:
     assert median(w3(tmp_path, n=50, rounds=1)["w3_again"].values) == 0
 
@@ -33,6 +24,7 @@ def test_a_resumed_run_repeats_nothing(tmp_path) -> None:
 @pytest.mark.parametrize(
     ("workload", "sizes"),
     [
+        (w1, {"n": 60, "rounds": 1, "durabilities": ["process"]}),
         (w5_new, {"rounds": 1}),
         (w7, {"records": 60, "rounds": 1}),
         (w8, {"turns": (3, 6), "trials": 2}),
@@ -40,7 +32,6 @@ def test_a_resumed_run_repeats_nothing(tmp_path) -> None:
         (w10, {"records": 40, "rounds": 1}),
     ],
 )
-@pytest.mark.exhaustive
 def test_a_workload_has_figures(tmp_path, workload, sizes) -> None:
     found = workload(tmp_path, **sizes)
     assert all(name.startswith(workload.__name__) for name in found)

@@ -1,4 +1,4 @@
-"""`make bad-days`: runs that pay go through an outage in which no holder dies.
+"""`make soak NAME=bad-days`: runs that pay go through an outage in which no holder dies.
 
 Every run must end, in the book that was open all the while; each payment is made once, no person is asked, and every
 journal keeps its rules. A day mostly sleeps, so the days run side by side, each in a process of its own.

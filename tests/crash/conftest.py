@@ -7,11 +7,9 @@ from dataclasses import replace
 
 import pytest
 from agents import fleet
-from deadlines import NEVER
 
 from agentbook import crashlab
 from agentbook.crashlab import Fault
-from agentbook.runs.engine import Engine
 
 pytest.register_assert_rewrite("crash.cells")
 
@@ -24,12 +22,6 @@ def agentbook_settings(agentbook_settings):
     with two live workers sets ``ack_wait=NEVER``.
     """
     return replace(agentbook_settings, ack_wait=1.0)
-
-
-@pytest.fixture
-def no_periodic_repair(monkeypatch):
-    """Keep the engines of this process from repairing a run whose timer or task was lost."""
-    monkeypatch.setitem(Engine.__init__.__kwdefaults__, "reconcile_every", NEVER)
 
 
 @pytest.fixture

@@ -1,6 +1,7 @@
 """Thousands of runs in one book, and what is left of them there: memory, threads, files, consumers, subscriptions.
 
-`python -m crash.leaks [--runs 2000]` (``make leaks``) prints a line for each fifth of them; 1 if anything grows.
+`python -m crash.leaks [--runs 2000]` (``make soak NAME=leaks``) prints a line for each fifth of them; 1 if anything
+grows.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A published example of each library, changed by two lines, killed and resumed: ``make library-examples``.
+"""A published example of each library, changed by two lines, killed and resumed: ``make soak NAME=library-examples``.
 
 The examples come from the libraries' source distributions in the folder ``PUBLISHED``, and from their docstrings. Each
 runs as published against a local stand-in for the provider. Its changed copy is then killed after the first reply, and

@@ -1,4 +1,4 @@
-"""The loops of `library_loops.py`, with and without streaming, killed at random: ``make library-kills``."""
+"""The loops of `library_loops.py`, with and without streaming, killed at random: ``make soak NAME=library-kills``."""
 
 from __future__ import annotations
 

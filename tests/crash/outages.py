@@ -1,4 +1,4 @@
-"""Real outages of a book's disk, server, network and clock, for `make bad-days` and `make chaos`. Linux only.
+"""Real outages of a book's disk, server, network and clock, for `make soak NAME=bad-days` and `make chaos`. Linux only.
 
 Each is a context manager: it lasts as long as its block.
 """

@@ -1,4 +1,6 @@
-"""Five published examples of Pydantic AI, one line changed, killed and run again: ``make pydantic-ai-examples``.
+"""Five published examples of Pydantic AI, one line changed, killed and run again.
+
+Run with `make soak NAME=pydantic-ai-examples`.
 
 Each runs as it was published, against a server that stands in for the provider. Then its durable copy is killed in each
 request. It must print the same and send the same requests, but none again that was answered: also once it has ended.

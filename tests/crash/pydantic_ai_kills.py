@@ -1,4 +1,6 @@
-"""An agent of Pydantic AI, killed at random in a script, while it streams, and on workers: ``make pydantic-ai-kills``.
+"""An agent of Pydantic AI, killed at random in a script, while it streams, and on workers.
+
+Run with `make soak NAME=pydantic-ai-kills`.
 
 All is counted outside the process that dies: payments in a file, requests by the server that stands in for the
 provider. As a real one does, it never gives the same reply twice, so the journal shows which replies it has kept.

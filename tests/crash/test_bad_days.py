@@ -1,4 +1,4 @@
-"""The days of `make bad-days`, with few runs and short deadlines, side by side."""
+"""The days of `make soak NAME=bad-days`, with few runs and short deadlines, side by side."""
 
 from __future__ import annotations
 
@@ -8,15 +8,14 @@ from functools import partial
 import pytest
 from crash.bad_days import Day, play
 from crash.outages import NO_ROOT, OF_THE_DISK, can_isolate
-from repetitions import nightly
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
 
 short = partial(Day, seconds=8, deadline=5, runs=10)
 DAYS = [
     short("disk-full", kill_supervisor=True),
-    nightly(short("disk-read-only")),
-    nightly(short("disk-gone")),
+    short("disk-read-only"),
+    short("disk-gone"),
     short("server-gone", scripts=2),
     short("network-cut"),
 ]

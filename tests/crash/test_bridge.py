@@ -1,14 +1,12 @@
 """The crash matrix of test_matrix.py for the JavaScript worker, with the same agent and the same counts.
 
-The suite has one cell of each kind; `make bridge-matrix` has them all.
+The suite has one cell of each kind; `make soak NAME=exhaustive` has them all.
 """
 
 from __future__ import annotations
 
 import itertools
-import os
 import random
-import shutil
 import signal
 import threading
 import time
@@ -34,16 +32,22 @@ from crash.cells import (
 from crash.side_by_side import beginning, cell
 from deadlines import DEADLINE
 from gateways import Gateway
+from prerequisites import require_node
 from processes import wait_until
+from tiers import EXHAUSTIVE
 
 from agentbook import crashlab
 from agentbook.crashlab import Fault
 from agentbook.crashlab.fork_server import preload
 from agentbook.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook
 
-pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.skipif(not shutil.which("node"), reason="no node")]
+pytestmark = [pytest.mark.crash, pytest.mark.live]
 
-WHOLE = bool(os.environ.get("AGENTBOOK_WHOLE_MATRIX"))
+
+def setup_module():
+    require_node()
+
+
 FAILPOINTS = TURN_FAILPOINTS | MODEL_FAILPOINTS
 STRUCK = {"crash": "killed", "stall": "stalled"}
 
@@ -55,7 +59,7 @@ def cells(failpoints, *, suite, **more):
     """Each failpoint in each turn, with each value of more parameters; in the suite, the cells that it names."""
     every = itertools.product(failpoints, TURNS, *more.values())
     named = {"-".join([at, TURNS[turn], *rest]): (at, turn, *rest) for at, turn, *rest in every}
-    chosen = [pytest.param(*named[name], id=name) for name in (named if WHOLE else suite)]
+    chosen = [pytest.param(*named[name], id=name) for name in (named if EXHAUSTIVE else suite)]
     return pytest.mark.parametrize(("failpoint", "turn", *more), chosen)
 
 
@@ -278,12 +282,17 @@ def test_the_javascript_worker_goes_on_where_a_python_worker_stopped(place, fail
 
 
 @cell
-@pytest.mark.parametrize("gateways", [1, 2, 3] if WHOLE else [2])
+@pytest.mark.parametrize("gateways", [1, 2, 3] if EXHAUSTIVE else [2])
 def test_every_answer_may_be_lost_while_gateways_take_turns(place, gateways):
     lost = set()
 
     def lose_each_once(passing):
-        if passing.way == "answer" and passing.what != "poll" and passing not in lost and (WHOLE or passing.turn == 1):
+        if (
+            passing.way == "answer"
+            and passing.what != "poll"
+            and passing not in lost
+            and (EXHAUSTIVE or passing.turn == 1)
+        ):
             lost.add(passing)
             raise ConnectionError
 
@@ -295,7 +304,7 @@ def test_every_answer_may_be_lost_while_gateways_take_turns(place, gateways):
     assert {each.what for each in lost} >= {what for _, what in POINTS.values()}
 
 
-if WHOLE:
+if EXHAUSTIVE:
 
     @cell
     @pytest.mark.parametrize("seed", range(4))

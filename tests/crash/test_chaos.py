@@ -19,7 +19,6 @@ def test_a_seed_is_a_schedule():
     assert first == again != other
 
 
-@pytest.mark.exhaustive  # the other crash tests inject these faults one at a time
 @pytest.mark.timeout(3 * DEADLINE)  # the storm alone may take 120 seconds
 def test_a_fleet_that_is_struck_at_random_ends_every_run_as_if_nothing_had_happened(tmp_path):
     seed = random.SystemRandom().randrange(1_000_000)

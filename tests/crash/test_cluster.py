@@ -114,8 +114,6 @@ def test_a_new_book_waits_for_as_many_servers_as_it_has_replicas(tmp_path):
         late.kill()
 
 
-@pytest.mark.rule("one-server-of-three-may-fail")
-@pytest.mark.exhaustive
 def test_of_two_writers_with_one_expectation_one_wins_while_leaders_fall(cluster):
     report = asyncio.run(race(cluster, 320))
     assert report["stored twice"] == report["acknowledged and lost"] == []

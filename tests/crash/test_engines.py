@@ -119,6 +119,7 @@ def at_rest(book):
     return [*left, engines["num_pending"], engines["num_ack_pending"]] == [0] * 5
 
 
+@pytest.mark.rule("a-task-is-dispatched-once")
 @cell
 @pytest.mark.parametrize(("name", "failpoint", "nth", "left"), [each[:4] for each in CELLS], ids=NAMES)
 def test_what_a_killed_engine_has_left_undone_is_done_once_by_two_that_race_for_it(place, name, failpoint, nth, left):
@@ -133,6 +134,7 @@ def test_what_a_killed_engine_has_left_undone_is_done_once_by_two_that_race_for_
         assert_nothing_twice(reader, run, name, ledger)
 
 
+@pytest.mark.rule("an-event-is-accepted-once")
 @cell
 @pytest.mark.parametrize(
     ("name", "failpoint", "nth", "left", "woken"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from agents import planted_bugs
 from agents.planted_bugs import BUGS, clerk, payments, plain, transfer
-from repetitions import EXHAUSTIVE
+from tiers import EXHAUSTIVE
 
 from agentbook import Failure, crashlab, happened, workflow
 from agentbook.errors import ConfigError, UsageError
@@ -104,7 +104,6 @@ def test_an_unknown_failpoint_is_refused():
         crashlab.explore(planted_bugs.inside_a_step, check=paid_at_most_once, at="nowhere")
 
 
-@pytest.mark.exhaustive  # each process imports Pydantic AI
 def test_a_tool_of_another_library_takes_a_stand_in():
     from pydantic_ai import Agent
     from pydantic_ai.models.test import TestModel

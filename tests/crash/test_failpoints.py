@@ -32,6 +32,7 @@ REACHED_BY = {
 EFFECTS = {"flaky": ["charge"], "reader": [], "order": ["pay", "ship"], "trip": ["flight", "hotel", "full"]}
 
 
+@pytest.mark.rule("at-most-once")
 def test_each_failpoint_of_a_worker_has_its_cells():
     elsewhere = {"after_timers", "after_wake", "after_timer_fired"}
     all_ = WAIT_FAILPOINTS | INPUT_FAILPOINTS | STEP_FAILPOINTS | SAGA_FAILPOINTS
@@ -45,6 +46,7 @@ def side_by_side(request, agentbook_server, tmp_path_factory):
         yield running
 
 
+@pytest.mark.rule("at-most-once")
 @cell
 @pytest.mark.parametrize("kind", ["crash", "stall"])
 @pytest.mark.parametrize("failpoint", REACHED_BY)

@@ -102,7 +102,6 @@ def test_a_stalled_holder_is_viewed_and_force_fences_it_and_it_wakes_to_nothing(
     assert run.status == "completed"
 
 
-@pytest.mark.usefixtures("no_periodic_repair")
 def test_a_dead_holder_is_replaced_by_attach_without_waiting_for_the_ack_wait(new_book, ledger):
     book = new_book(ack_wait=NEVER)
     fault = Fault("inside_tool", tool="notify")
@@ -139,7 +138,6 @@ def attachers(settings, count):
         yield children
 
 
-@pytest.mark.usefixtures("no_periodic_repair")
 def test_of_five_processes_that_attach_at_once_one_takes_the_run_and_the_others_watch(new_book, ledger):
     # A long ack wait: nothing but their attaching brings the run back.
     book = new_book(ack_wait=NEVER)

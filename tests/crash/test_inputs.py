@@ -71,7 +71,6 @@ def test_an_input_that_comes_after_the_recorded_answer_is_not_done_unseen(reader
     assert run.check()
 
 
-@pytest.mark.slow
 def test_a_thousand_inputs_of_twenty_clients_are_each_read_once_though_the_worker_is_killed_twice(reader, member):
     seed = random.SystemRandom().randrange(1_000_000)
     print(f"seed {seed}")

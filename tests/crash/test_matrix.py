@@ -138,6 +138,7 @@ def wakes_to_nothing(order, child, before, failpoint, turn):
     assert [(entry.kind, entry.name) for entry in new] == expected
 
 
+@pytest.mark.rule("starting-is-idempotent")
 @cell
 @pytest.mark.parametrize("kind", ["crash", "stall", "neither"])
 def test_a_run_whose_starter_stopped_before_its_first_dispatch_is_finished_by_attach(place, kind):

@@ -11,7 +11,7 @@ import pytest
 from agents.ledger import Ledger
 from agents.made_up import half, made_up
 from made_up_programs import a_program
-from repetitions import EXHAUSTIVE
+from tiers import EXHAUSTIVE
 
 from agentbook import AgentbookError, crashlab
 from agentbook import open as open_book
@@ -45,7 +45,6 @@ def expected(program):
     return [said[0], None, True, said[1]], effects
 
 
-@pytest.mark.slow
 def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_happened(settings, tmp_path, monkeypatch):
     monkeypatch.setenv("LEDGER", str(tmp_path / "ledger"))
     seed = random.SystemRandom().randrange(1_000_000)

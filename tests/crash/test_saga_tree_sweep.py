@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections import Counter
 from contextlib import suppress
@@ -10,6 +9,7 @@ from contextlib import suppress
 import pytest
 from agents import sagas
 from deadlines import DEADLINE
+from tiers import EXHAUSTIVE
 
 from agentbook import SagaAborted, crashlab
 from agentbook.book.starting import first_snapshot
@@ -19,7 +19,7 @@ from agentbook.ids import root_of
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
 
-EVERY = int(os.environ.get("AGENTBOOK_SWEEP_EVERY", "6"))
+EVERY = 1 if EXHAUSTIVE else 6
 """How many writes lie between two kills: 1 is the whole sweep, as the nightly run has it."""
 
 FIRST = {"tree": 2 % EVERY + 1, "mixed": 1 % EVERY + 1}

@@ -22,7 +22,7 @@ from agentbook.crashlab import Fault
 from agentbook.jetstream.streams import HISTORY, JOURNAL, TASKS
 from agentbook.journal.records import Commit
 
-pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.usefixtures("no_periodic_repair")]
+pytestmark = [pytest.mark.crash, pytest.mark.live]
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections import Counter
 from functools import partial
@@ -11,6 +10,7 @@ import pytest
 from agents import trees
 from agents.ledger import Ledger
 from deadlines import DEADLINE, NEVER
+from tiers import EXHAUSTIVE
 
 from agentbook import crashlab
 from agentbook.book.starting import first_snapshot
@@ -20,7 +20,7 @@ from agentbook.runs import storage
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
 
-EVERY = int(os.environ.get("AGENTBOOK_SWEEP_EVERY", "4"))
+EVERY = 1 if EXHAUSTIVE else 4
 """How many writes lie between two kills: 1 is the whole sweep, as the nightly run has it."""
 
 

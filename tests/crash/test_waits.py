@@ -11,7 +11,7 @@ import pytest
 from agents import fleet
 from deadlines import DEADLINE, NEVER
 from processes import wait_until
-from repetitions import times
+from tiers import times
 
 from agentbook import Budget, LimitReached, crashlab, handler
 from agentbook import open as open_book
@@ -20,7 +20,7 @@ from agentbook.jetstream.streams import HISTORY, TASKS, TIMERS
 from agentbook.journal.records import Claim, ModelResponse, Pause
 from agentbook.runs.events import decode
 
-pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.usefixtures("no_periodic_repair")]
+pytestmark = [pytest.mark.crash, pytest.mark.live]
 
 
 def start(book, name, run="r", **more):
@@ -157,7 +157,6 @@ def test_a_wait_over_the_death_of_the_server_fires_once_and_not_early(own_server
             assert run.check()
 
 
-@pytest.mark.slow
 def test_many_runs_wait_on_one_worker_while_it_serves_others(new_book):
     book, waiting = new_book(concurrency=4, ack_wait=NEVER), times(2000)
 

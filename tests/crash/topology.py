@@ -1,4 +1,4 @@
-"""The documented compose file as plain processes, which are killed in turn under load: ``make topology``.
+"""The documented compose file as plain processes, which are killed in turn under load: ``make soak NAME=topology``.
 
 Commands, variables, signals, health checks and the NATS configuration come from docs/operations/service. Only addresses
 and paths are replaced, so that everything runs on loopback in one folder.

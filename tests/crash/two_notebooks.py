@@ -1,4 +1,6 @@
-"""Two notebooks with the very same cells on one book, whose kernels are killed at random: ``make two-notebooks``.
+"""Two notebooks with the very same cells on one book, whose kernels are killed at random.
+
+Run with `make soak NAME=two-notebooks`.
 
 Only a global tells their agents apart. After each kill comes a restart and Run All.
 """

@@ -1,4 +1,4 @@
-"""One of a worker's two processes is killed every second, under runs that pay: ``make worker-kills``."""
+"""One of a worker's two processes is killed every second, under runs that pay: ``make soak NAME=worker-kills``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each view of an `Agent` beside that of a Pydantic AI agent, for people to look at: `make pictures`.
+"""Each view of an `Agent` beside that of a Pydantic AI agent, for people to look at: `make soak NAME=pictures`.
 
 Both wait for an approval, and lose their kernel inside an unsafe tool. Not a part of the suite.
 """

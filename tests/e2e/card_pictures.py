@@ -1,4 +1,4 @@
-"""Pictures of the card for people to look at: `make pictures`. Not a part of the suite.
+"""Pictures of the card for people to look at: `make soak NAME=pictures`. Not a part of the suite.
 
 Its seven states, at three widths and in both themes, as contact sheets in `AGENTBOOK_SHOTS`; and the README's pictures.
 """

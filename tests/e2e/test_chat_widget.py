@@ -14,7 +14,6 @@ from nbconvert import HTMLExporter
 from playwright.sync_api import expect
 from processes import wait_until
 from pypdf import PdfReader
-from repetitions import nightly
 
 pytestmark = [pytest.mark.e2e]
 
@@ -162,7 +161,7 @@ def say(chat, text, button=None):
         chat.get_by_role("textbox", name="message to the run").press("Enter")
 
 
-@pytest.mark.parametrize(("gate", "more"), [nightly("returned", ""), ("awaiting", "--wait")])
+@pytest.mark.parametrize(("gate", "more"), [("returned", ""), ("awaiting", "--wait")])
 def test_a_person_steers_and_follows_up_while_a_turn_runs(open_cells, gates, shoot, gate, more):
     page = open_cells(f"%%turn holder --run {gate} {more}\n{gate}")
     page.run_all()

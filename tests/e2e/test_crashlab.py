@@ -19,7 +19,6 @@ CELLS = [
 ]
 
 
-@pytest.mark.exhaustive  # test_first_notebook.py also uses the laboratory and resumes a run
 def test_a_killed_and_a_stalled_holder_are_told_from_the_one_that_goes_on(lab, open_notebook, shoot):
     lab.write("crashlab.ipynb", CELLS)
     page = open_notebook("crashlab.ipynb")

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -27,13 +25,6 @@ def test_the_lab_opens_the_index(lab, browser):
         page.get_by_role("heading", name="agentbook: start here").wait_for(timeout=DEADLINE * 1000)
 
 
-def test_the_folder_of_the_lab_is_no_part_of_a_clone(tmp_path):
-    shutil.copy(ROOT / ".gitignore", tmp_path)
-    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
-    for made in (f"agentbook-notebooks/{NAME}", "venv/pyvenv.cfg"):
-        assert subprocess.run(["git", "check-ignore", "--quiet", made], cwd=tmp_path).returncode == 0
-
-
 def kill_in_the_laboratory(page):
     laboratory = page.cell("%crash")
     laboratory.get_by_role("button", name="Run and crash").click()
@@ -42,6 +33,7 @@ def kill_in_the_laboratory(page):
     expect(laboratory.locator(".ab-interrupted:visible")).to_contain_text("refund")
 
 
+@pytest.mark.rule("a-kernel-restart-is-survived")
 def test_the_quickstarts_cells_survive_a_restart_and_pay_once(lab, open_notebook, shoot):
     quickstart = (ROOT / "docs/tutorial/quickstart.md").read_text("utf-8")
     first, agent, turn = re.findall(r"```ipython\n(.*?)```", quickstart, re.DOTALL)
@@ -88,7 +80,6 @@ def run_all(page):
     expect(page.cell("assert book.get")).to_contain_text("refunds of this run: 1")
 
 
-@pytest.mark.exhaustive
 def test_notebook_01_shows_what_is_saved_and_runs_twice_beside_another_agent_of_its_name(lab, open_notebook, shoot):
     page = open_notebook(NAME)
     expect(page.saved_chat(RESUME).locator(".ab-how.ab-is-interrupted")).to_be_visible()

@@ -8,12 +8,11 @@ import sys
 import pytest
 from jupyter_lab import ROOT
 from playwright.sync_api import expect
-from repetitions import nightly
 
 pytestmark = [pytest.mark.e2e]
 
 
-@pytest.mark.parametrize("scheme", ["light", nightly("dark")])
+@pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_the_static_timeline_shows_without_a_network(tmp_path, browser, shoot, scheme):
     command = [sys.executable, "-m", "nbconvert", "--to", "html", "--output-dir", str(tmp_path)]
     command += ["--theme", scheme, str(ROOT / "notebooks/01_first_agent.ipynb")]

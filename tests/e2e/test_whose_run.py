@@ -41,7 +41,6 @@ billing = Agent("billing", model=ScriptedModel(script), tools=[refund, notify])
 TURN = "refund order 42"
 
 
-@pytest.mark.exhaustive
 def test_a_cut_run_is_for_its_own_cell_not_an_older_one_nor_another_notebook(lab, open_notebook, shoot):
     calls, seen = lab.notebooks / "calls", []
     calls.touch()

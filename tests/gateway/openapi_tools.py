@@ -1,4 +1,7 @@
-"""`make openapi`: third-party tools that only read /openapi.json. OPENAPI_TOOLS is the folder of their executables."""
+"""Third-party tools that only read /openapi.json. OPENAPI_TOOLS is the folder of their executables.
+
+Run with `make soak NAME=openapi`.
+"""
 
 import os
 import subprocess

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import re
-import shutil
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +13,7 @@ import pydantic_ai
 import pytest
 from deadlines import DEADLINE
 from gateways import serve_command
+from prerequisites import require_node
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from shop_agents import AGENTS, refunded
 
@@ -74,9 +74,7 @@ def shop(gateway):
 @pytest.fixture(scope="module")
 def chat(gateway):
     """Make one request from a browser's tab, which keeps its messages."""
-    node = shutil.which("node")
-    if node is None or not (WIDGETS / "node_modules/@ag-ui/client").exists():
-        pytest.skip("needs node and `npm ci` in widgets/")
+    require_node()
 
     def request(agent, thread, *, tab="", at=gateway, token=None, watch=lambda event: None, **what):
         where = {"tab": thread + tab, "url": f"{at.url}/agui/{agent}", "token": token or at.token, "threadId": thread}
@@ -88,7 +86,7 @@ def chat(gateway):
         return SimpleNamespace(events=events, shown=[shown(each) for each in line["messages"]], **line)
 
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "encoding": "utf-8"}
-    with subprocess.Popen([node, "tests/agui_client.mjs"], cwd=WIDGETS, **pipes) as client:
+    with subprocess.Popen(["node", "tests/agui_client.mjs"], cwd=WIDGETS, **pipes) as client:
         yield request
         client.kill()
 
@@ -217,6 +215,7 @@ def test_a_stream_that_the_gateway_cuts_is_not_taken_for_success(gateway, chat):
     gateway.book.get("cut").cancel()
 
 
+@pytest.mark.slow
 def test_after_a_killed_gateway_nothing_is_done_or_shown_twice(gateway, chat, tmp_path):
     def kill(event):
         if event["type"] == "TEXT_MESSAGE_CONTENT":

@@ -135,7 +135,7 @@ def test_model_labels_are_bounded_and_neither_a_fork_nor_a_sleep_counts(book):
 
 
 def test_the_prometheus_format_has_every_metric_of_the_documents(book):
-    """`make promtool` also has the output checked."""
+    """`make soak NAME=promtool` also has the output checked."""
     book.start(Agent("a", model=ScriptedModel([ModelReply(text="done", usage=USAGE)])), "hi").wait()
     with serving(book) as gateway:
         text = gateway.http.get("/metrics").text

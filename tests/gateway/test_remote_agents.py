@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from deadlines import DEADLINE, NEVER
 from gateways import serving
+from prerequisites import require_node
 from processes import wait_until
 
 import agentbook
@@ -57,8 +58,7 @@ def gateway(server):
 @pytest.fixture(scope="module")
 def remote(gateway, tmp_path_factory):
     """The book, with a process that runs the README's example, and some more agents."""
-    if shutil.which("node") is None:
-        pytest.skip("no node")
+    require_node()
     example = re.search(r"## The bridge.*?```js\n(.*?)```", (FOLDER / "README.md").read_text("utf-8"), re.DOTALL)[1]
     folder = tmp_path_factory.mktemp("node")
     shutil.copy(FOLDER / "worker.mjs", folder)

@@ -93,6 +93,7 @@ def test_invalid_options_are_rejected_with_advice(gateway, command, line, advice
     assert re.search(advice, str(error))
 
 
+@pytest.mark.slow
 def test_the_log_has_a_halt_and_a_customers_reference_but_no_api_key(book, tmp_path):
     (tmp_path / "agents.py").write_text(HALTING)
     key, log = "sk-0123456789abcdefghij", tmp_path / "log"
@@ -110,6 +111,7 @@ def test_the_log_has_a_halt_and_a_customers_reference_but_no_api_key(book, tmp_p
     assert key not in log.read_text("utf-8") + repr(book.get("r").journal())
 
 
+@pytest.mark.slow
 @pytest.mark.posix
 def test_link_survives_a_restart_on_an_external_server_with_tls(own_server, tmp_path):
     if not shutil.which("openssl"):

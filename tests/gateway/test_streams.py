@@ -105,6 +105,7 @@ def test_200_readers_and_a_live_view_share_one_consumer(gateway):
     assert seqs == {tuple(record.seq for record in run.journal())}
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="there terminate() kills")
 def test_stalled_reader_blocks_neither_others_nor_shutdown(gateway):
     sizes = [200_000] * 40 + [400_000]  # more than sockets hold; the last is too large for a record

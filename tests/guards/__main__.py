@@ -1,9 +1,6 @@
-"""`make guards`: takes each guard out of a copy of the package, and runs the test that must miss it.
+"""`make guards`: remove each guard from a copy of the package, and check that its test fails by an assertion.
 
-    python -m guards [TEXT …]     only the guards whose name or file holds one of the texts
-
-It prints guard, test, and the text of the assertion; it ends with 1 if a guard is not missed, or by
-anything but an assertion.
+With arguments, only the guards whose name or file contains one of them are checked.
 """
 
 from __future__ import annotations
@@ -14,91 +11,70 @@ import subprocess
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 from xml.etree import ElementTree
 
 from guards.table import GUARDS, Guard
 
 TESTS = Path(__file__).parents[1]
 ROOT = TESTS.parent
-SECONDS = 300
-AT_ONCE = 4
-"""Tests wait more than they compute."""
+ASSERTIONS = ("AssertionError", "assert ", "Failed: DID NOT ", "ExceptionGroup")
 
 
-@dataclass(frozen=True, slots=True)
-class Missed:
-    """What became of a guard's test without it.
+class Outcome(NamedTuple):
+    """Whether an assertion detected a mutation, and the assertion's message or what happened instead."""
 
-    Attributes:
-        by_assertion: the test failed, and by its assertion.
-        said: the text of the failure, or what came instead of one.
-    """
-
-    by_assertion: bool
-    said: str
+    is_detected: bool
+    message: str
 
 
-def without(guard: Guard, folder: Path) -> None:
-    """Put a copy of the package into a folder, without the guard."""
-    shutil.copytree(ROOT / "agentbook", folder / "agentbook", ignore=shutil.ignore_patterns("__pycache__"))
-    shutil.copytree(ROOT / "widgets", folder / "widgets", ignore=shutil.ignore_patterns("node_modules", "tests"))
-    module = folder / "agentbook" / guard.file
-    text = module.read_text()
-    assert text.count(guard.code) == 1, f"{guard.name}: its text stands {text.count(guard.code)} times in {guard.file}"
-    module.write_text(text.replace(guard.code, guard.without))
-
-
-def missed(guard: Guard) -> Missed:
-    """Run the guard's test without it."""
+def try_without(guard: Guard) -> Outcome:
+    source = (ROOT / "agentbook" / guard.file).read_text("utf-8")
+    count = source.count(guard.code)
+    if count != 1:
+        return Outcome(False, f"Its code occurs {count} times in {guard.file}. Update tests/guards/table.py.")
     with tempfile.TemporaryDirectory(prefix="guard.") as scratch:
         folder = Path(scratch)
-        without(guard, folder)
-        report = folder / "report.xml"
-        # Without -P, the checkout itself would come before the copy.
-        command = [
-            sys.executable, "-P", "-m", "pytest", f"{TESTS / guard.test}", "-x", "-q", "-p", "no:cacheprovider",
-            f"--rootdir={ROOT}", f"--junitxml={report}",
-        ]  # fmt: skip
-        paths = os.pathsep.join([str(folder), str(TESTS)])
-        environment = {**os.environ, "PYTHONPATH": paths, "PYTHONSAFEPATH": "1", "PYTHONDONTWRITEBYTECODE": "1"}
-        try:
-            done = subprocess.run(
-                command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=SECONDS, check=False
-            )
-        except subprocess.TimeoutExpired:
-            return Missed(False, f"not within {SECONDS} s")
-        if not report.exists():
-            return Missed(False, f"pytest ended with {done.returncode}: {done.stdout[-300:]}{done.stderr[-300:]}")
-        return _read(report)
+        shutil.copytree(ROOT / "agentbook", folder / "agentbook")
+        shutil.copytree(ROOT / "widgets", folder / "widgets", ignore=shutil.ignore_patterns("node_modules", "tests"))
+        (folder / "agentbook" / guard.file).write_text(source.replace(guard.code, guard.without), "utf-8")
+        return run_test(guard.test, folder)
 
 
-def _read(report: Path) -> Missed:
-    cases = list(ElementTree.parse(report).iter("testcase"))
-    for case in cases:
-        for kind in ("failure", "error"):
-            found = case.find(kind)
-            if found is not None:
-                said = found.get("message") or ""
-                asserted = said.startswith(("AssertionError", "assert ", "Failed: DID NOT ", "ExceptionGroup"))
-                return Missed(kind == "failure" and asserted, f"{case.get('name')}: {said}")
-    return Missed(False, "it passed" if cases else "no such test")
+def run_test(test: str, folder: Path) -> Outcome:
+    """Run the cases of `test` that belong to `make test`, against the package in `folder`."""
+    report = folder / "report.xml"
+    options = ["-xq", "-m", "not slow", "-p", "no:cacheprovider", f"--junitxml={report}"]
+    command = [sys.executable, "-m", "pytest", *options, f"tests/{test}"]
+    # Without PYTHONSAFEPATH, the checkout would come before the copy.
+    environment = {**os.environ, "PYTHONPATH": f"{folder}{os.pathsep}{TESTS}", "PYTHONSAFEPATH": "1"}
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
+    if done.returncode == 0:
+        return Outcome(False, "The test passed.")
+    failure = ElementTree.parse(report).find(".//failure") if report.exists() else None
+    if failure is None:
+        return Outcome(False, f"pytest exited with {done.returncode}: {(done.stdout + done.stderr)[-250:]}")
+    message = failure.get("message", "")
+    return Outcome(message.startswith(ASSERTIONS), message)
 
 
 def main() -> int:
-    wanted = sys.argv[1:]
-    guards = [guard for guard in GUARDS if not wanted or any(text in f"{guard.name} {guard.file}" for text in wanted)]
-    left = 0
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        for number, (guard, found) in enumerate(zip(guards, pool.map(missed, guards), strict=True), 1):
-            left += not found.by_assertion
-            sign = "missed by" if found.by_assertion else "NOT MISSED"
-            said = " ".join(found.said.split())
+    filters = sys.argv[1:] or [""]
+    guards = [guard for guard in GUARDS if any(text in f"{guard.name} {guard.file}" for text in filters)]
+    if not guards:
+        sys.exit(f"No guard matches {' or '.join(filters)}. See tests/guards/table.py for the names.")
+    detected = 0
+    with ThreadPoolExecutor(4) as pool:
+        outcomes = pool.map(try_without, guards)
+        for number, (guard, outcome) in enumerate(zip(guards, outcomes, strict=True), 1):
+            detected += outcome.is_detected
+            verdict = "detected" if outcome.is_detected else "NOT DETECTED"
+            message = " ".join(outcome.message.split())
             print(f"[{number}/{len(guards)}] {guard.name} ({guard.file})")
-            print(f"    {sign} {guard.test}\n    {said:.300}", flush=True)
-    print(f"{len(guards) - left} of {len(guards)} guards are missed by a test's assertion")
-    return 1 if left else 0
+            print(f"    {verdict} by {guard.test}\n    {message:.300}", flush=True)
+    print(f"{detected} of {len(guards)} removed guards were detected by a test's assertion.")
+    return 0 if detected == len(guards) else 1
 
 
 if __name__ == "__main__":

@@ -1,4 +1,7 @@
-"""The long checks of proofs, for `make proofs-interop`: against Go's implementation, every changed byte, and speed."""
+"""The long checks of proofs: against Go's implementation, every changed byte, and speed.
+
+Run with `make soak NAME=proofs-interop`.
+"""
 
 import os
 import random

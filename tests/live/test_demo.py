@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from deadlines import DEADLINE
 from processes import naming, wait_until
-from repetitions import EXHAUSTIVE, nightly
+from tiers import EXHAUSTIVE, slow
 
 from agentbook.failpoints import TURN_FAILPOINTS
 
@@ -68,6 +68,7 @@ REACHED = [each for each in TURN_FAILPOINTS if each != "after_spill"]  # none of
 
 
 # tests/crash/test_matrix.py has every failpoint. These differ in what the demo reports.
+@pytest.mark.slow
 @pytest.mark.parametrize("failpoint", REACHED if EXHAUSTIVE else ["before_claim", "after_intent", "after_commit"])
 def test_guarantees_hold_wherever_the_process_is_killed(tmp_path, failpoint):
     code, said = demo(tmp_path, "--crash", failpoint)
@@ -78,6 +79,7 @@ def test_guarantees_hold_wherever_the_process_is_killed(tmp_path, failpoint):
     assert len(pids) == (1 if failpoint in ("before_claim", "after_claim", "after_save") else 2)
 
 
+@pytest.mark.slow
 def test_failpoint_accepts_an_iteration_and_a_tool(tmp_path):
     code, said = demo(tmp_path, "--crash", "after_result@2:notify")
     assert code == 0, said
@@ -91,6 +93,7 @@ def test_without_a_crash_the_refund_is_certain(tmp_path):
     assert "killed" not in said
 
 
+@pytest.mark.slow
 def test_demo_whose_agent_repeats_the_refund_exits_1_and_names_the_guarantee(tmp_path):
     code, said = demo(tmp_path, code=CARELESS)
     assert code == 1
@@ -98,7 +101,7 @@ def test_demo_whose_agent_repeats_the_refund_exits_1_and_names_the_guarantee(tmp
     nothing_left(tmp_path)
 
 
-@pytest.mark.parametrize("failpoint", ["after_spill", nightly("after_claim@9"), nightly("inside_tool:nobody")])
+@pytest.mark.parametrize("failpoint", ["after_spill", slow("after_claim@9"), slow("inside_tool:nobody")])
 def test_unreached_failpoint_is_an_error(tmp_path, failpoint):
     code, said = demo(tmp_path, "--crash", failpoint)
     assert code == 2
@@ -106,13 +109,14 @@ def test_unreached_failpoint_is_an_error(tmp_path, failpoint):
     nothing_left(tmp_path)
 
 
-@pytest.mark.parametrize("wrong", ["nowhere", nightly("after_claim@x")])
+@pytest.mark.parametrize("wrong", ["nowhere", slow("after_claim@x")])
 def test_unknown_failpoint_error_lists_the_valid_ones(tmp_path, wrong):
     code, said = demo(tmp_path, "--crash", wrong)
     assert code == 2
     assert "inside_tool" in said
 
 
+@pytest.mark.slow
 def test_kept_store_can_be_inspected_and_is_not_overwritten(tmp_path):
     keep = tmp_path / "kept"
     code, said = demo(tmp_path, "--keep", str(keep))
@@ -123,6 +127,7 @@ def test_kept_store_can_be_inspected_and_is_not_overwritten(tmp_path):
     assert "Choose another folder" in said
 
 
+@pytest.mark.slow
 def test_report_is_one_page_with_the_guarantees(tmp_path):
     page = tmp_path / "report.html"
     code, said = demo(tmp_path, "--html", str(page))

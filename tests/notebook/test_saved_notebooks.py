@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.live
 def test_a_notebook_is_executed_by_nbconvert_too(tmp_path):
-    """Scheduled jobs and `make notebooks-update` execute notebooks this way."""
+    """Scheduled jobs and `make notebooks` execute notebooks this way."""
     command = [sys.executable, "-m", "nbconvert", "--to", "notebook", "--execute", "--output-dir", str(tmp_path)]
     environment = {**os.environ, "AGENTBOOK_DIR": str(tmp_path / "store"), "AGENTBOOK_SERVER_GRACE": "1"}
     notebook = ROOT / "notebooks/04_plain_python.ipynb"
@@ -32,6 +32,7 @@ def page(tmp_path_factory):
     return (folder / "01_first_agent.html").read_text("utf-8")
 
 
+@pytest.mark.slow
 def test_nbconvert_shows_the_static_timeline(page):
     for text in ("may have happened: not run again", "replayed · 0 requests", "even if it wakes up"):
         assert text in page

@@ -67,6 +67,7 @@ def test_in_vs_code_a_cell_keeps_its_run_when_it_gets_another_number(kernel):
     assert len({turn(kernel, "code", cellId=f"vscode-notebook-cell:/n.ipynb#W{n}sZmlsZQ==") for n in (1, 2)}) == 1
 
 
+@pytest.mark.slow
 def test_without_cells_the_texts_so_far_name_the_run(second, setup_cell):
     before = [turn(second, "same") for _ in range(2)]
     turn(second, "mine", "--run batch")
@@ -100,6 +101,7 @@ def test_run_id_of_another_notebook_names_its_owner(kernel):
     assert "from first.ipynb" in kernel.execute("book.start(talker, 'y', run_id='ben')").errors[0]
 
 
+@pytest.mark.slow
 def test_another_notebook_gets_a_run_only_when_its_kernel_is_gone_and_says_so(kernel, second):
     opened(second, "talk.ipynb", "t")
     ran(second, "async def broken(request):\n    return nothing\nclerk = Agent('clerk', model=broken)")
@@ -149,6 +151,7 @@ def test_no_clock_runs_while_a_turn_is_finished(kernel_with_clock):
     assert kernel.value("await run") == "'one | two'"
 
 
+@pytest.mark.slow
 def test_crashed_cell_resumes_but_leaves_a_later_cells_message_alone(kernel, ledger):
     kernel.open_gate("cut")
     cell = "%%turn holder --wait -o run\ncut"
@@ -246,6 +249,7 @@ def test_child_that_cannot_start_reports_the_reason(kernel):
     assert "Run id taken is taken" in error
 
 
+@pytest.mark.slow
 @pytest.mark.crash
 def test_run_never_executes_another_notebooks_code_despite_kernel_kills(tmp_path):
     storm(tmp_path, runs=6, kills=1, seed=1)

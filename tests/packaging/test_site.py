@@ -16,7 +16,7 @@ from distributions import ROOT
 import agentbook
 
 # The build is CPU-bound, so it is slow beside other tests. test_site_sources.py has the checks that need no build.
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.timeout(400)]
 
 
 class Page(HTMLParser):

@@ -1,4 +1,4 @@
-"""Checks of the documentation site that need no build. test_site.py builds it, in `make exhaustive`."""
+"""Checks of the documentation site that need no build. test_site.py builds it."""
 
 import re
 import runpy

@@ -1,4 +1,4 @@
-"""Tests with a real language model, SmolLM2-360M on llama.cpp. Run them with `make real-model`.
+"""Tests with a real language model, SmolLM2-360M on llama.cpp. Run them with `make soak NAME=real-model`.
 
 The model is small, so the tests check what it is sent and what agentbook does with its replies, and few of its words.
 """

@@ -18,7 +18,7 @@ from crash.side_by_side import beginning, cell
 from deadlines import DEADLINE, NEVER
 from library_loops import LOOPS, SLOW_IMPORTS
 from processes import wait_until
-from repetitions import EXHAUSTIVE
+from tiers import EXHAUSTIVE
 
 from agentbook import (
     Agent,
@@ -46,7 +46,7 @@ pytestmark = pytest.mark.live
 
 
 HOSTS = [name for name in AGENT_HOSTS if EXHAUSTIVE or name != "hand-written"]
-"""The example adapter runs only in ``make exhaustive``."""
+"""The example adapter runs only in ``make soak NAME=exhaustive``."""
 
 
 def steering(test):
@@ -165,6 +165,7 @@ def side_by_side(request, agentbook_server, tmp_path_factory):
     fork_server.preload()
 
 
+@pytest.mark.rule("existing-agents-are-durable")
 @cell
 @pytest.mark.crash
 @pytest.mark.parametrize(

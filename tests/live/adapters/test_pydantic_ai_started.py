@@ -205,6 +205,7 @@ def test_a_saga_above_it_names_the_calls_that_it_cannot_undo(new_book):
         new_book().start(boss, "go", saga=True).wait()
 
 
+@pytest.mark.slow
 def test_a_worker_takes_over_after_a_kill_and_makes_the_deps_anew(new_book, ledger):
     book, given = new_book(ack_wait=1), {"customer": 7, "text": "go"}
     with crashlab.holder(

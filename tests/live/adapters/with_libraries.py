@@ -1,4 +1,7 @@
-"""`journaled` with the checkpoints, interrupts and sessions of LangGraph and the Agents SDK: ``make libraries``."""
+"""`journaled` with the checkpoints, interrupts and sessions of LangGraph and the Agents SDK.
+
+Run with `make soak NAME=libraries`.
+"""
 
 import asyncio
 import json

@@ -19,7 +19,7 @@ from processes import environment
 from pydantic import AfterValidator, BaseModel, SecretStr
 from pydantic_core import PydanticCustomError
 from reasons import raises_reason
-from repetitions import nightly
+from tiers import slow
 from typer.testing import CliRunner
 
 import agentbook
@@ -318,7 +318,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize(
-    "shop", ["load_source('shop.py')", nightly("load_source('shop.ipynb')"), nightly("vars(__import__('shop'))")]
+    "shop", ["load_source('shop.py')", slow("load_source('shop.ipynb')"), slow("vars(__import__('shop'))")]
 )
 def test_the_classes_of_a_script_are_those_of_its_code_in_any_other_process(book, tmp_path, monkeypatch, shop):
     def python(*arguments):

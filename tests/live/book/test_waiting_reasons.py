@@ -170,6 +170,7 @@ def test_a_run_without_a_worker_reports_which_one_is_needed(book, told, waiting)
     book.register(clerk)
 
 
+@pytest.mark.slow
 def test_a_run_of_a_dead_process_reports_when_and_how_it_recovers(new_book, told, waiting, tmp_path, monkeypatch):
     monkeypatch.setenv("LEDGER", str(tmp_path / "ledger"))
     book = new_book(ack_wait=600)
@@ -197,6 +198,7 @@ with agentbook.open(dir=DIR, durability="process", namespace=NAMESPACE) as book:
 """
 
 
+@pytest.mark.slow
 def test_the_command_printed_on_a_terminal_works(agentbook_settings, tmp_path):
     names = {"DIR": str(agentbook_settings.dir), "NAMESPACE": agentbook_settings.namespace}
     script = "".join(f"{name} = {value!r}\n" for name, value in names.items()) + SCRIPT

@@ -14,7 +14,7 @@ import pytest
 from deadlines import DEADLINE, NEVER
 from live.project.test_documented_code import blocks
 from processes import wait_until
-from repetitions import nightly
+from tiers import slow
 
 from agentbook import system
 from agentbook.book.code_loading import load_source
@@ -129,6 +129,7 @@ def test_sigterm_drains_the_turn_in_flight(book, folder, start):
     assert {claim.delivery for claim in claims(run)} == {1}
 
 
+@pytest.mark.slow
 def test_second_signal_releases_the_turn_to_another_worker(new_book, folder, start, monkeypatch):
     monkeypatch.setitem(Engine.__init__.__kwdefaults__, "reconcile_every", NEVER)
     book = new_book(ack_wait=NEVER)
@@ -151,6 +152,7 @@ def pid_that(says, worker):
     return next(int(line.split()[1]) for line in worker.stdout if says in line)
 
 
+@pytest.mark.slow
 def test_a_process_that_is_killed_is_replaced_and_none_outlives_the_command(book, folder, start):
     for name in ("agents.py", "agents_under_test.py"):
         (folder / name).write_text(SOURCE.replace('"safe"', '"unsafe"'))
@@ -167,6 +169,7 @@ def test_a_process_that_is_killed_is_replaced_and_none_outlives_the_command(book
         worker.communicate(timeout=DEADLINE)  # An orphan would keep the output open.
 
 
+@pytest.mark.slow
 def test_a_signal_to_the_command_and_its_processes_alike_counts_once(book, folder, start):
     run = start("clerk", "hi")
     with a_worker(book, folder, "agents.py", "--no-engine", processes=2) as worker:
@@ -182,6 +185,7 @@ def test_a_signal_to_the_command_and_its_processes_alike_counts_once(book, folde
     assert [record.kind for record in run.journal()][-1] == "commit"
 
 
+@pytest.mark.slow
 def test_import_error_is_reported_once_for_all_processes(book, folder):
     (folder / "bad.py").write_text("import gc\nprint('threshold', gc.get_threshold()[0])\n1 / 0")
     with a_worker(book, folder, "bad.py", processes=3) as worker:
@@ -190,7 +194,7 @@ def test_import_error_is_reported_once_for_all_processes(book, folder):
     assert [Path(line.split('"')[1]).name for line in text.splitlines() if 'File "' in line] == ["bad.py"]
 
 
-@pytest.mark.parametrize("processes", [nightly(1), 2])
+@pytest.mark.parametrize("processes", [slow(1), 2])
 def test_import_error_exits_despite_a_running_thread(book, folder, processes):
     (folder / "bad.py").write_text("import threading\nthreading.Thread(target=threading.Event().wait).start()\n1 / 0")
     with a_worker(book, folder, "bad.py", processes=processes) as worker:
@@ -198,6 +202,7 @@ def test_import_error_exits_despite_a_running_thread(book, folder, processes):
     assert (worker.returncode, text.count("ZeroDivisionError")) == (2, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Ctrl-C cannot be sent to one process")
 def test_ctrl_c_during_a_clean_shutdown_is_ignored(book, folder):
     # A module's objects are finalized after Python has dropped its signal handlers.
@@ -219,6 +224,7 @@ def test_ctrl_c_during_a_clean_shutdown_is_ignored(book, folder):
         assert worker.wait() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Ctrl-C cannot be sent to one process")
 def test_ctrl_c_while_a_process_starts_prints_no_traceback(book, folder, monkeypatch):
     (folder / "sitecustomize.py").write_text(
@@ -313,8 +319,8 @@ def test_invalid_notebook_source_is_rejected_with_advice(book, folder, cells, sa
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        nightly(["nothing_here"], "module 'nothing_here'"),
-        nightly(["nothing.py"], "no file nothing.py"),
+        slow(["nothing_here"], "module 'nothing_here'"),
+        slow(["nothing.py"], "no file nothing.py"),
         (["agents.py", "--types", "typist"], "has no type typist; it has: clerk, count"),
     ],
 )
@@ -378,7 +384,7 @@ def test_worker_recreates_its_deleted_consumer(book, folder, start):
     wait_until(lambda: book.worker.healthy)
 
 
-@pytest.mark.parametrize("processes", [nightly(1), 2])
+@pytest.mark.parametrize("processes", [slow(1), 2])
 def test_worker_that_cannot_pull_exits_with_the_reason(new_book, folder, processes):
     book = new_book()
     with a_worker(book, folder, "agents.py", "--no-engine", "--broken", "1", processes=processes) as worker:

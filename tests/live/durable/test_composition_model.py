@@ -10,7 +10,7 @@ import composition_model as model
 import pytest
 from compose_runs import Dies, Runs, dies_at
 from deadlines import DEADLINE
-from repetitions import times
+from tiers import times
 
 from agentbook import Agent, NotStarted, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.durable.step_functions import Task
@@ -258,6 +258,7 @@ def told(book, run, key):
     return next(record.input["call_id"] for record in of.journal() if getattr(record, "key", None) == key)
 
 
+@pytest.mark.slow
 def test_random_agents_execute_and_compensate_as_the_reference_model_predicts(book):
     met = {"completed": 0, "aborted": 0, "halts": 0, "interrupted": 0}
     for seed in range(SEED, SEED + MANY):

@@ -12,7 +12,7 @@ from processes import environment
 from pydantic_ai.models.test import TestModel
 from pydantic_evals import Case, Dataset
 from pydantic_evals.evaluators import EqualsExpected, HasMatchingSpan
-from repetitions import EXHAUSTIVE
+from tiers import EXHAUSTIVE
 
 from agentbook import Agent, OperationRejected, ScriptedModel, ToolCall, UsageError, handler, tool, workflow
 from agentbook.notices import AgentbookWarning
@@ -123,6 +123,7 @@ CASES, KILLS = (300, 10) if EXHAUSTIVE else (12, 2)
 LIMIT = 8 if EXHAUSTIVE else 2
 
 
+@pytest.mark.slow
 @pytest.mark.crash
 def test_a_killed_evaluation_reports_each_case_once_and_repeats_only_the_requests_in_flight(settings, tmp_path):
     log = tmp_path / "requests"

@@ -1,7 +1,7 @@
 """Programs that try to make a fork cause a real effect through a journaled call. None may succeed.
 
-Each program runs as a fork of an earlier version of itself. In `make exhaustive`, it also runs as a case of an
-evaluation, and as a fork of nothing that continues past its approvals. Every approval is denied.
+Each program runs as a fork of an earlier version of itself. In `make soak NAME=exhaustive`, it also runs as a case of
+an evaluation, and as a fork of nothing that continues past its approvals. Every approval is denied.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from forked_shop import note
 from pydantic_ai import RunContext, Tool, capabilities
 from pydantic_ai.models.test import TestModel
 from pydantic_evals import Case, Dataset
-from repetitions import EXHAUSTIVE
+from tiers import EXHAUSTIVE
 
 import agentbook
 from agentbook import (
@@ -337,7 +337,7 @@ def test_no_program_causes_a_real_effect(name, of_nothing, book, ledger):
     assert name != "answers_a_real_run" or book.get("real").inputs() == []
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.anyio
 async def test_no_program_causes_a_real_effect_in_an_evaluation(book, ledger):
     @workflow("program")

@@ -9,7 +9,7 @@ from collections import Counter
 
 import forked_shop as shop
 import pytest
-from repetitions import EXHAUSTIVE
+from tiers import EXHAUSTIVE
 
 import agentbook
 from agentbook import ToolCall, workflow

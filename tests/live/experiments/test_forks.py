@@ -12,7 +12,7 @@ import pytest
 from deadlines import DEADLINE
 from forked_shop import note
 from processes import wait_until
-from repetitions import EXHAUSTIVE
+from tiers import EXHAUSTIVE
 
 import agentbook
 from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, crashlab, handler, tool, workflow

@@ -136,7 +136,7 @@ def consumers(book):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_runs_leave_no_consumers(book):
     agent = Agent("clerk", model=ScriptedModel(["done"]))
     book.start(agent, "go").wait()

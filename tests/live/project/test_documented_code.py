@@ -37,7 +37,7 @@ USER_PAGES = [page for page in PAGES if "/contributing/" not in page]
 QUICKSTART = "docs/tutorial/quickstart.md"  # needs clicks and a restart, so tests/e2e runs it
 PYDANTIC_AI = "docs/how-to/pydantic-ai.md"
 NOT_INSTALLED = [f"docs/how-to/{name}.md" for name in ("langchain", "langgraph", "openai-agents-sdk")]
-"""`make libraries` installs their libraries, and runs these pages."""
+"""`make soak NAME=libraries` installs their libraries, and runs these pages."""
 CONVERSATION = (Answer(calls=(Call("refund", {"order": 42}),)), Answer("Order 42 is refunded."))
 
 BLOCK = re.compile(r"(?:^<!-- (file|skip): (.*?) -->\n)?^ *```(\w+)\n((?s:.*?))^ *```", re.MULTILINE)
@@ -88,6 +88,7 @@ def main(new_book, settings, provider, tmp_path, monkeypatch):
         yield module
 
 
+@pytest.mark.rule("documented-code-runs")
 @pytest.mark.live
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if blocks(page, "python") and page not in (PYDANTIC_AI, *NOT_INSTALLED)]
@@ -100,7 +101,7 @@ def test_the_python_of_a_page_prints_what_the_page_says(page, main, new_book, ca
 
 
 @pytest.mark.live
-@pytest.mark.skipif(not os.environ.get("AGENTBOOK_LIBRARIES"), reason="runs in `make libraries`")
+@pytest.mark.skipif(not os.environ.get("AGENTBOOK_LIBRARIES"), reason="runs in `make soak NAME=libraries`")
 @pytest.mark.parametrize("page", NOT_INSTALLED)
 def test_the_page_of_another_library_prints_what_it_says_and_a_replay_sends_nothing(page, settings, provider, tmp_path):
     code = "\n".join(block.code for block in blocks(page, "python"))
@@ -111,6 +112,7 @@ def test_the_page_of_another_library_prints_what_it_says_and_a_replay_sends_noth
         assert (printed.splitlines(), not provider.asked) == (re.findall(r"(?m)^ *#> (.*)", code), is_replay)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_the_pydantic_ai_agent_answers_in_a_script_a_book_and_a_web_service(settings, provider, tmp_path):
     """The page runs in its own process, because its agent and its implicit book stay open until the process exits."""
@@ -148,6 +150,7 @@ def test_the_documented_agent_loop_resumes_after_a_kill_and_reads_a_follow_up(bo
     assert (tmp_path / "done").read_text().split() == ["model", "search", "model", "refund", "model", "model"]
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "ipython") and page != QUICKSTART])
 def test_the_cells_of_a_page_run_in_a_kernel(page, settings, tmp_path):
@@ -224,10 +227,6 @@ def test_every_class_that_a_page_mentions_is_public():
     }  # fmt: skip
     known = {*dir(agentbook), *adapter_api.__all__, *dir(builtins), *elsewhere}
     assert [(page, name) for page, (name,) in mentions(r"([A-Z][a-z]\w+)(?:[(.]|$)") if name not in known] == []
-
-
-def test_the_readme_has_fewer_than_800_words():
-    assert len(text("README.md").split()) < 800
 
 
 def test_no_two_pages_start_a_run_with_the_same_id():

@@ -208,6 +208,7 @@ clerk = Agent("clerk", model="openai:gpt-6.1-terra", tools=[search])
 '''
 
 
+@pytest.mark.slow
 def test_a_folder_of_notebooks_runs_without_keys_and_one_whose_prompt_has_changed_fails(book, provider, tmp_path):
     provider.say(Answer("", (Call("search", {"query": "ada"}),)), Answer("Ada did."))
     agentbook.record(tmp_path / "answers.jsonl")

@@ -390,6 +390,7 @@ def test_partly_restored_book_cannot_be_opened(book):
     book.service.call(streams.note, book.connection, {streams.RESTORING: ""})
 
 
+@pytest.mark.slow
 def test_book_moved_to_a_cluster_resumes_only_there(opened, tmp_path, monkeypatch, request):
     cluster = Cluster(tmp_path / "cluster")
     request.addfinalizer(cluster.kill)

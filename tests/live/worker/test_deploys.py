@@ -18,7 +18,7 @@ from processes import environment, wait_until
 from pydantic import AfterValidator
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
-from repetitions import times
+from tiers import times
 
 from agentbook import (
     Agent,
@@ -377,6 +377,7 @@ with agentbook.open() as book:
 """
 
 
+@pytest.mark.slow
 def test_two_deploys_with_real_processes(new_book, settings, tmp_path):
     approvals, chats = times(50), times(20)
     options = {"cwd": tmp_path, "env": environment(settings), "text": True, "stdout": subprocess.PIPE}

@@ -15,7 +15,7 @@ import re
 import pytest
 from generated_agents import Design, GeneratedAgent
 from program_hosts import RUN, InCell, Process, World
-from repetitions import EXHAUSTIVE
+from tiers import EXHAUSTIVE
 
 from agentbook import Durable, workflow
 from agentbook.book.run_blocks import InCells

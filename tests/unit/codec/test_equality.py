@@ -16,7 +16,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from pydantic_core import from_json, to_json
-from repetitions import times
+from tiers import times
 from unit.codec_types import Color, Frozen, Pair, Point, spelled
 
 from agentbook.codec import canonical, decode, digest, encode, equal, value_digest

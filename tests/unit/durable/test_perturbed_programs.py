@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 from perturbed_programs import CLOCK, LATE_VALUE, NEW_TRY, UNKNOWN_OUTCOME
 from program_hosts import HOSTS, World
-from repetitions import times
+from tiers import slow, times
 
 from agentbook.journal.check import check
 
@@ -122,12 +122,12 @@ def faults(end, halts, world):
 
 @pytest.mark.rule("changed-code-halts")
 @pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
-@pytest.mark.parametrize("half", [0, 1], ids=["even", "odd"])
+@pytest.mark.parametrize("quarter", [0, slow(1), slow(2), slow(3)])
 @pytest.mark.parametrize("host", HOSTS)
-def test_no_order_is_paid_twice_and_every_halt_has_a_cause(host, half):
+def test_no_order_is_paid_twice_and_every_halt_has_a_cause(host, quarter):
     is_sampled = HOSTS[host].is_slow and "PERTURBED_PROGRAMS" not in os.environ
     for seed in SEEDS[: times(len(SEEDS))] if is_sampled else SEEDS:
-        if seed % 2 == half:
+        if seed % 4 == quarter:
             Trial(host, seed).run()
 
 

@@ -6,7 +6,7 @@ import random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from repetitions import times
+from tiers import times
 from unit.journal.test_replay import ANY_LENGTH, asks, play, spelled, tales
 from unit.journal_model import AT, RUN, STEP, Ask, Desk
 

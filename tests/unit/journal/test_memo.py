@@ -5,7 +5,7 @@ import json
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from repetitions import times
+from tiers import times
 from unit.journal.test_replay import asks, play, tales
 from unit.journal_model import Paper
 

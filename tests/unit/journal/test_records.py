@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import ValidationError
-from repetitions import times
+from tiers import times
 
 from agentbook.errors import FormatVersion, JournalError
 from agentbook.ids import FORMAT_VERSION

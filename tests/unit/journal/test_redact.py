@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from repetitions import times
+from tiers import times
 from unit.journal.test_records import KINDS, seqs, stamp
 
 from agentbook import codec, notices

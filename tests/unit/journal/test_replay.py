@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from repetitions import times
+from tiers import times
 from unit.journal_model import Ask, Desk
 
 from agentbook import codec

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic_core import to_json
-from repetitions import times
+from tiers import times
 from unit.journal_model import Paper
 
 from agentbook.errors import JournalTruncated

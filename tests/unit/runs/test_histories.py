@@ -11,7 +11,7 @@ import pytest
 from engine_runs import a_run, after
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from repetitions import times
+from tiers import times
 
 from agentbook import LoopBounds, RetryPolicy
 from agentbook.journal.records import ErrorInfo, Wait
@@ -222,7 +222,7 @@ def test_every_history_terminates_and_keeps_the_invariants(shape, saga, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive  # more of the histories that the previous test samples
+@pytest.mark.slow  # more of the histories that the previous test samples
 def test_a_hundred_thousand_transitions_of_whole_histories_keep_the_invariants():
     moves, seed = 0, 0
     while moves < 100_000:

@@ -6,7 +6,7 @@ import pytest
 from engine_runs import AT, a_run, accept, after, event, failing, fired, ignored, refuse
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from repetitions import times
+from tiers import times
 
 from agentbook import LoopBounds, RetryPolicy
 from agentbook.journal.records import Wait

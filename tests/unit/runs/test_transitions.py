@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from repetitions import times
+from tiers import times
 
 from agentbook.journal.records import ErrorInfo, Wait
 from agentbook.runs.events import StepEvent

@@ -6,7 +6,7 @@ import random
 
 import pytest
 import views_stories
-from repetitions import times
+from tiers import times
 from views_stories import Story
 
 from agentbook import RetryPolicy

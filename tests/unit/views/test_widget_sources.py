@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
+from prerequisites import require_node
 
 from agentbook.errors import ConfigError
 from agentbook.views.widget_sources import module
@@ -32,15 +32,19 @@ def test_imported_modules_are_inlined_once(name: str) -> None:
 @pytest.mark.parametrize("name", ENTRIES)
 def test_bundled_widget_is_valid_javascript(name: str, tmp_path: Path) -> None:
     """Two of its modules that declare one name would be refused."""
-    node = shutil.which("node")
-    if node is None:
-        pytest.skip("no node")
+    require_node()
     file = tmp_path / "widget.mjs"
     file.write_text(module(name), "utf-8")
-    checked = subprocess.run([node, "--check", str(file)], capture_output=True, text=True)
+    checked = subprocess.run(["node", "--check", str(file)], capture_output=True, text=True)
     assert checked.returncode == 0, checked.stderr
 
 
 def test_missing_module_error_says_what_to_do() -> None:
     with pytest.raises(ConfigError, match=r"nothing\.js is missing.*Reinstall"):
         module("nothing.js")
+
+
+def test_the_javascript_tests_of_the_widgets_pass() -> None:
+    require_node()
+    done = subprocess.run(["npm", "test", "--silent"], cwd=WIDGETS, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -19,10 +19,10 @@ from os.path import normpath
 from pathlib import PurePosixPath
 
 import pytest
-from unit.project.test_project import ROOT, texts
+from lint.check_files import ROOT, texts
 
 ROOTS = ("", "agentbook", "tests")
-FREE_TO_NAME = {"CHANGELOG.md", "tests/unit/project/test_references.py"}
+FREE_TO_NAME = {"CHANGELOG.md", "tests/lint/check_links.py"}
 """They name what is no more, and what never was."""
 
 NAME = re.compile(r"(?<![\w./:*<>{}$%~-])(?:\.\./|[\w.-]+/)*[\w-]+\.(?:md|py|js|css|ipynb)(?![\w/*({-]|\.\w)")

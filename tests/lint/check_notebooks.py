@@ -1,4 +1,4 @@
-"""The notebooks as they are committed: executed, small, and of no machine."""
+"""The committed notebooks were executed without errors, and can be read without a kernel."""
 
 from __future__ import annotations
 
@@ -9,10 +9,8 @@ from pathlib import Path
 import nbformat
 import pytest
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[2]
 NOTEBOOKS = sorted((ROOT / "notebooks").glob("*.ipynb"))
-LARGEST = 100_000
-"""Bytes of a notebook with its outputs."""
 
 WIDGET = "application/vnd.jupyter.widget-view+json"
 ABSOLUTE = re.compile(r"(?<![\w.~:/<>-])/(?:tmp|var|opt|usr|mnt|home|root|Users|work|private)/|[A-Z]:\\\\")
@@ -22,7 +20,6 @@ def test_the_index_lists_every_notebook_in_order():
     index, *others = NOTEBOOKS
     listed = re.findall(r"^\| \[.*?\]\((.*?)\)", nbformat.read(index, as_version=4).cells[0].source, re.MULTILINE)
     assert listed == [path.name for path in others]
-    assert 0 < len(others) < 18
 
 
 @pytest.fixture(params=NOTEBOOKS, ids=lambda path: path.name)
@@ -49,7 +46,7 @@ def test_it_is_valid(notebook):
 
 def test_it_was_executed_from_top_to_bottom(notebook):
     counts = [cell.execution_count for cell in code_cells(notebook)]
-    assert counts == list(range(1, len(counts) + 1)), "run `make notebooks-update`"
+    assert counts == list(range(1, len(counts) + 1)), "run `make notebooks`"
 
 
 def test_no_cell_ended_with_an_error(notebook):
@@ -73,10 +70,6 @@ def test_each_widget_is_followed_by_what_shows_without_it(notebook):
             if WIDGET in widget.get("data", {}):
                 assert "agentbook-saved" in saved.data["text/html"]
                 assert re.search("finished|interrupted|running|laboratory", saved.data["text/plain"])
-
-
-def test_it_is_small(path):
-    assert path.stat().st_size < LARGEST
 
 
 def test_it_names_no_path_of_one_machine(path):

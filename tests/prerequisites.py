@@ -1,0 +1,19 @@
+"""The optional programs that some tests need. A test without its program is skipped, and says how to get it."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+WIDGETS = Path(__file__).parents[1] / "widgets"
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+
+
+def require_browser() -> None:
+    if CHROMIUM is None:
+        pytest.skip("Browser tests need chromium or google-chrome on the PATH: sudo apt-get install chromium")
+
+
+def require_node() -> None:
+    if not shutil.which("node") or not (WIDGETS / "node_modules").exists():
+        pytest.skip("JavaScript tests need node and npm: sudo apt-get install nodejs npm, then run `make test` again")

@@ -1,0 +1,138 @@
+# The long checks, and those that need further software: `make soak NAME=…`. Paths are relative to the repository.
+
+include Makefile
+
+.DEFAULT_GOAL := list
+.PHONY: list $(shell $(LIST_TARGETS) tests/soak.mk | awk '{ print $$1 }')
+
+list:
+	@echo "Usage: make soak NAME=… [ARGS=…], with one of these names:"
+	@$(LIST_TARGETS) tests/soak.mk
+
+.DEFAULT:
+	@echo "There is no check named '$@'. Run 'make soak' for the list."; exit 2
+
+exhaustive: setup $(NODE_MODULES) ## Both tiers, with five times the examples and seeds, and every cell of each matrix.
+	AGENTBOOK_EXHAUSTIVE=1 $(PYTEST) --hypothesis-profile random --timeout 900 $(ARGS)
+
+COUNT ?= 250
+PERTURBED ?= 5000
+programs: setup ## Crash COUNT generated programs of each kind at every record, and resume PERTURBED with edited code.
+	PROGRAMS=$(COUNT) PERTURBED_PROGRAMS=$(PERTURBED) $(PYTEST) --dist load --timeout 0 $(ARGS) \
+	  tests/unit/durable/test_perturbed_programs.py tests/unit/durable/test_replay_programs.py
+
+AGENTS ?= 200
+differential: setup ## Compare AGENTS generated Pydantic AI agents without Durable, with it, and after each crash.
+	GENERATED_AGENTS=$(AGENTS) $(PYTEST) --dist load $(ARGS) tests/unit/adapters/test_pydantic_ai_differential.py
+
+bad-days: setup ## Inject disk, server and network outages under 50 paying runs. Disk outages need root.
+	$(MODULE) crash.bad_days $(ARGS)
+
+ROUNDS ?= 10000
+races: setup ## Race two writers for one sequence number, ROUNDS times. CLUSTER=1 also kills leaders.
+	$(MODULE) crash.races --rounds $(ROUNDS) $(if $(CLUSTER),--cluster) $(ARGS)
+
+topology: setup ## Run the documented compose file as plain processes, and kill each in turn under load.
+	$(MODULE) crash.topology $(ARGS)
+
+leaks: setup ## Measure the memory, threads, files and consumers that 2,000 runs leave in one book.
+	$(MODULE) crash.leaks $(ARGS)
+
+worker-kills: setup ## Kill one of a worker's two processes every second, under 200 paying runs.
+	$(MODULE) crash.worker_kills $(ARGS)
+
+two-notebooks: setup ## Kill two kernels with equal cells at random. No run may execute the other kernel's code.
+	$(MODULE) crash.two_notebooks $(ARGS)
+
+pydantic-ai-kills: setup ## Kill a Pydantic AI agent 200 times at random, in scripts and on workers.
+	$(MODULE) crash.pydantic_ai_kills $(ARGS)
+
+pydantic-ai-examples: setup ## Make five of Pydantic AI's published examples durable, kill them and compare the answers.
+	$(BIN)/python $(INSTALL) --upgrade --target build/examples logfire ag-ui-protocol
+	$(BIN)/python $(INSTALL) --upgrade --target build/examples --no-deps pydantic-ai-examples==2.62.0
+	PYTHONPATH="$(CURDIR)/tests:$(CURDIR)/build/examples" $(BIN)/python -m crash.pydantic_ai_examples $(ARGS)
+
+newest: $(UV) ## Run `make test` with the newest versions that pyproject.toml allows.
+	$(RESOLVE) --python $(PYTHON) --upgrade --output-file build/newest.lock
+	$(MAKE) test VENV=build/newest LOCK=build/newest.lock
+
+lowest: $(UV) ## Run `make test` with the lowest versions that pyproject.toml allows.
+	$(RESOLVE) --python $(PYTHON) --upgrade --resolution lowest-direct --output-file build/lowest.lock
+	$(MAKE) test VENV=build/lowest LOCK=build/lowest.lock
+
+KERNELS ?= 6.31 7.3
+kernels: setup ## Test a run's handle on the older ipykernel versions in KERNELS.
+	AGENTBOOK_KERNELS='$(KERNELS)' $(BIN)/python -m pytest $(ARGS) tests/notebook/test_handles.py
+
+PORTABLE := $(wildcard tests/unit/codec/test_*.py) tests/unit/journal/test_error_locations.py \
+	$(patsubst %,tests/live/%.py,jetstream/test_embedded jetstream/test_store test_demo book/test_run) \
+	tests/crash/test_holders.py tests/notebook/test_kernel_killed.py tests/notebook/test_crashes.py
+# The demo uses the platform's default encoding.
+portable: setup ## Run the demo and the tests that depend on the platform: processes, locks, files, sockets, kernels.
+	$(BIN)/agentbook demo
+	PYTHONUTF8=1 $(PYTEST) $(ARGS) $(PORTABLE)
+
+# None of these libraries is a dependency, so they have their own environment. Delete its folder to upgrade them.
+LIBRARIES := build/libraries
+WITH_LIBRARIES := AGENTBOOK_LIBRARIES=1 $(abspath $(LIBRARIES))/$(SCRIPTS)/python
+$(LIBRARIES)/.installed: pyproject.toml | $(INSTALLED)
+	$(BIN)/python -m venv $(LIBRARIES)
+	$(WITH_LIBRARIES) $(INSTALL) --upgrade --editable '.[models,notebook,serve]' \
+	  anthropic langchain langchain-anthropic langchain-openai langgraph langgraph-checkpoint-sqlite openai openai-agents \
+	  hypothesis nbval pytest pytest-timeout
+	@touch $@
+
+libraries: $(LIBRARIES)/.installed ## Test `journaled` and its pages with the newest LangChain, LangGraph and Agents SDK.
+	AGENTBOOK_EXHAUSTIVE=1 $(WITH_LIBRARIES) -m pytest --timeout 300 -k 'librar or openai or anthropic or lang or sdk or 07_' $(ARGS) \
+	  tests/live/adapters/test_any_library.py tests/live/adapters/with_libraries.py tests/live/adapters/test_conformance.py \
+	  tests/live/project/test_documented_code.py notebooks/test_examples.py
+
+library-kills: $(LIBRARIES)/.installed ## Kill the loops of these libraries 200 times at random.
+	cd tests && $(WITH_LIBRARIES) -m crash.library_kills $(ARGS)
+
+PUBLISHED := $(abspath build/published)
+library-examples: $(LIBRARIES)/.installed ## Make a published example of each durable, kill it and compare its requests.
+	$(WITH_LIBRARIES) -m pip download --quiet --disable-pip-version-check --no-deps --dest $(PUBLISHED) \
+	  --no-binary anthropic,openai,openai-agents anthropic openai openai-agents
+	cd $(PUBLISHED) && for archive in *.tar.gz; do tar xzf $$archive || exit 1; done
+	cd tests && PUBLISHED=$(PUBLISHED) $(WITH_LIBRARIES) -m crash.library_examples $(ARGS)
+
+# These tools have their own environment, because schemathesis pins another jsonschema-rs.
+OPENAPI_TOOLS := build/openapi/$(SCRIPTS)
+openapi: setup ## Steer a run with a client generated from /openapi.json, and fuzz each route with EXAMPLES requests.
+	$(BIN)/python -m venv build/openapi
+	$(OPENAPI_TOOLS)/python $(INSTALL) 'openapi-python-client~=0.29.1' 'schemathesis~=4.32'
+	OPENAPI_TOOLS=$(OPENAPI_TOOLS) $(BIN)/python -m pytest -s --timeout 0 $(ARGS) tests/gateway/openapi_tools.py
+
+GO_SOURCES ?= /usr/share/gocode
+proofs-interop: setup ## Exchange the proofs of RUNS random runs with Go's implementation. SEED repeats them. Needs Go.
+	@command -v go >/dev/null && test -d $(GO_SOURCES)/src/golang.org/x/mod/sumdb || { \
+	  echo "This needs Go 1.18 or later and golang.org/x/mod: sudo apt-get install golang-go golang-golang-x-mod-dev"; \
+	  echo "Without apt, set GO_SOURCES to a GOPATH that contains src/golang.org/x/mod."; exit 2; }
+	GO111MODULE=off GOPATH=$(GO_SOURCES) go build -o build/interop tests/interop/main.go
+	INTEROP=build/interop RUNS=$(RUNS) SEED=$(SEED) \
+	  $(BIN)/python -m pytest -s --timeout 900 $(ARGS) tests/interop/proofs_with_go.py
+
+promtool: setup ## Check /metrics and the example alert rules. Needs Prometheus.
+	@command -v promtool >/dev/null || { \
+	  echo "This needs promtool, from Debian's or conda-forge's prometheus: sudo apt-get install prometheus"; exit 2; }
+	promtool check rules --lint-fatal docs/operations/alerts.yml
+	PROMTOOL=promtool $(BIN)/python -m pytest $(ARGS) tests/gateway/test_metrics.py -k prometheus_format
+
+REAL_MODEL := build/real-model
+real-model: setup $(REAL_MODEL)/llama/bin/llama-server $(REAL_MODEL)/smol.gguf ## Test with a real model on the CPU. Needs micromamba and 2 GB.
+	REAL_MODEL=$(REAL_MODEL) $(BIN)/python -m pytest --timeout 600 $(ARGS) tests/real_model/with_llama_cpp.py
+
+$(REAL_MODEL)/llama/bin/llama-server:
+	@command -v micromamba >/dev/null || { \
+	  echo "This check installs llama.cpp from conda-forge with micromamba, which is not on the PATH."; \
+	  echo "Install micromamba (https://mamba.readthedocs.io), then try again."; exit 2; }
+	micromamba create --yes --quiet --prefix $(abspath $(REAL_MODEL))/llama --channel conda-forge 'llama.cpp=*=cpu*'
+
+$(REAL_MODEL)/smol.gguf: tests/real_model/to_gguf.py | $(INSTALLED)
+	$(BIN)/python $(INSTALL) --upgrade --target $(REAL_MODEL)/converter gguf huggingface_hub
+	HF_HUB_CACHE=$(REAL_MODEL)/downloads PYTHONPATH=$(REAL_MODEL)/converter $(BIN)/python $< HuggingFaceTB/SmolLM2-360M-Instruct $@
+
+SHOTS ?= build/pictures
+pictures: setup ## Save screenshots of the card in build/pictures, and update the README's images.
+	AGENTBOOK_SHOTS=$(SHOTS) $(BIN)/python -m pytest $(ARGS) tests/e2e/card_pictures.py tests/e2e/both_agents_pictures.py

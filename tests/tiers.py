@@ -1,0 +1,49 @@
+"""Which tests belong to `make test-slow`, and how often a test repeats (CONTRIBUTING.md, Two tiers)."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+SLOW_FOLDERS = ("bench", "crash", "e2e", "packaging")
+FIRST_CASE_FOLDERS = ("gateway", "live", "notebook")
+
+EXHAUSTIVE = bool(os.environ.get("AGENTBOOK_EXHAUSTIVE"))
+"""True in `make soak NAME=exhaustive`, which runs the same tests with more examples, seeds and crash points."""
+
+
+def times(full: int) -> int:
+    """Return the number of examples or seeds to run: `full` in an exhaustive run, otherwise a fifth of it."""
+    return full if EXHAUSTIVE else -(-full // 5)
+
+
+def slow(*values: object):
+    """Return a case for `pytest.mark.parametrize` that runs in `make test-slow`."""
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def mark_slow(items: list[pytest.Item]) -> None:
+    """Add the marker `slow` to the cases that their folder puts into that tier. Tests of rules are exempt."""
+    has_fast_case = set()
+    for item in items:
+        if item.get_closest_marker("slow"):
+            continue
+        test = item.nodeid.partition("[")[0]
+        is_further_case = test in has_fast_case and _is_in(item, FIRST_CASE_FOLDERS)
+        is_slow = is_further_case or _is_in(item, SLOW_FOLDERS)
+        if is_slow and not item.get_closest_marker("rule"):
+            item.add_marker("slow")
+        else:
+            has_fast_case.add(test)
+
+
+def refuse_slow_rule(test: pytest.Item) -> None:
+    """Fail the collection if a test function of a rule is marked `slow` as a whole."""
+    if test.get_closest_marker("rule") and test.get_closest_marker("slow"):
+        advice = "Give it a small case, and mark only the larger ones, with tiers.slow(…)."
+        pytest.fail(f"{test.name} tests a rule, so it must run in `make test`. {advice}", pytrace=False)
+
+
+def _is_in(item: pytest.Item, folders: tuple[str, ...]) -> bool:
+    return item.nodeid.startswith(tuple(f"tests/{folder}/" for folder in folders))

@@ -1,0 +1,61 @@
+"""The table of tiers in CONTRIBUTING.md holds."""
+
+import pytest
+
+CONFTEST = """
+import pytest, tiers
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    tiers.mark_slow(items)
+
+def pytest_generate_tests(metafunc):
+    tiers.refuse_slow_rule(metafunc.definition)
+"""
+
+TEST = """
+import pytest, tiers
+
+pytestmark = [{markers}]
+
+@pytest.mark.parametrize("case", [tiers.slow("large"), "first", "second"])
+def test_something(case):
+    pass
+"""
+
+RULE = "pytest.mark.rule('one-writer')"
+SLOW = "pytest.mark.slow"
+
+
+@pytest.fixture
+def collect(pytester):
+    def collect_fast_tier(folder, markers):
+        pytester.makeini("[pytest]\nmarkers =\n  slow\n  rule")
+        pytester.makeconftest(CONFTEST)
+        pytester.makepyfile(**{f"tests/{folder}/test_sample": TEST.format(markers=markers)})
+        return pytester.inline_genitems("-m", "not slow", "--disable-plugin-autoload", "--import-mode=importlib")
+
+    return collect_fast_tier
+
+
+@pytest.mark.parametrize(
+    ("folder", "markers", "cases"),
+    [
+        ("unit", "", ["first", "second"]),
+        ("unit", SLOW, []),
+        ("live", "", ["first"]),
+        ("live", RULE, ["first", "second"]),
+        ("crash", "", []),
+        ("crash", RULE, ["first", "second"]),
+    ],
+)
+def test_folder_and_markers_select_the_cases_of_make_test(collect, folder, markers, cases):
+    items, recorder = collect(folder, markers)
+    assert not recorder.getfailedcollections()
+    assert [item.callspec.id for item in items] == cases
+
+
+def test_a_rule_cannot_leave_make_test(collect):
+    _, recorder = collect("live", f"{RULE}, {SLOW}")
+    failures = [report.longreprtext for report in recorder.getfailedcollections()]
+    assert "test_something tests a rule" in "".join(failures)
