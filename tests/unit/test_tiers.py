@@ -28,14 +28,14 @@ SLOW = "pytest.mark.slow"
 
 
 @pytest.fixture
-def collect(pytester):
-    def collect_fast_tier(folder, markers):
+def make_test(pytester):
+    def run_first_tier(folder, markers):
         pytester.makeini("[pytest]\nmarkers =\n  slow\n  rule")
         pytester.makeconftest(CONFTEST)
         pytester.makepyfile(**{f"tests/{folder}/test_sample": TEST.format(markers=markers)})
-        return pytester.inline_genitems("-m", "not slow", "--disable-plugin-autoload", "--import-mode=importlib")
+        return pytester.inline_run("-m", "not slow", "--disable-plugin-autoload", "--import-mode=importlib")
 
-    return collect_fast_tier
+    return run_first_tier
 
 
 @pytest.mark.parametrize(
@@ -49,13 +49,14 @@ def collect(pytester):
         ("crash", RULE, ["first", "second"]),
     ],
 )
-def test_folder_and_markers_select_the_cases_of_make_test(collect, folder, markers, cases):
-    items, recorder = collect(folder, markers)
-    assert not recorder.getfailedcollections()
-    assert [item.callspec.id for item in items] == cases
+def test_folder_and_markers_select_the_cases_of_make_test(make_test, folder, markers, cases):
+    recorder = make_test(folder, markers)
+    passed, _, failed = recorder.listoutcomes()
+    assert not failed
+    assert [report.head_line for report in passed] == [f"test_something[{case}]" for case in cases]
 
 
-def test_a_rule_cannot_leave_make_test(collect):
-    _, recorder = collect("live", f"{RULE}, {SLOW}")
+def test_a_rule_cannot_leave_make_test(make_test):
+    recorder = make_test("live", f"{RULE}, {SLOW}")
     failures = [report.longreprtext for report in recorder.getfailedcollections()]
     assert "test_something tests a rule" in "".join(failures)
