@@ -32,7 +32,7 @@ from agentbook.journal.fenced_writer import Writer
 from agentbook.runs.engine import Engine
 from agentbook.settings import Settings
 
-pytest_plugins = ["agentbook.testing", "pytester"]
+pytest_plugins = ["agentbook.testing", "async_hangs", "pytester"]
 
 STARTUP = Path(__file__).with_name("startup")
 runpy.run_path(str(STARTUP / "sitecustomize.py"))

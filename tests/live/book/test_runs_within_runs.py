@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from handler_runs import expire
+from code_timeouts import LIMIT, calling_executions, expire_timeouts
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import Agent, Failure, ScriptedModel, ToolCall, handler, tool, workflow
@@ -175,11 +175,14 @@ def test_a_timeout_cancels_an_agent_without_interrupting_an_unsafe_call(new_book
         await asyncio.to_thread(wait_until, limits[0].expired)
         paid.append("whole")
 
+    executions = set()
+
     @workflow()
     async def order(run, given):
         try:
-            async with asyncio.timeout(NEVER) as limit:
+            async with asyncio.timeout(LIMIT) as limit:
                 limits.append(limit)
+                executions.update(calling_executions())
                 return await run.agent("pay", payer(paid, within=outlasts, approve=asks), "go")
         except TimeoutError:
             await run.sleep("rest", 60)
@@ -188,10 +191,10 @@ def test_a_timeout_cancels_an_agent_without_interrupting_an_unsafe_call(new_book
     run = book.start(order, run_id="r")
     if asks:
         wait_until(lambda: run.status == "waiting")
-        clock.advance(timedelta(seconds=NEVER))
+        clock.advance(timedelta(seconds=LIMIT))
     else:
         wait_until(lambda: paid)
-        expire(limits[0])
+        assert expire_timeouts(executions)
     wait_until(lambda: any(record.kind == "timer" and record.name == "rest" for record in run.journal()))
     wait_until(lambda: run.status == "waiting")
     clock.advance(timedelta(seconds=60))

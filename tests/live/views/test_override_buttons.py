@@ -5,9 +5,8 @@ import json
 import threading
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from handler_runs import expire
-from processes import wait_until
+from code_timeouts import LIMIT, outlast_timeout
+from deadlines import DEADLINE
 from reasons import raises_reason
 from typer.testing import CliRunner
 
@@ -103,18 +102,14 @@ def test_the_card_of_a_halted_workflow_shows_both_calls_and_settles_them(book, b
 @pytest.mark.rule("changed-code-halts")
 @pytest.mark.parametrize("ruling", ["resume", "added"])
 def test_after_a_timeout_the_card_offers_the_result_or_the_fallback(book, bank, ruling):
-    limits = []
-
-    def slow_card():
-        expire(limits[0])
-        wait_until(limits[0].expired)
+    async def slow_card():
+        await outlast_timeout()
         return bank.pay("card")
 
     @workflow()
     async def checkout(run, _):
         try:
-            async with asyncio.timeout(NEVER) as limit:
-                limits.append(limit)
+            async with asyncio.timeout(LIMIT):
                 await asyncio.gather(run.step("card", slow_card))
         except TimeoutError:
             await run.step("invoice", bank.pay, "invoice")
