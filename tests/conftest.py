@@ -6,6 +6,7 @@ import gc
 import os
 import re
 import runpy
+import shutil
 import signal
 import subprocess
 import sys
@@ -111,7 +112,17 @@ def _shared_server():
     leases = []
     yield leases
     for lease in leases:
-        lease.release()
+        _discard(lease)
+
+
+def _discard(lease):
+    """Stop a shared server and delete its streams, but keep its log.
+
+    The suite's streams have over 100,000 files, which pytest would otherwise delete at the end of some later run.
+    """
+    lease.release()
+    embedded.down(Settings(dir=lease.dir), force=True)
+    shutil.rmtree(lease.dir / "jetstream")
 
 
 @pytest.fixture(scope="module")
@@ -121,7 +132,7 @@ def agentbook_server(_shared_server, tmp_path_factory):
     The time that a server takes to create a stream grows with the number of its streams.
     """
     if _shared_server and len(list(_shared_server[0].dir.glob("jetstream/*/streams/*"))) > _STREAMS_PER_SERVER:
-        _shared_server.pop().release()
+        _discard(_shared_server.pop())
     if not _shared_server:
         store = tmp_path_factory.mktemp("agentbook") / "store"
         _shared_server.append(embedded.acquire(Settings(dir=store, durability="process", server_grace=2.0)))

@@ -26,6 +26,11 @@ async def wait_for(gate):
 """
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _define_functions(kernel):
+    assert kernel.execute(CELL).errors == []
+
+
 def set_up(kernel, setup_cell):
     kernel.execute(setup_cell)
     cell = kernel.execute(CELL)
