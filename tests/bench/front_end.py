@@ -67,8 +67,48 @@ def lags(folder: Path, records: int, rate: int) -> dict[str, float]:
         server.stop()
 
 
+WAITING = """
+@agentbook.workflow()
+async def napping(run, _):
+    await run.sleep("nap", 0.1)
+
+@agentbook.workflow()
+async def busy(run, _):
+    await run.step("work", asyncio.sleep, 3600, replay="safe")
+
+run = book.start(busy)
+book.start(napping).wait()
+"""
+
+
+def cell_latencies(folder: Path) -> dict[str, float]:
+    """Return the milliseconds until a cell ends: an empty one, a durable sleep, after the stop button, and `close`."""
+    server = NatsServer(folder / "store").start()
+    kernel = Kernel(folder / "kernel").start()
+    try:
+        _execute(kernel, SETUP.format(url=server.target.url) + WAITING)
+        empty = _milliseconds(_execute, kernel, "pass")
+        sleep = _milliseconds(_execute, kernel, "book.start(napping).wait()")
+        waiting = kernel.begin("print('waiting', flush=True)\nrun.wait()")
+        kernel.until(lambda: waiting.outputs)
+        assert waiting.is_running_after(0.2)
+        kernel.interrupt()
+        interrupt = _milliseconds(waiting.wait)
+        close = _milliseconds(_execute, kernel, "book.close()")
+        return {"empty": empty, "sleep": sleep, "interrupt": interrupt, "close": close}
+    finally:
+        kernel.stop()
+        server.stop()
+
+
+def _milliseconds(action: Callable[..., object], *arguments: object) -> float:
+    started = time.monotonic()
+    action(*arguments)
+    return (time.monotonic() - started) * 1e3
+
+
 def _execute(kernel: Kernel, code: str):
-    cell = kernel.execute(code, 60)
+    cell = kernel.execute(code)
     assert not cell.errors, cell.errors[0]
     return cell
 

@@ -8,7 +8,7 @@ import pytest
 
 import bench.__main__ as command
 from bench import compare
-from bench.workloads import Figures, w1, w3, w5_new, w7, w8, w9, w10, w12
+from bench.workloads import Figures, w1, w3, w5_new, w7, w8, w9, w10, w12, w14
 
 pytestmark = pytest.mark.live
 
@@ -30,6 +30,7 @@ def test_a_resumed_run_repeats_nothing(tmp_path) -> None:
         (w8, {"turns": (3, 6), "trials": 2}),
         (w9, {"runs": 3, "trials": 2, "seconds": 0.1}),
         (w10, {"records": 40, "rounds": 1}),
+        (w14, {"rounds": 1}),
     ],
 )
 def test_a_workload_has_figures(tmp_path, workload, sizes) -> None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, median
 
-from bench.front_end import lags
+from bench.front_end import cell_latencies, lags
 from bench.processes import Bench, Peer
 
 ROOT = Path(__file__).parents[2]
@@ -270,6 +270,17 @@ def _batch(folder: Path, source: Path, way: str, runs: int) -> dict[str, float]:
     return answer
 
 
+def w14(folder: Path, rounds: int) -> dict[str, Figures]:
+    """How long a notebook's user waits for a timer, the stop button and `close`, beside an empty cell."""
+    answers = [cell_latencies(folder / str(turn)) for turn in range(rounds)]
+    empty = median(answer["empty"] for answer in answers)
+    found: dict[str, Figures] = {}
+    for name in answers[0]:
+        values = [answer[name] for answer in answers]
+        found[f"w14_{name}"] = Figures("ms to the cell's end", values, median(values) / empty, "empty")
+    return found
+
+
 def fork(folder: Path, calls: int, rounds: int) -> dict[str, Figures]:
     """A fork of an agent's run at a late call: the time until its first new model request."""
     with Bench(folder / "store", "process") as bench:
@@ -294,7 +305,9 @@ def _bytes(folder: Path) -> int:
     return sum(file.stat().st_size for file in folder.rglob("*.blk"))
 
 
-WORKLOADS = {each.__name__: each for each in (w1, w2, w3, w4, w5, w5_new, w6, w7, w8, w9, w10, w11, w12, w13, fork)}
+WORKLOADS = {
+    each.__name__: each for each in (w1, w2, w3, w4, w5, w5_new, w6, w7, w8, w9, w10, w11, w12, w13, w14, fork)
+}
 
 QUICK: dict[str, dict] = {
     "w1": {"n": 500, "rounds": 5},
@@ -310,6 +323,7 @@ QUICK: dict[str, dict] = {
     "w10": {"records": 2000, "rounds": 2},
     "w11": {"rounds": 3},
     "w12": {"turns": 150, "rounds": 1},
+    "w14": {"rounds": 1},
     "fork": {"calls": 200, "rounds": 1},
 }
 
@@ -328,5 +342,6 @@ FULL: dict[str, dict] = {
     "w11": {"rounds": 7},
     "w12": {"turns": 500, "rounds": 3},
     "w13": {"runs": 2000, "rounds": 3},
+    "w14": {"rounds": 5},
     "fork": {"calls": 200, "rounds": 5},
 }
