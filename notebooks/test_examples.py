@@ -19,7 +19,8 @@ from agentbook.settings import Settings
 
 HERE = Path(__file__).parent
 NBVAL = [
-    "--nbval",
+    # The saved outputs are from the locked versions. In `make soak NAME=lowest`, cells only have to run without errors.
+    "--nbval-lax" if os.environ.get("AGENTBOOK_IGNORE_OUTPUTS") else "--nbval",
     "--nbval-current-env",
     f"--nbval-cell-timeout={DEADLINE}",
     f"--nbval-sanitize-with={HERE / 'nbval.cfg'}",

@@ -58,7 +58,7 @@ newest: $(UV) ## Run `make test` with the newest versions that pyproject.toml al
 
 lowest: $(UV) ## Run `make test` with the lowest versions that pyproject.toml allows.
 	$(RESOLVE) --python $(PYTHON) --upgrade --resolution lowest-direct --output-file build/lowest.lock
-	$(MAKE) test VENV=build/lowest LOCK=build/lowest.lock
+	AGENTBOOK_IGNORE_OUTPUTS=1 $(MAKE) test VENV=build/lowest LOCK=build/lowest.lock
 
 KERNELS ?= 6.31 7.3
 kernels: setup ## Test a run's handle on the older ipykernel versions in KERNELS.

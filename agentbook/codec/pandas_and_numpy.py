@@ -122,7 +122,9 @@ def _array_of(pd: Any, stored: Any, read: Reader) -> Any:
         return pd.arrays.PeriodArray(read(stored["ordinals"]), dtype=stored["dtype"])
     elif kind == "text":
         missing = pd.NA if stored["na"] == "NA" else float("nan")
-        dtype = pd.StringDtype(storage=stored["storage"], na_value=missing)
+        dtype = pd.StringDtype(stored["storage"])
+        if (dtype.na_value is pd.NA) != (missing is pd.NA):  # pandas 2.2 has no `na_value` parameter
+            dtype = pd.StringDtype(stored["storage"], na_value=missing)
         return pd.array([missing if text is None else read(text) for text in stored["texts"]], dtype=dtype)
     elif kind == "arrow":
         return pd.arrays.ArrowExtensionArray(read(stored["values"]))

@@ -101,8 +101,9 @@ def test_with_wait_the_cell_ends_with_the_answer(kernel):
     assert kernel.value("kept.id, kept.status") == "('waits', 'completed')"
 
 
-def test_a_waiting_turn_leaves_the_kernel_free_for_widgets(kernel, ipykernel):
-    if ipykernel != INSTALLED:
+def test_a_waiting_turn_leaves_the_kernel_free_for_widgets(kernel):
+    kernel.execute("import ipykernel")
+    if kernel.value("ipykernel.version_info < (7, 4)") == "True":
         pytest.skip("before ipykernel 7.4 no message is taken while a cell waits; the chat says so")
     cell = kernel.begin("%%turn holder --run free --wait\nfree")
     kernel.until(lambda: cell.displays)

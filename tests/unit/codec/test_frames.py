@@ -4,6 +4,7 @@ import datetime
 import subprocess
 import sys
 from decimal import Decimal
+from zoneinfo import ZoneInfo
 
 import numpy as np
 import pandas as pd
@@ -53,8 +54,11 @@ def test_array_of_objects_keeps_each_element():
     assert spelled(back.ravel().tolist()) == spelled(value.ravel().tolist())
 
 
-BERLIN = "Europe/Berlin"
+BERLIN = ZoneInfo("Europe/Berlin")  # for a name, pandas 2 would use pytz, which is restored as a ZoneInfo
 TIMES = pd.date_range("2024-10-26", periods=3, freq="D", tz=BERLIN)
+STRING_WITH_NAN = (
+    pd.StringDtype("pyarrow_numpy") if pd.__version__.startswith("2.2.") else pd.StringDtype("python", na_value=np.nan)
+)
 FRAMES = {
     "empty": pd.DataFrame(),
     "no rows": pd.DataFrame({"a": pd.Series([], dtype="int32"), "b": pd.Series([], dtype="str")}),
@@ -68,7 +72,7 @@ FRAMES = {
             "f": pd.array([1.5, None], dtype="Float32"),
             "b": pd.array([True, None], dtype="boolean"),
             "s": pd.array(["x", None], dtype="string"),
-            "py": pd.array(["x", None], dtype=pd.StringDtype("python", na_value=np.nan)),
+            "py": pd.array(["x", None], dtype=STRING_WITH_NAN),
             "c": pd.Categorical(["lo", None], categories=["hi", "lo"], ordered=True),
             "t": pd.to_datetime(["2024-01-01", None]),
             "ms": pd.Series(["2024-01-01", None], dtype="datetime64[ms]"),
