@@ -27,8 +27,6 @@ NBVAL = [
 ]
 ROUNDS = 2 if EXHAUSTIVE else 1
 
-pytestmark = pytest.mark.live
-
 
 def python(folder: Path, *arguments: str) -> None:
     environment = {

@@ -260,6 +260,12 @@ def intercept():
     set_answering(Answering())
 
 
+def pytest_terminal_summary(terminalreporter, exitstatus):
+    """Explain an empty run, for which parallel workers give no reason."""
+    if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+        terminalreporter.line("No test matches. The tests may be in the other tier: `make test` or `make test-slow`.")
+
+
 def pytest_runtest_setup(item):
     if sys.platform == "win32" and item.get_closest_marker("posix"):
         pytest.skip("not on Windows")

@@ -40,9 +40,17 @@ def mark_slow(items: list[pytest.Item]) -> None:
 
 def refuse_slow_rule(test: pytest.Item) -> None:
     """Fail the collection if a test function of a rule is marked `slow` as a whole."""
-    if test.get_closest_marker("rule") and test.get_closest_marker("slow"):
+    if test.get_closest_marker("rule") and _is_always_slow(test):
         advice = "Give it a small case, and mark only the larger ones, with tiers.slow(…)."
         pytest.fail(f"{test.name} tests a rule, so it must run in `make test`. {advice}", pytrace=False)
+
+
+def _is_always_slow(test: pytest.Item) -> bool:
+    for parameters in test.iter_markers("parametrize"):
+        cases = parameters.args[1]
+        if all(pytest.mark.slow in getattr(case, "marks", ()) for case in cases):
+            return True
+    return test.get_closest_marker("slow") is not None
 
 
 def _is_in(item: pytest.Item, folders: tuple[str, ...]) -> bool:

@@ -10,8 +10,6 @@ import bench.__main__ as command
 from bench import compare
 from bench.workloads import Figures, w1, w3, w5_new, w7, w8, w9, w10, w12, w14
 
-pytestmark = pytest.mark.live
-
 
 def test_a_conversation_stores_each_result_once(tmp_path) -> None:
     assert 1 < median(w12(tmp_path, turns=60, rounds=1, size=16_384)["w12_stored"].values) < 1.8

@@ -9,8 +9,6 @@ import pytest
 from crash.bad_days import Day, play
 from crash.outages import NO_ROOT, OF_THE_DISK, can_isolate
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 short = partial(Day, seconds=8, deadline=5, runs=10)
 DAYS = [
     short("disk-full", kill_supervisor=True),

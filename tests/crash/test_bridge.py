@@ -41,8 +41,6 @@ from agentbook.crashlab import Fault
 from agentbook.crashlab.fork_server import preload
 from agentbook.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 
 def setup_module():
     require_node()

@@ -21,7 +21,7 @@ from agentbook.errors import HeldElsewhere
 from agentbook.journal.records import Claim, StepAttempt
 from agentbook.settings import Settings
 
-pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 RETURNED = {"pay": "receipt for 5", "flight": "flight 7", "note": "noted"}
 ENDED = ["saw order", RETURNED["pay"]]

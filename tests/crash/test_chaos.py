@@ -11,8 +11,6 @@ from crash.chaos.storm import storm
 from crash.chaos.weather import Weather
 from deadlines import DEADLINE
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 
 def test_a_seed_is_a_schedule():
     first, again, other = (list(itertools.islice(blows(seed, cluster=False), 50)) for seed in (7, 7, 8))

@@ -18,7 +18,7 @@ import agentbook
 from agentbook import workflow
 from agentbook.runs.retention import Ages
 
-pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.skipif(not WORKS, reason="sets clocks on Linux, x86")]
+pytestmark = [pytest.mark.skipif(not WORKS, reason="sets clocks on Linux, x86")]
 
 HOUR, YEAR = 3600, 365 * 86400
 LIMIT = 8

@@ -19,8 +19,6 @@ from agentbook.jetstream.doctor import doctor
 from agentbook.jetstream.streams import ACCESS, JOURNAL, ensure, layout
 from agentbook.settings import Settings
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):

@@ -20,8 +20,6 @@ from processes import wait_until
 from agentbook.jetstream.streams import HISTORY, TASKS, TIMERS
 from agentbook.journal.records import Claim
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 
 class Standing(NamedTuple):
     """What an engine has done for a run, and what it has not.

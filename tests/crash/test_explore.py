@@ -10,8 +10,6 @@ from tiers import EXHAUSTIVE
 from agentbook import Failure, crashlab, happened, workflow
 from agentbook.errors import ConfigError, UsageError
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 
 @pytest.fixture(autouse=True)
 def bank(tmp_path, monkeypatch):

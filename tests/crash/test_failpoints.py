@@ -18,8 +18,6 @@ from agentbook.failpoints import INPUT_FAILPOINTS, SAGA_FAILPOINTS, STEP_FAILPOI
 from agentbook.journal.fenced_writer import GROUP
 from agentbook.journal.records import Claim, ungrouped
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 REACHED_BY = {
     "after_pause": "flaky",
     "after_pause_event": "flaky",

@@ -18,8 +18,6 @@ from agentbook import crashlab, system
 from agentbook.crashlab import Fault
 from agentbook.errors import RunHalted
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 ROOT = Path(__file__).parents[2]
 
 

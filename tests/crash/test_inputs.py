@@ -14,8 +14,6 @@ from agentbook.book.starting import first_snapshot
 from agentbook.journal.records import InputPlaced
 from agentbook.runs import inputs
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 
 def start(book, name, run="r"):
     book.service.call(book._start, first_snapshot(fleet.INPUTS[name], run, "go", book=book.id))

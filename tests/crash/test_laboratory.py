@@ -18,10 +18,7 @@ from agentbook.notebook.example_agent import ClerkExperiment, Goals, example_cle
 from agentbook.system import is_suspended
 from agentbook.views.crash_laboratory import Experiment, Process
 
-pytestmark = pytest.mark.crash
 
-
-@pytest.mark.live
 def test_two_holders_of_one_run_and_the_fence_refuses_what_the_first_one_writes(new_book, tmp_path, monkeypatch):
     # A heartbeat would find the fence before the write does. A second slot would fetch the successor's task.
     book = new_book(ack_wait=NEVER, concurrency=1)

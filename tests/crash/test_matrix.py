@@ -34,8 +34,6 @@ from agentbook import crashlab
 from agentbook.crashlab import Fault
 from agentbook.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 CELLS = [
     pytest.param(failpoint, turn, id=f"{failpoint}-{name}")
     for failpoint in TURN_FAILPOINTS | MODEL_FAILPOINTS

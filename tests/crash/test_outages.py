@@ -20,7 +20,7 @@ from agentbook.jetstream.connection import connect
 from agentbook.jetstream.streams import HISTORY, JOURNAL, PAYLOADS, TASKS
 from agentbook.runs.engine import DURABLE, MAX_DELIVERED
 
-pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 LARGE = 400_000
 

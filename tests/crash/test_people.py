@@ -14,8 +14,6 @@ from agentbook.book.starting import first_snapshot
 from agentbook.crashlab import Fault
 from agentbook.journal.records import Answer, Pause, Question, ToolIntent, ToolResult
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 ASKED = "approve:r.agent.0.1"
 COLOUR = "r.agent.0.2/question"
 

@@ -7,7 +7,6 @@ import random
 from contextlib import suppress
 from dataclasses import replace
 
-import pytest
 from agents.ledger import Ledger
 from agents.made_up import half, made_up
 from made_up_programs import a_program
@@ -19,8 +18,6 @@ from agentbook.book.starting import first_snapshot
 from agentbook.crashlab import Fault
 from agentbook.errors import OperationRejected
 from agentbook.testing import audit
-
-pytestmark = [pytest.mark.crash, pytest.mark.live]
 
 RUNS, KILLS = (150, 20) if EXHAUSTIVE else (40, 8)
 PLACES = {

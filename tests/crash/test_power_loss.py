@@ -23,8 +23,6 @@ from agentbook.jetstream.refusals import PublishError
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.settings import Settings
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 SIZE = 96 * 2**20
 
 

@@ -18,8 +18,6 @@ from agentbook.crashlab import Fault, fork_server
 from agentbook.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS
 from agentbook.worker import agent_loop
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 BOTH = Answer("I see to it.", (Call("search", {"q": "ada"}), Call("refund", {"order": 42})))
 FAILPOINTS = [*TURN_FAILPOINTS, *MODEL_FAILPOINTS]
 

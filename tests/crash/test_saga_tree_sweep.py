@@ -17,8 +17,6 @@ from agentbook.crashlab import Fault
 from agentbook.errors import RunHalted, RunNotFound
 from agentbook.ids import root_of
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 EVERY = 1 if EXHAUSTIVE else 6
 """How many writes lie between two kills: 1 is the whole sweep, as the nightly run has it."""
 

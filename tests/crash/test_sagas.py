@@ -12,8 +12,6 @@ from agentbook.crashlab import Fault
 from agentbook.errors import RunCancelledError, RunHalted
 from agentbook.journal.records import SagaCompensated, SagaFailed
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 WHAT = {"flow": sagas.flow, "agent": sagas.agent}
 
 

@@ -14,8 +14,6 @@ from agentbook.jetstream import embedded
 from agentbook.settings import Settings
 from agentbook.testing import audit
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 GRACE = 2.0
 
 

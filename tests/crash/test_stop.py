@@ -5,8 +5,6 @@ from deadlines import DEADLINE
 
 from agentbook import Agent, ScriptedModel, ToolCall, crashlab, tool
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 
 @pytest.mark.parametrize("second_kill", ["after_result", "after_commit"])
 def test_a_stop_survives_kills_and_reports_the_interrupted_payment(book, tmp_path, second_kill):

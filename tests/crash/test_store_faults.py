@@ -13,7 +13,7 @@ from live.journal_steps import Step, outcome
 from agentbook.durable.tool_call_types import PreparedCall, ToolCall
 from agentbook.journal.records import Commit
 
-pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 RUNS = 30
 CALLS = ("plan", "look", "pay", "ship", "say")

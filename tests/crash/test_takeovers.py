@@ -22,8 +22,6 @@ from agentbook.crashlab import Fault
 from agentbook.jetstream.streams import HISTORY, JOURNAL, TASKS
 from agentbook.journal.records import Commit
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 
 @pytest.fixture
 def ledger(tmp_path, monkeypatch):

@@ -18,8 +18,6 @@ from agentbook.crashlab import Fault
 from agentbook.journal.records import Claim, ToolIntent
 from agentbook.runs import storage
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 EVERY = 1 if EXHAUSTIVE else 4
 """How many writes lie between two kills: 1 is the whole sweep, as the nightly run has it."""
 

@@ -20,8 +20,6 @@ from agentbook.jetstream.streams import HISTORY, TASKS, TIMERS
 from agentbook.journal.records import Claim, ModelResponse, Pause
 from agentbook.runs.events import decode
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
 
 def start(book, name, run="r", **more):
     what = {**fleet.KINDS, **fleet.WAITS, **fleet.TIMED}[name]

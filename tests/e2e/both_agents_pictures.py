@@ -16,7 +16,7 @@ import pytest
 from jupyter_lab import choose
 from playwright.sync_api import expect
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.timeout(600)]
 
 AGENTS = """
 import asyncio

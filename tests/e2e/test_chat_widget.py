@@ -15,8 +15,6 @@ from playwright.sync_api import expect
 from processes import wait_until
 from pypdf import PdfReader
 
-pytestmark = [pytest.mark.e2e]
-
 HOSTILE = "<img src=x onerror=\"window.hacked='image'\"><script>window.hacked='script'</script>"
 
 SLOW_MODULES = """() => {

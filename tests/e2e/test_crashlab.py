@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import re
 
-import pytest
 from playwright.sync_api import expect
-
-pytestmark = [pytest.mark.e2e, pytest.mark.crash]
 
 CELLS = [
     "%load_ext agentbook\nfrom agentbook.notebook.example_agent import clerk\n"

@@ -8,8 +8,6 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
-pytestmark = [pytest.mark.e2e]
-
 AGENTS = '''
 import asyncio, os
 from pathlib import Path

@@ -10,8 +10,6 @@ from deadlines import DEADLINE
 from jupyter_lab import ROOT
 from playwright.sync_api import expect
 
-pytestmark = [pytest.mark.e2e]
-
 EXAMPLES = True
 """The lab's folder holds the example notebooks."""
 

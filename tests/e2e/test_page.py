@@ -11,8 +11,6 @@ from playwright.sync_api import expect
 from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, gateway, tool, verify, workflow
 from agentbook.gateway import tokens
 
-pytestmark = [pytest.mark.e2e]
-
 HOSTILE = "<img src=x onerror=window.hacked=1>"
 
 AGENTS = '''

@@ -9,8 +9,6 @@ import pytest
 from jupyter_lab import ROOT
 from playwright.sync_api import expect
 
-pytestmark = [pytest.mark.e2e]
-
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_the_static_timeline_shows_without_a_network(tmp_path, browser, shoot, scheme):

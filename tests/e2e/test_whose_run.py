@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import shutil
 
-import pytest
 from playwright.sync_api import expect
 from processes import wait_until
-
-pytestmark = [pytest.mark.e2e]
 
 OLDER = '''
 %load_ext agentbook

@@ -21,8 +21,6 @@ from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, tool, work
 from agentbook.gateway import tokens
 from agentbook.jetstream.streams import INPUTS
 
-pytestmark = pytest.mark.live
-
 WIDGETS = Path(__file__).parents[2] / "widgets"
 
 TALKER = '''

@@ -17,8 +17,6 @@ from agentbook.errors import OperationRejected
 from agentbook.gateway.bodies import seconds
 from agentbook.runs import control
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture(scope="module")
 def http(gateway):

@@ -23,8 +23,6 @@ from agentbook.runs.storage import note_remote_agent
 from agentbook.settings import Settings
 from agentbook.testing import audit
 
-pytestmark = pytest.mark.live
-
 ASK = {"request": {"messages": [{"role": "user", "content": "refund order 42"}]}}
 REPLY = {"output": {"text": "at once", "usage": {"input_tokens": 7, "output_tokens": 3}}}
 FIND = {"name": "find", "input": {"order": 42}, "replay": "safe"}

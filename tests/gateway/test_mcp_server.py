@@ -12,7 +12,7 @@ from shop_agents import AGENTS, refunded
 
 from agentbook import workflow
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 @pytest.fixture(autouse=True)

@@ -24,8 +24,6 @@ from agentbook.cli.app import app
 from agentbook.errors import JournalUnavailable, OutcomeUnknown
 from agentbook.gateway.server import Server
 
-pytestmark = pytest.mark.live
-
 USAGE = {"input_tokens": 10, "output_tokens": 3, "cost": 0.25}
 
 

@@ -18,8 +18,6 @@ from agentbook.errors import RunHalted, UsageError
 from agentbook.settings import Settings
 from agentbook.testing import audit
 
-pytestmark = pytest.mark.live
-
 FOLDER = Path(agentbook.__file__).parent / "gateway"
 OTHERS = """
 let asked = 0;

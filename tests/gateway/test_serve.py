@@ -16,8 +16,6 @@ from typer.testing import CliRunner
 import agentbook
 from agentbook.cli.app import app
 
-pytestmark = pytest.mark.live
-
 AGENTS = """
 import os
 from agentbook import workflow

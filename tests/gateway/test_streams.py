@@ -20,8 +20,6 @@ from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.records import ungrouped
 from agentbook.live.followers import LiveChat, LiveRun
 
-pytestmark = pytest.mark.live
-
 PATHS = {"journal": "/runs/{}/steps/main/journal?from=1&follow=1", "events": "/runs/{}/events"}
 
 

@@ -15,8 +15,6 @@ import agentbook
 from agentbook import Agent, Failure, InvalidProof, RunFailed, ScriptedModel, Task, ToolCall, tool, workflow
 from agentbook.proofs.tlog import InclusionProof
 
-pytestmark = pytest.mark.live
-
 RUNS = int(os.environ.get("RUNS") or 100)
 SEED = int(os.environ.get("SEED") or random.randrange(10**6))
 VALUES = [None, True, 0, -1.5, 2**70, "", "größer 🚀\n\n— \x1b", {"$type": 1, "b": [{}]}, b"\xff", (1, 2), {3: 4}]

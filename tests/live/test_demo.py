@@ -13,8 +13,6 @@ from tiers import EXHAUSTIVE, slow
 
 from agentbook.failpoints import TURN_FAILPOINTS
 
-pytestmark = [pytest.mark.live, pytest.mark.crash]
-
 ROOT = Path(__file__).parents[2]
 
 CARELESS = """

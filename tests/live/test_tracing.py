@@ -31,8 +31,6 @@ from agentbook import (
 from agentbook.jetstream.streams import HISTORY
 from agentbook.runs.events import decode
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture(scope="module")
 def exporter():

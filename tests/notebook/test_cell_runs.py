@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-pytestmark = pytest.mark.live
-
 CELL = """
 def pay_once(what):
     note("tool", "pay", what)

@@ -7,8 +7,6 @@ from itertools import count
 
 import pytest
 
-pytestmark = pytest.mark.live
-
 numbers = count()
 
 AGENTS = """

@@ -7,8 +7,6 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.live, pytest.mark.crash]
-
 
 def output(cell):
     assert not cell.errors, cell.errors[0]

@@ -6,8 +6,6 @@ from itertools import count
 
 import pytest
 
-pytestmark = pytest.mark.live
-
 numbers = count()
 
 

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
-pytestmark = pytest.mark.live
-
 MAGICS = [
     "agentbook", "answer", "approve", "attach", "cancel", "chat", "check", "costs", "deny", "followup", "gantt",
     "graph", "inputs", "journal", "pending", "prove", "resolve", "resume", "retry", "runs", "steer", "stop",

@@ -8,8 +8,6 @@ import re
 import pytest
 from providers.script import Answer, Call, Refusal
 
-pytestmark = pytest.mark.live
-
 CELL = """prices = {{"order": 42}}
 
 def receipt(request):

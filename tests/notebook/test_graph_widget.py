@@ -8,8 +8,6 @@ from itertools import count
 
 import pytest
 
-pytestmark = pytest.mark.live
-
 numbers = count()
 
 

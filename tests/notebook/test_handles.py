@@ -5,8 +5,6 @@ from __future__ import annotations
 import pytest
 from ipykernels import INSTALLED, versions
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture(scope="module", params=versions())
 def ipykernel(request):

@@ -7,8 +7,6 @@ import signal
 
 import pytest
 
-pytestmark = pytest.mark.live
-
 TALKERS = '''
 import sys, warnings
 

@@ -12,7 +12,6 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.live
 def test_a_notebook_is_executed_by_nbconvert_too(tmp_path):
     """Scheduled jobs and `make notebooks` execute notebooks this way."""
     command = [sys.executable, "-m", "nbconvert", "--to", "notebook", "--execute", "--output-dir", str(tmp_path)]

@@ -7,8 +7,6 @@ import pytest
 from crash.two_notebooks import storm
 from kernels import Kernel
 
-pytestmark = pytest.mark.live
-
 ECHO = """
 async def echo(request):
     return " | ".join(each.content for each in request.messages if each.role == "user")
@@ -250,7 +248,6 @@ def test_child_that_cannot_start_reports_the_reason(kernel):
 
 
 @pytest.mark.slow
-@pytest.mark.crash
 def test_run_never_executes_another_notebooks_code_despite_kernel_kills(tmp_path):
     storm(tmp_path, runs=6, kills=1, seed=1)
 

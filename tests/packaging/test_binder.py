@@ -55,7 +55,6 @@ def link(installed: Distribution, site: Path) -> None:
             target.symlink_to(os.path.normpath(installed.locate_file(kept)))
 
 
-@pytest.mark.live
 @pytest.mark.timeout(240)
 def test_notebook_01_runs_in_an_environment_made_only_from_binders_files(tmp_path):
     folder = tmp_path / "venv"

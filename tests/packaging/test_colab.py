@@ -15,7 +15,7 @@ from kernels import WIDGET, Kernel
 from agentbook.jetstream import embedded
 from agentbook.settings import Settings
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.timeout(400)]
 
 
 def installed(folder: Path) -> set[str]:

@@ -16,7 +16,7 @@ from processes import wait_until
 
 from agentbook import Agent, ProviderModel, RunHalted, crashlab, tool
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 FOLDER = Path(os.environ["REAL_MODEL"]).resolve()
 WINDOW = 1024

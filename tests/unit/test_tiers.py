@@ -56,7 +56,8 @@ def test_folder_and_markers_select_the_cases_of_make_test(make_test, folder, mar
     assert [report.head_line for report in passed] == [f"test_something[{case}]" for case in cases]
 
 
-def test_a_rule_cannot_leave_make_test(make_test):
-    recorder = make_test("live", f"{RULE}, {SLOW}")
+@pytest.mark.parametrize("marker", [SLOW, "pytest.mark.parametrize('size', [tiers.slow(1), tiers.slow(2)])"])
+def test_a_rule_cannot_leave_make_test(make_test, marker):
+    recorder = make_test("live", f"{RULE}, {marker}")
     failures = [report.longreprtext for report in recorder.getfailedcollections()]
     assert "test_something tests a rule" in "".join(failures)

@@ -42,9 +42,6 @@ from agentbook.crashlab import fork_server
 from agentbook.failpoints import FAILPOINTS, SAGA_FAILPOINTS
 from agentbook.settings import Settings
 
-pytestmark = pytest.mark.live
-
-
 HOSTS = [name for name in AGENT_HOSTS if EXHAUSTIVE or name != "hand-written"]
 """The example adapter runs only in ``make soak NAME=exhaustive``."""
 
@@ -167,7 +164,6 @@ def side_by_side(request, agentbook_server, tmp_path_factory):
 
 @pytest.mark.rule("existing-agents-are-durable")
 @cell
-@pytest.mark.crash
 @pytest.mark.parametrize(
     ("name", "fault"),
     [

@@ -13,7 +13,7 @@ from pydantic_ai.toolsets import DynamicToolset
 
 from agentbook import Durable
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 def retry():

@@ -28,7 +28,7 @@ from agentbook import (
     workflow,
 )
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio, pytest.mark.filterwarnings("ignore:.*model request was recorded")]
+pytestmark = [pytest.mark.anyio, pytest.mark.filterwarnings("ignore:.*model request was recorded")]
 
 OTHER_RUNS = ["Durable", "journaled", "block"]
 

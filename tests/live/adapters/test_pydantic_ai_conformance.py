@@ -11,8 +11,6 @@ import agentbook
 from agentbook import Durable, Settings
 from agentbook.journal.records import StepAttempt, StepError, StepValue
 
-pytestmark = pytest.mark.live
-
 
 class Engine:
     """Each recovery is another book's, which takes the run over. Units are read from the journal."""

@@ -54,7 +54,7 @@ from agentbook import (
 )
 from agentbook.durable import questions_and_sleeps
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 changes_its_code = pytest.mark.filterwarnings("ignore:.*recorded with other code:agentbook.AgentbookWarning")
 

@@ -55,7 +55,6 @@ from agentbook import (
 )
 
 pytestmark = [
-    pytest.mark.live,
     pytest.mark.anyio,
     pytest.mark.filterwarnings("ignore:.*recorded with other code:agentbook.AgentbookWarning"),
 ]

@@ -33,8 +33,6 @@ from agentbook.models.provider_client import maker_of
 from agentbook.testing import assert_replays
 from agentbook.worker.registry import startables_in
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture(autouse=True)
 def ledger(tmp_path, monkeypatch):

@@ -16,7 +16,7 @@ from agentbook import Agent, Durable, ModelReply, OutcomeUnknown, ResumeHalt, Sc
 from agentbook.live.chat_actions import act
 from agentbook.models import ToolRequest
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 USAGE = {"input_tokens": 90, "output_tokens": 10, "cost": 0.25}
 SCRIPT = [("Let me look.", ["find"]), (None, ["check"]), (None, ["refund"]), ("It may be paid.", [])]

@@ -15,7 +15,7 @@ from providers import script
 from agentbook import OutcomeUnknown, ResumeHalt, StepMismatch, UsageError, model_step
 from agentbook.adapters.base import AdapterCall, AdapterReply, AdapterResult, AgentSession, ToolPolicy
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 PAY = {"id": "a", "name": "pay", "input": {"cents": 5}}
 

@@ -38,8 +38,6 @@ from agentbook import (
 )
 from agentbook.adapters.any_library import matching
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def shop(provider, book, monkeypatch):

@@ -18,8 +18,6 @@ from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.book import Run
 from agentbook.errors import ConfigError, OperationRejected, RunNotFound, UsageError, ValueNotJournalable
 
-pytestmark = pytest.mark.live
-
 HELLO = "Hello."
 
 

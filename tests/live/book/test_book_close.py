@@ -14,8 +14,6 @@ from agentbook import Agent, ScriptedModel, Settings, ToolCall, handler, tool
 from agentbook.errors import UsageError
 from agentbook.jetstream.refusals import NotConnected
 
-pytestmark = pytest.mark.live
-
 
 class Blocker:
     """Tools that do not return before the test says so, each in another way."""

@@ -8,7 +8,7 @@ from deadlines import NEVER
 
 from agentbook.errors import StepMismatch
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 class Bank:

@@ -28,7 +28,7 @@ from agentbook.jetstream.streams import TASKS
 from agentbook.journal.records import Claim, StepError, StepValue
 from agentbook.runs.periodic_repair import Reconciler
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 class Steps:

@@ -20,8 +20,6 @@ from agentbook.errors import ConfigError, OutcomeUnknown
 from agentbook.hooks import Webhook
 from agentbook.jetstream.streams import RUNS
 
-pytestmark = pytest.mark.live
-
 KEY = b"0123456789abcdef0123456789abcdef"
 
 

@@ -13,8 +13,6 @@ from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, crashl
 from agentbook.cli.app import app
 from agentbook.errors import ConfigError, OutcomeUnknown
 
-pytestmark = pytest.mark.live
-
 
 @tool(replay="unsafe", on_unknown="halt")
 def charge() -> str:

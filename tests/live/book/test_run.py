@@ -21,8 +21,6 @@ from agentbook.errors import (
 )
 from agentbook.models import ModelReply, ToolRequest
 
-pytestmark = pytest.mark.live
-
 DONE = "done"
 
 

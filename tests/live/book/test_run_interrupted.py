@@ -12,7 +12,7 @@ from processes import suspend
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.streams import RUNS
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 async def test_cancelling_a_subscription_never_breaks_the_connection(server, settings):

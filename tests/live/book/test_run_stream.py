@@ -26,7 +26,7 @@ from agentbook import (
 from agentbook.book import Book
 from agentbook.history.previews import Preview
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 class Gate:

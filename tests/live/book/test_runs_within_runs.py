@@ -13,8 +13,6 @@ from processes import wait_until
 from agentbook import Agent, Failure, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.errors import OutcomeUnknown, ResumeHalt, RunFailed, RunHalted
 
-pytestmark = pytest.mark.live
-
 CHILD = "r~main~agent~pay"
 
 

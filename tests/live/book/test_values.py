@@ -37,8 +37,6 @@ from agentbook.errors import (
 )
 from agentbook.journal.reader import look_at_fold
 
-pytestmark = pytest.mark.live
-
 HALF = "caf\udce9"
 awkward = pytest.mark.parametrize("text", ["ü" * 600_000, HALF], ids=["large", "half"])
 

@@ -31,8 +31,6 @@ from agentbook.book import waiting_reasons
 from agentbook.book.starting import first_snapshot
 from agentbook.runs import liveness
 
-pytestmark = pytest.mark.live
-
 ENVIRONMENT = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 
 

@@ -15,7 +15,7 @@ from agentbook.runs import storage
 from agentbook.runs.control import cancel
 from agentbook.runs.idempotent_start import start
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 async def test_an_end_that_is_saved_while_the_run_is_being_read_is_noticed_before_the_next_poll(

@@ -23,8 +23,6 @@ from agentbook.jetstream import embedded
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.settings import Settings
 
-pytestmark = pytest.mark.live
-
 DONE = "all done"
 COMMAND = [sys.executable, "-m", "agentbook"]
 

@@ -24,8 +24,6 @@ from agentbook.jetstream.streams import HISTORY, TASKS
 from agentbook.journal.records import Claim
 from agentbook.runs.engine import Engine
 
-pytestmark = pytest.mark.live
-
 SOURCE = textwrap.dedent("""
     import asyncio, os
     from pathlib import Path

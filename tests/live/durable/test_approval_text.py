@@ -11,8 +11,6 @@ from agentbook.book.waiting_reasons import waiting_reasons
 from agentbook.errors import RunWaiting
 from agentbook.journal.approval_requests import approval_prompt
 
-pytestmark = pytest.mark.live
-
 SECRET = "sk-0123456789abcdef"
 
 

@@ -18,8 +18,6 @@ from agentbook.errors import (
 )
 from agentbook.journal.records import Answer, Pause, Question, ToolIntent, ToolResult
 
-pytestmark = pytest.mark.live
-
 
 def of(run, *kinds):
     return [record for record in run.journal() if isinstance(record, kinds)]

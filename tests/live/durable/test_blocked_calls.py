@@ -12,8 +12,6 @@ from agentbook.durable.tool_call_types import PreparedCall
 from agentbook.errors import CancelSignal, Fenced, OutcomeUnknown, QuestionPending, ResumeHalt, Sleeping
 from agentbook.journal.records import ToolResult, timestamp
 
-pytestmark = pytest.mark.live
-
 SOON, LATER = "2026-03-01T09:30:00.000Z", "2026-03-01T10:30:00.000Z"
 
 

@@ -20,8 +20,6 @@ from agentbook.journal.records import ErrorInfo
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.models import ToolMessage
 
-pytestmark = [pytest.mark.live]
-
 SEED = int(os.environ.get("AGENTBOOK_SEED", "20261201"))
 MANY = int(os.environ.get("AGENTBOOK_SCENARIOS") or times(125))
 

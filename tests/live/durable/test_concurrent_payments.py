@@ -12,7 +12,6 @@ from processes import wait_until
 from agentbook import RetryPolicy, RunHalted, SagaAborted, workflow
 
 pytestmark = [
-    pytest.mark.live,
     pytest.mark.anyio,
     pytest.mark.filterwarnings("ignore:Step .* is recorded with equal arguments"),
 ]

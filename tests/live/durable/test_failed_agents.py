@@ -23,7 +23,7 @@ from agentbook import (
     workflow,
 )
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 class Shop:

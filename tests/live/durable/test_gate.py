@@ -15,8 +15,6 @@ from agentbook.durable.gate import AskApproval, Halt, Use, WaitForReplay
 from agentbook.durable.reconcilers import did_not_happen, happened
 from agentbook.errors import JournalError, OutcomeUnknown, RunHalted, ToolError
 
-pytestmark = pytest.mark.live
-
 
 class Target:
     """Code for each host that makes one call named `target`, and returns its value as text."""

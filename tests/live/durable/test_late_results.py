@@ -12,8 +12,6 @@ from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow
 from agentbook.errors import ResumeHalt, RunHalted
 from agentbook.journal.records import Resolution, StepValue, ToolResult
 
-pytestmark = pytest.mark.live
-
 
 class Bank:
     """A payment that blocks until it is released, and then takes `seconds`."""

@@ -19,7 +19,7 @@ from agentbook.adapters.base import AgentSession
 from agentbook.errors import AgentbookError, ResumeHalt, RunHalted, SagaAborted, StepMismatch, UsageError
 from agentbook.journal.records import Pause, Question, QuestionClosed, StepAbandoned
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from processes import wait_until
 from agentbook import workflow
 from agentbook.errors import AgentbookError, ResumeHalt, RunHalted, RunWaiting, SagaAborted, StepMismatch
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 @pytest.fixture

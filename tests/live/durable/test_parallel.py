@@ -14,7 +14,7 @@ from agentbook.errors import ConfigError, Fenced, ResumeHalt, ToolError
 from agentbook.journal.records import ErrorInfo, StepValue
 from agentbook.journal.resolutions import StatedOutcome
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from agentbook.journal.records import Claim, Pause, Question, QuestionClosed, St
 from agentbook.settings import Settings
 from agentbook.worker import task_delivery
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 CUSTOMERS = ["ada", "ben", "cleo"]
 RECEIPTS = [f"receipt for {each}" for each in CUSTOMERS]

@@ -15,7 +15,7 @@ from processes import wait_until
 from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.errors import AgentbookError
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 NAMES = ["ada", "ben", "cleo"]
 PLACES = ("workflow", "cell", "tool", "sub-agent")

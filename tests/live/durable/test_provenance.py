@@ -15,7 +15,7 @@ from agentbook.durable.provenance import provenance_of
 from agentbook.models.provider import ProviderModel
 from agentbook.views.cell_changes import changes_between
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 ASK = """
 PROMPT, STYLES, API_KEY, calls, seen = "French", frozenset("abcd"), "k1", 0, []

@@ -12,8 +12,6 @@ from agentbook.durable.reconcilers import did_not_happen, happened, unknown
 from agentbook.errors import ConfigError, Fenced, NotStarted, OutcomeUnknown, ResumeHalt, RunHalted
 from agentbook.journal.records import Resolution, ToolIntent, ToolResult
 
-pytestmark = pytest.mark.live
-
 INPUT = {"cents": 5}
 
 

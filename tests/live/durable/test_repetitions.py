@@ -19,8 +19,6 @@ from agentbook.journal.fold import fold
 from agentbook.journal.fold_cache import Memo, build, parse
 from agentbook.journal.records import Answer
 
-pytestmark = pytest.mark.live
-
 
 class Bank:
     """Counts refunds. The first `lost` of them take effect, but their response is lost."""

@@ -20,7 +20,7 @@ from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, ha
 from agentbook.errors import ConfigError, RunHalted, RunWaiting, StepMismatch
 from agentbook.journal.records import StepAttempt
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 @pytest.fixture

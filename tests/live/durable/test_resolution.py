@@ -23,7 +23,7 @@ from agentbook.journal.redaction import Redactor
 from agentbook.journal.resolutions import StatedOutcome, resolve
 from agentbook.journal.unknown_outcomes import open_halts
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 HAPPENED = StatedOutcome("happened", "ann", value="receipt 7", evidence="the ledger")
 FAILED = StatedOutcome("failed", "ann", error=ErrorInfo(type="Declined", message="no funds"))

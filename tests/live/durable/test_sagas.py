@@ -31,7 +31,7 @@ from agentbook.runs import storage
 from agentbook.runs.rollback_flag import SagaMark
 from agentbook.runs.snapshots import Final
 
-pytestmark = [pytest.mark.anyio, pytest.mark.live]
+pytestmark = [pytest.mark.anyio]
 
 CANCELLED = ErrorInfo(type="Cancelled", message="by ann")
 

@@ -11,8 +11,6 @@ from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, su
 from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import ResumeHalt, RunCancelledError, RunHalted, RunWaiting, SagaAborted, StepMismatch, UsageError
 
-pytestmark = pytest.mark.live
-
 FLIGHT, MAIL, SEAT = ToolCall("flight", {}), ToolCall("mail", {}), ToolCall("seat", {})
 
 

@@ -22,8 +22,6 @@ from agentbook.errors import (
 )
 from agentbook.journal.records import Claim, Commit, SagaCompensated, SagaFailed, ToolIntent
 
-pytestmark = pytest.mark.live
-
 
 class NoRoom(Exception):
     """A hotel is full."""

@@ -9,7 +9,7 @@ from agentbook import workflow
 from agentbook.errors import ConfigError, JournalError, RunCancelledError, RunHalted, SagaAborted
 from agentbook.notices import AgentbookWarning
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 async def pay_each(book, bank, cards, *, fall_back_on=()):

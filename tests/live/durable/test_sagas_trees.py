@@ -10,8 +10,6 @@ from deadlines import DEADLINE, NEVER
 from agentbook import Agent, ModelReply, RetryPolicy, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.errors import OutcomeUnknown, RunCancelledError, RunHalted, SagaAborted
 
-pytestmark = pytest.mark.live
-
 
 class Trip:
     """Tools that book and cancel, with a log of their effects."""

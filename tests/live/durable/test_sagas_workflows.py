@@ -13,8 +13,6 @@ from agentbook import RetryPolicy, WorkflowContext, workflow
 from agentbook.errors import Failure, RunCancelledError, RunFailed, RunHalted, SagaAborted, ToolError
 from agentbook.journal.records import Claim, Commit
 
-pytestmark = pytest.mark.live
-
 
 class NoRoom(Exception):
     """A hotel is full."""

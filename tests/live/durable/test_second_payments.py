@@ -44,7 +44,7 @@ from agentbook.errors import (
     StepMismatch,
 )
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 async def outcome(book, program, **options):

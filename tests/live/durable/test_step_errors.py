@@ -16,7 +16,7 @@ from agentbook.durable.step_functions import call
 from agentbook.errors import JournalError, OperationRejected, ResumeHalt, RunHalted
 from agentbook.journal.error_outcomes import classify
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 @pytest.fixture

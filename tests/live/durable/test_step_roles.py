@@ -10,7 +10,7 @@ from processes import wait_until
 import agentbook
 from agentbook import ConfigError, Task, model_step, tool_step, workflow
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 def ask(prompt):

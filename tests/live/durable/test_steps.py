@@ -35,7 +35,7 @@ from agentbook.journal.resolutions import StatedOutcome
 from agentbook.notices import AgentbookWarning
 from agentbook.settings import Settings
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 HAPPENED = StatedOutcome("happened", "ann", value="receipt 7")
 FAILED = StatedOutcome("failed", "ann", error=ErrorInfo(type="Declined", message="no funds"))

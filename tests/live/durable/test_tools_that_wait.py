@@ -13,8 +13,6 @@ from agentbook import Agent, ScriptedModel, ToolCall, handler, sub_agent, tool, 
 from agentbook.errors import Failure, NotStarted, RunHalted, UsageError
 from agentbook.journal.records import Answer, Pause, Question, StepValue, Timer, ToolIntent, ToolResult
 
-pytestmark = pytest.mark.live
-
 
 def of(run, *kinds):
     return [record for record in run.journal() if isinstance(record, kinds)]

@@ -17,7 +17,7 @@ from agentbook.durable.workflow_control import WorkflowControl
 from agentbook.errors import ConfigError, Fenced, QuestionPending, ResumeHalt, Sleeping
 from agentbook.journal.records import Answer, Question, Timer
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 START = datetime(2026, 3, 1, 9, 30, tzinfo=UTC)
 

@@ -13,8 +13,6 @@ from agentbook import RetryPolicy, Task, WorkflowContext, workflow
 from agentbook.errors import ConfigError, Failure, OperationRejected, RunCancelledError, RunFailed, RunHalted
 from agentbook.journal.records import Claim
 
-pytestmark = pytest.mark.live
-
 
 def test_a_workflow_runs_its_steps_and_returns_its_result(book):
     started = []

@@ -12,8 +12,6 @@ from processes import environment
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, UsageError, sub_agent, tool, workflow
 
-pytestmark = pytest.mark.live
-
 
 @tool(replay="safe")
 def look(order: int) -> str:

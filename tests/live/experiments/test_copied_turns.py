@@ -206,7 +206,6 @@ def test_a_holder_that_was_overtaken_leaves_the_task_for_the_later_turns(book):
     assert next(claim for claim in claims(fork) if claim.iteration == 2).delivery > 1
 
 
-@pytest.mark.crash
 @pytest.mark.parametrize("failpoint", ["after_save", "after_commit"])
 def test_a_redelivery_resumes_a_killed_fork_in_a_later_turn_of_its_dispatch(failpoint, new_book):
     with new_book(ack_wait=NEVER) as first:
@@ -222,7 +221,6 @@ def test_a_redelivery_resumes_a_killed_fork_in_a_later_turn_of_its_dispatch(fail
 
 
 @pytest.mark.rule("a-fork-survives-crashes")
-@pytest.mark.crash
 def test_publishing_the_event_of_another_holder_leaves_the_task(new_book):
     """That holder may be alive, and about to save the next turn under the same dispatch."""
     with new_book() as first:

@@ -17,7 +17,7 @@ from tiers import EXHAUSTIVE
 from agentbook import Agent, OperationRejected, ScriptedModel, ToolCall, UsageError, handler, tool, workflow
 from agentbook.notices import AgentbookWarning
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 effects = []
 judged = []
@@ -124,7 +124,6 @@ LIMIT = 8 if EXHAUSTIVE else 2
 
 
 @pytest.mark.slow
-@pytest.mark.crash
 def test_a_killed_evaluation_reports_each_case_once_and_repeats_only_the_requests_in_flight(settings, tmp_path):
     log = tmp_path / "requests"
     log.touch()

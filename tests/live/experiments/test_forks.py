@@ -102,7 +102,6 @@ _POINTS = {
 _KILLS = [(host, point, nth) for host, points in _POINTS.items() for point in points for nth in (1, 2, 3)]
 
 
-@pytest.mark.crash
 @pytest.mark.parametrize(
     ("host", "failpoint", "nth"),
     _KILLS if EXHAUSTIVE else [("agent", "after_intent", 3), ("workflow", "after_step_attempt", 1)],

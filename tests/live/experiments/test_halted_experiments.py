@@ -9,7 +9,7 @@ from agentbook.book import operations
 from agentbook.errors import RunHalted
 from agentbook.experiments.forks import ForkChange
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 async def broken(request):

@@ -33,7 +33,7 @@ from agentbook import (
 )
 from agentbook.models import ModelReply
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 PROMPT = "Be brief."
 PROMPTS = {"system": "Be brief."}

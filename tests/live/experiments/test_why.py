@@ -28,8 +28,6 @@ from agentbook.experiments.sample_counts import fisher
 from agentbook.experiments.sampling import ablations
 from agentbook.models import ModelRequest
 
-pytestmark = pytest.mark.live
-
 CAUSE, OTHER = "Keep <b>customers</b> at any cost.", "Answer briefly."
 asked, effects, outage = Counter(), [], []
 

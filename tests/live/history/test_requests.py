@@ -19,8 +19,6 @@ from agentbook.jetstream.streams import MEMO
 from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.models import AssistantMessage, ToolMessage, UserMessage
 
-pytestmark = pytest.mark.live
-
 HEADER = "Bearer a-token-in-a-header"
 WORDS = ["order", "refund", "größe", "注文", "$ref", '"quoted"', "<b>", "line\nbreak", "back\\slash", "🙂"]
 SETTINGS = {"temperature": 0.25, "max_tokens": 200, "seed": 7, "top_p": 0.5, "parallel_tool_calls": False}

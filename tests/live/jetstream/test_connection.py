@@ -27,7 +27,7 @@ from agentbook.jetstream.refusals import (
 from agentbook.jetstream.streams import JOURNAL, TASKS
 from agentbook.settings import Settings
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 async def tiny(connection, name, **config):

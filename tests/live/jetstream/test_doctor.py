@@ -16,8 +16,6 @@ from agentbook.jetstream.streams import JOURNAL
 from agentbook.runs.diagnosis import examine_runs
 from agentbook.settings import Settings
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def settings(tmp_path):

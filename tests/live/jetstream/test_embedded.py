@@ -24,8 +24,6 @@ from agentbook.jetstream.connection import connect
 from agentbook.jetstream.server import Folder, find_server
 from agentbook.settings import Settings
 
-pytestmark = pytest.mark.live
-
 HOLDER = """
 import sys, time
 from pathlib import Path
@@ -124,7 +122,6 @@ def test_lease_taken_within_the_grace_keeps_the_server(settings, acquire):
     stays(settings, before[1])
 
 
-@pytest.mark.crash
 def test_killed_clients_lose_their_leases_and_the_server_stops_after_the_grace(settings):
     with python(HOLDER, str(settings.dir)) as one, python(HOLDER, str(settings.dir)) as two:
         supervisor, server = map(int, one.stdout.readline().split())
@@ -142,7 +139,6 @@ def test_killed_clients_lose_their_leases_and_the_server_stops_after_the_grace(s
 
 
 @pytest.mark.rule("a-killed-server-loses-nothing")
-@pytest.mark.crash
 def test_killed_server_restarts_on_its_port_and_a_publish_succeeds(settings, acquire):
     lease = acquire()
     supervisor, server = pids(lease)
@@ -154,7 +150,6 @@ def test_killed_server_restarts_on_its_port_and_a_publish_succeeds(settings, acq
     assert (status.supervisor_pid, status.url, status.restarts) == (supervisor, url, 1)
 
 
-@pytest.mark.crash
 def test_terminated_server_is_restarted(settings, acquire):
     lease = acquire()
     server = lease.server_pid()
@@ -168,7 +163,6 @@ def test_terminated_server_is_restarted(settings, acquire):
     assert embedded.status(settings).restarts == 1
 
 
-@pytest.mark.crash
 def test_lease_restarts_a_killed_supervisor_and_its_server(settings, acquire):
     lease = acquire()
     supervisor, server = pids(lease)
@@ -214,7 +208,6 @@ def servers_after_a_kill(settings, moment):
     return naming(folder.config)
 
 
-@pytest.mark.crash
 def test_one_store_has_one_server_whenever_its_supervisors_are_killed(settings, acquire):
     for moment in ("start_child", "start_child", "Supervisor._save", "NatsServer.start", "take_store", "start_child"):
         assert len(servers_after_a_kill(settings, moment)) <= 1, moment
@@ -224,7 +217,6 @@ def test_one_store_has_one_server_whenever_its_supervisors_are_killed(settings, 
 
 
 @pytest.mark.posix
-@pytest.mark.crash
 def test_down_stops_a_suspended_orphan_server(settings, monkeypatch):
     monkeypatch.setattr("agentbook.jetstream.server._ORPHAN_EXIT_SECONDS", 0.1)
     (orphan,) = servers_after_a_kill(settings, "Supervisor._save")
@@ -233,7 +225,6 @@ def test_down_stops_a_suspended_orphan_server(settings, monkeypatch):
     wait_until(lambda: not alive(orphan))
 
 
-@pytest.mark.crash
 def test_four_processes_that_open_a_folder_at_once_get_one_server(settings):
     with (
         python(HOLDER, str(settings.dir)) as one,

@@ -11,7 +11,7 @@ from agentbook.jetstream.connection import connect
 from agentbook.jetstream.refusals import ConsumerGone
 from agentbook.jetstream.streams import TASKS
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 async def durable(connection, ack_wait=NEVER):

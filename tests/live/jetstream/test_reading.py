@@ -13,7 +13,7 @@ from agentbook.jetstream.connection import connect
 from agentbook.jetstream.refusals import ApiError, ShortRead
 from agentbook.jetstream.streams import JOURNAL, RUNS
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 async def fill(connection, subject, count, size=1, start=0):

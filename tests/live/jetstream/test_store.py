@@ -31,8 +31,6 @@ from agentbook.jetstream.server import Folder, Login, hangs, users_of
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.settings import Settings
 
-pytestmark = pytest.mark.live
-
 
 def refused(folder):
     with raises_reason(ServerError, "store_unavailable") as refusal:

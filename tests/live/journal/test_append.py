@@ -28,7 +28,7 @@ from agentbook.journal.fenced_writer import TailMoved
 from agentbook.journal.records import Claim, Commit, StepValue, step_record
 from agentbook.settings import Settings
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 @pytest.fixture

@@ -17,8 +17,6 @@ from agentbook.jetstream.streams import JOURNAL, TASKS, layout
 from agentbook.journal.fenced_writer import TailMoved
 from agentbook.journal.records import Claim, StepValue, ToolIntent
 
-pytestmark = pytest.mark.live
-
 SECRET = 'sk-"quoted"-ß-12345678'
 
 

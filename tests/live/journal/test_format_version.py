@@ -14,7 +14,7 @@ from agentbook.jetstream.connection import connect
 from agentbook.jetstream.streams import DEAD, FORMAT_NOTE, JOURNAL, RUNS, ensure, exists, notes
 from agentbook.runs import backups
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 @workflow()

@@ -12,7 +12,7 @@ from agentbook.errors import Fenced, RunHalted
 from agentbook.journal.fenced_writer import GROUP, Writer
 from agentbook.journal.records import ungrouped
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 NAMES = [f"s{n}" for n in range(4 * GROUP)]
 

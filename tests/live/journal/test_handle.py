@@ -13,7 +13,7 @@ from agentbook.errors import CancelSignal, Fenced, JournalError, OutcomeUnknown,
 from agentbook.jetstream.connection import connect
 from agentbook.journal.records import ToolIntent, ToolResult
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 @pytest.fixture

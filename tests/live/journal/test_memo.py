@@ -16,8 +16,6 @@ from agentbook.journal import fenced_writer, fold_cache
 from agentbook.journal.reader import FoldCache, read_fold, read_journal
 from agentbook.journal.records import Commit, StepValue, decode
 
-pytestmark = pytest.mark.live
-
 TURNS = 200
 
 

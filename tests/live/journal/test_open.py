@@ -14,7 +14,7 @@ from agentbook.jetstream.connection import connect
 from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import Claim, Commit, Purged, StepValue, ToolIntent, ToolResult
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 @pytest.fixture

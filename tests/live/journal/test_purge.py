@@ -24,8 +24,6 @@ from agentbook.notebook.turn_magic import TurnCell
 from agentbook.runs.retention import purge_journal
 from agentbook.runs.snapshots import Origin
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def large():

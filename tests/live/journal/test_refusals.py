@@ -10,7 +10,7 @@ from agentbook.durable.tool_call_types import PreparedCall, ToolCall
 from agentbook.errors import Fenced, JournalFull, JournalTruncated, Stale
 from agentbook.journal.records import ToolIntent, ToolResult
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 @pytest.fixture

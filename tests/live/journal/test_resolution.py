@@ -33,8 +33,6 @@ from agentbook.journal.records import Claim, ErrorInfo, Pause, Resolution, ToolI
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.resolutions import StatedOutcome, resolve
 
-pytestmark = pytest.mark.live
-
 
 class Charges:
     """A halting tool that follows a script. `started` lists the key of each start."""

@@ -13,8 +13,6 @@ from agentbook.jetstream.streams import JOURNAL, PAYLOADS
 from agentbook.journal.payloads import filled, references
 from agentbook.journal.reader import FoldCache, audit, read_fold
 
-pytestmark = pytest.mark.live
-
 LARGE = "ü" + "x" * (3 * 1024 * 1024)
 
 

@@ -20,8 +20,6 @@ from agentbook.errors import ConfigError
 from agentbook.mcp.connecting import value_of
 from agentbook.recordings.exchanges import recorded_in
 
-pytestmark = pytest.mark.live
-
 COMMAND = [sys.executable, str(Path(__file__).parents[2] / "agents" / "mcp_server.py")]
 
 

@@ -89,7 +89,6 @@ def main(new_book, settings, provider, tmp_path, monkeypatch):
 
 
 @pytest.mark.rule("documented-code-runs")
-@pytest.mark.live
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if blocks(page, "python") and page not in (PYDANTIC_AI, *NOT_INSTALLED)]
 )
@@ -100,7 +99,6 @@ def test_the_python_of_a_page_prints_what_the_page_says(page, main, new_book, ca
             function(new_book())
 
 
-@pytest.mark.live
 @pytest.mark.skipif(not os.environ.get("AGENTBOOK_LIBRARIES"), reason="runs in `make soak NAME=libraries`")
 @pytest.mark.parametrize("page", NOT_INSTALLED)
 def test_the_page_of_another_library_prints_what_it_says_and_a_replay_sends_nothing(page, settings, provider, tmp_path):
@@ -113,7 +111,6 @@ def test_the_page_of_another_library_prints_what_it_says_and_a_replay_sends_noth
 
 
 @pytest.mark.slow
-@pytest.mark.live
 def test_the_pydantic_ai_agent_answers_in_a_script_a_book_and_a_web_service(settings, provider, tmp_path):
     """The page runs in its own process, because its agent and its implicit book stay open until the process exits."""
     module, *examples = blocks(PYDANTIC_AI, "python")
@@ -126,7 +123,6 @@ def test_the_pydantic_ai_agent_answers_in_a_script_a_book_and_a_web_service(sett
     assert provider.replies() == [0, 1, 0, 1]  # the service uses the script's run id
 
 
-@pytest.mark.live
 def test_the_documented_agent_loop_resumes_after_a_kill_and_reads_a_follow_up(book, tmp_path):
     def note(what):
         with (tmp_path / "done").open("a") as done:
@@ -151,7 +147,6 @@ def test_the_documented_agent_loop_resumes_after_a_kill_and_reads_a_follow_up(bo
 
 
 @pytest.mark.slow
-@pytest.mark.live
 @pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "ipython") and page != QUICKSTART])
 def test_the_cells_of_a_page_run_in_a_kernel(page, settings, tmp_path):
     kernel = Kernel(tmp_path, AGENTBOOK_DIR=str(settings.dir), AGENTBOOK_NAMESPACE=settings.namespace).start()

@@ -7,8 +7,6 @@ from agentbook import Agent, ScriptedModel, testing
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.testing import agentbook_server  # noqa: F401 - overrides the fixture of that name in this module
 
-pytestmark = pytest.mark.live
-
 
 def test_book_is_open_on_the_sessions_server(book, request):
     assert book.start(Agent("greeter", model=ScriptedModel(["hello"])), "hi").wait() == "hello"

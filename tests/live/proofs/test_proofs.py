@@ -37,8 +37,6 @@ from agentbook.proofs import keys, seals, statements
 from agentbook.proofs.tlog import InclusionProof
 from agentbook.runs import storage
 
-pytestmark = pytest.mark.live
-
 KEY, STRANGER = keys.PrivateKey("shop", bytes(range(32))), keys.PrivateKey("shop", bytes(32))
 PUBLIC = str(KEY.public)
 

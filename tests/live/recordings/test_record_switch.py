@@ -20,8 +20,6 @@ from agentbook.errors import ConfigError, JournalError, NotRecorded, RunHalted, 
 from agentbook.history.previews import PreviewSender
 from agentbook.testing import assert_replays
 
-pytestmark = pytest.mark.live
-
 
 @tool(replay="safe")
 async def search(query: str) -> list[str]:

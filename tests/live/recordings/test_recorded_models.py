@@ -14,7 +14,7 @@ from agentbook.models import ModelRequest, UserMessage
 from agentbook.recordings.exchanges import recorded_in
 from agentbook.testing import assert_replays
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 @tool(replay="safe")

@@ -15,8 +15,6 @@ from agentbook import OperationRejected, RunWaiting, UsageError, workflow
 from agentbook.cli.app import app
 from agentbook.errors import RunEnded
 
-pytestmark = pytest.mark.live
-
 
 class Seat(BaseModel):
     row: int

@@ -14,8 +14,6 @@ from agentbook.jetstream.streams import TASKS
 from agentbook.runs import storage
 from agentbook.runs.dispatching import ensure
 
-pytestmark = pytest.mark.live
-
 called = []
 
 

@@ -12,7 +12,7 @@ from agentbook.runs import liveness, storage
 from agentbook.runs.control import cancel, resume, retry
 from agentbook.runs.idempotent_start import start
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 async def answering(connection, run="r"):

@@ -30,8 +30,6 @@ from agentbook.runs.dispatching import ensure
 from agentbook.runs.suspended_copies import in_a_copy
 from agentbook.settings import Settings
 
-pytestmark = pytest.mark.live
-
 LARGE = os.urandom(400_000).hex()
 paid = []
 

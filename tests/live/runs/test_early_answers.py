@@ -12,8 +12,6 @@ from agentbook import workflow
 from agentbook.errors import ConfigError, NotFound, OperationRejected, RunEnded, UsageError
 from agentbook.runs import inputs
 
-pytestmark = pytest.mark.live
-
 
 @workflow()
 async def votes(run, count):

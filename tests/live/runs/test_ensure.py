@@ -18,7 +18,7 @@ from agentbook.runs.snapshots import StepSnapshot
 from agentbook.runs.transitions import dispatched
 from agentbook.runs.wake_conditions import Arrival
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 class Crashed(Exception):

@@ -17,7 +17,7 @@ from agentbook.runs import inputs, storage
 from agentbook.runs.inputs import Placement, queued, settle_committed
 from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 class Talk:

@@ -29,8 +29,6 @@ from agentbook.jetstream.streams import INPUTS
 from agentbook.runs import inputs
 from agentbook.runs.inputs import settle_ended
 
-pytestmark = pytest.mark.live
-
 
 class Listener:
     """An agent whose tools block until released, and whose model records its requests."""

@@ -3,13 +3,10 @@
 import asyncio
 import threading
 
-import pytest
 from deadlines import DEADLINE
 
 from agentbook import Agent, RetryPolicy, ToolCall, failpoints, tool
 from agentbook.journal.records import InputPlaced
-
-pytestmark = pytest.mark.live
 
 
 def test_follow_up_placed_by_a_failed_attempt_is_read_when_the_next_attempt_diverges(book):

@@ -16,8 +16,6 @@ from agentbook import __version__, handler
 from agentbook.book.nats_api import LONGEST_WAIT
 from agentbook.runs import inputs
 
-pytestmark = pytest.mark.live
-
 CLIENT = textwrap.dedent(f"""
     import asyncio, json, sys
     import nats

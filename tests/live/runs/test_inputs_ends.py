@@ -29,8 +29,6 @@ from agentbook.runs.idempotent_start import start
 from agentbook.runs.inputs import StoredInput, outcome, settle_ended
 from agentbook.runs.wake_conditions import Arrival
 
-pytestmark = pytest.mark.live
-
 
 @handler("quick")
 async def quick(ctx):

@@ -19,8 +19,6 @@ from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.records import Pause, Question
 from agentbook.runs import storage
 
-pytestmark = pytest.mark.live
-
 
 @workflow("asks")
 async def asks(run, _):

@@ -25,7 +25,7 @@ from agentbook.runs.snapshots import Final, StepSnapshot
 from agentbook.runs.transitions import dispatched, finish
 from agentbook.worker.worker import ensure_queue
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 def soon(seconds):

@@ -17,8 +17,6 @@ from agentbook.runs.events import StepEvent
 from agentbook.runs.timers import arm_timers, use
 from agentbook.runs.wake_conditions import Wake
 
-pytestmark = pytest.mark.live
-
 LONG_AGO = "2020-01-01T00:00:00.000Z"
 
 

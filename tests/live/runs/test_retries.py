@@ -27,8 +27,6 @@ from agentbook import (
 )
 from agentbook.errors import ConfigError, LimitReached, OperationRejected, RunCancelledError, RunFailed, RunHalted
 
-pytestmark = pytest.mark.live
-
 
 @pytest.mark.rule("redelivery-and-retry")
 def test_new_attempt_reruns_safe_calls_but_no_unsafe_call(book):

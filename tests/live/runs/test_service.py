@@ -27,7 +27,7 @@ from agentbook.runs.control import cancel, resume
 from agentbook.runs.engine import DURABLE, MAX_DELIVERED, Engine
 from agentbook.runs.idempotent_start import start
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 def ended(snapshot):
@@ -171,7 +171,6 @@ async def dies_after_save(server, connection, what):
     assert child.returncode == 77
 
 
-@pytest.mark.crash
 @pytest.mark.parametrize(
     ("action", "tasks", "end"),
     [("continue", [1, 2], []), ("complete", [1], ["run.completed"]), ("fail", [1], ["run.failed"])],
@@ -192,7 +191,6 @@ async def test_engine_crash_between_save_and_effect_is_repaired_by_the_next_engi
     assert await ends(connection, "r") == end
 
 
-@pytest.mark.crash
 async def test_crashed_cancel_is_finished_by_a_late_event(server, connection):
     await start(connection, a_run())
     await dies_after_save(server, connection, "cancel")
@@ -204,7 +202,6 @@ async def test_crashed_cancel_is_finished_by_a_late_event(server, connection):
     assert await tasks_of(connection, "r") == [1]
 
 
-@pytest.mark.crash
 async def test_crashed_resume_is_finished_by_the_next_resume(server, connection):
     await start(connection, a_run())
     await Holder(connection, "r").claim()
@@ -379,7 +376,6 @@ async def own_server(tmp_path, settings):
     lease.release()
 
 
-@pytest.mark.crash
 async def test_engine_continues_after_a_server_crash(own_server, capfd):
     lease, connection = own_server
     await start(connection, a_run())
@@ -396,7 +392,6 @@ async def test_engine_continues_after_a_server_crash(own_server, capfd):
     assert capfd.readouterr() == ("", "")
 
 
-@pytest.mark.crash
 async def test_an_engine_stops_promptly_while_the_server_does_not_answer(own_server):
     """The engine also stops in the middle of an event, which the next engine finishes."""
     lease, connection = own_server

@@ -14,7 +14,7 @@ from agentbook.runs.idempotent_start import start
 from agentbook.runs.snapshots import Final
 from agentbook.runs.transitions import finish
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from agentbook.runs.snapshots import StepSnapshot
 from agentbook.runs.transitions import with_clocks_started
 from agentbook.runs.wake_conditions import Arrival
 
-pytestmark = [pytest.mark.live, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio]
 
 
 def soon(seconds):

@@ -13,8 +13,6 @@ from agentbook import LoopBounds, ToolCall, handler, workflow
 from agentbook.clock import SettableClock
 from agentbook.errors import LimitReached, RunHalted
 
-pytestmark = pytest.mark.live
-
 
 def test_ten_short_waits_fire_separately_and_report_the_timer(book):
     woken = []

@@ -11,8 +11,6 @@ from agentbook import LoopBounds, MemoryWaker, RetryPolicy, SettableClock, handl
 from agentbook import open as open_book
 from agentbook.errors import ConfigError, LimitReached
 
-pytestmark = pytest.mark.live
-
 START = datetime(2026, 1, 1, tzinfo=UTC)
 WEEK = timedelta(days=7)
 

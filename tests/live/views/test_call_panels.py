@@ -15,8 +15,6 @@ from agentbook import Agent, Durable, Image, ModelReply, ScriptedModel, ToolCall
 from agentbook.codec import encode
 from agentbook.views import values
 
-pytestmark = pytest.mark.live
-
 HOSTILE = "<script>alert(1)</script>"
 SALES = pd.DataFrame({"region": ["west", HOSTILE], "revenue": [2755, 2410]})
 

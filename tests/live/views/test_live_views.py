@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 import threading
 
-import pytest
 from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import Agent, Image, ScriptedModel, ToolCall, handler
 from agentbook.book.live_facts import facts_now
 from agentbook.live.followers import LiveChat, LiveRun, LiveTimeline
-
-pytestmark = pytest.mark.live
 
 
 @handler("ends")

@@ -15,7 +15,7 @@ from agentbook.cli.app import app
 from agentbook.errors import OperationRejected, UsageError
 from agentbook.live.chat_actions import act
 
-pytestmark = [pytest.mark.live, pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")]
+pytestmark = [pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")]
 
 
 class Bank:

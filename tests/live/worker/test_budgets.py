@@ -7,8 +7,6 @@ from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, model_
 from agentbook.errors import LimitReached
 from agentbook.models import ToolRequest
 
-pytestmark = pytest.mark.live
-
 
 def reply(*calls, text=None):
     """An answer that took 100 tokens."""

@@ -16,8 +16,6 @@ from agentbook import Agent, RunHalted, ScriptedModel, ToolCall, handler, sub_ag
 from agentbook.book.starting import first_snapshot
 from agentbook.jetstream.streams import TASKS
 
-pytestmark = pytest.mark.live
-
 
 def saying(text):
     return Agent("greeter", model=ScriptedModel([text]))

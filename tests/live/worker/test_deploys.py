@@ -39,8 +39,6 @@ from agentbook.runs.diagnosis import examine_runs
 from agentbook.worker.dry_run import predict
 from agentbook.worker.who_executes_a_run import KnownCode
 
-pytestmark = pytest.mark.live
-
 effects: list[object] = []
 
 

@@ -10,8 +10,6 @@ from agentbook.errors import RunHalted
 from agentbook.models import ToolMessage, ToolRequest, UserMessage
 from agentbook.notices import AgentbookWarning
 
-pytestmark = pytest.mark.live
-
 
 class Weather(BaseModel):
     city: str

@@ -22,8 +22,6 @@ from agentbook import (
 from agentbook.errors import RunFailed, RunHalted, SagaAborted
 from agentbook.models.messages import ToolRequest
 
-pytestmark = pytest.mark.live
-
 
 class CardDeclined(Failure):
     """One that says of itself that it is no mistake."""

@@ -15,8 +15,6 @@ from agentbook import RetryPolicy, ToolCall, handler
 from agentbook.errors import ConfigError, RunFailed, RunHalted
 from agentbook.live.followers import LiveRun, LiveTimeline
 
-pytestmark = pytest.mark.live
-
 
 @pytest.mark.parametrize("journaled", [True, False])
 def test_a_handler_goes_from_turn_to_turn_with_its_checkpoint(book, journaled):

@@ -12,8 +12,6 @@ from pydantic_ai.models.function import FunctionModel
 from agentbook import Agent, Image, ModelError, RunHalted, ScriptedModel, ToolCall, codec, tool
 from agentbook.testing import assert_replays
 
-pytestmark = pytest.mark.live
-
 LOG = "first line\n" + "all is well\n" * 2_000 + "last line"
 PICTURE = Image(url="https://example.com/chart.png")
 

@@ -17,8 +17,6 @@ from agentbook import Agent, RetryPolicy, ScriptedModel, Settings, ToolCall, sub
 from agentbook.durable import model_concurrency
 from agentbook.errors import ConfigError, ModelError, RunHalted
 
-pytestmark = pytest.mark.live
-
 
 class Gauge:
     """A model that counts its requests in flight, and answers once `opened` is set."""

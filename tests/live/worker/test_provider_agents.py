@@ -34,8 +34,6 @@ from agentbook import (
 from agentbook.errors import MissingExtra
 from agentbook.testing import assert_replays
 
-pytestmark = pytest.mark.live
-
 CHAT, ANTHROPIC, GOOGLE = "openai-chat:some-local-model", "anthropic:claude-sonnet-5-5", "google:gemini-3.8-flash"
 SOON = RetryPolicy(max_attempts=3, delay=0.01)
 

@@ -10,8 +10,6 @@ from providers.server import KEY
 from agentbook import Agent, ProviderModel, RetryPolicy, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.errors import RunFailed, RunHalted, SagaAborted
 
-pytestmark = pytest.mark.live
-
 CHAT, ANTHROPIC, GOOGLE = "openai-chat:some-local-model", "anthropic:claude-sonnet-5-5", "google:gemini-3.8-flash"
 PAYS = Answer(calls=(Call("pay", {"cents": 5}),))
 NO_KEY = Refusal(401, "invalid x-api-key")

@@ -23,8 +23,6 @@ from agentbook import (
 from agentbook.errors import AnswerStopped
 from agentbook.testing import assert_replays
 
-pytestmark = pytest.mark.live
-
 NOTE = ("user", AnswerStopped.note)
 
 

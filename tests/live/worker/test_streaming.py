@@ -10,8 +10,6 @@ from deadlines import DEADLINE, NEVER
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, UsageError, handler, tool
 from agentbook.history.previews import Preview
 
-pytestmark = pytest.mark.live
-
 
 class Heard:
     """Every piece that is told of a run."""

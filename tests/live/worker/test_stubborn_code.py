@@ -13,8 +13,6 @@ from deadlines import DEADLINE
 from agentbook import Agent, RunCancelledError, RunHalted, ScriptedModel, ToolCall, ValueNotJournalable, tool
 from agentbook.runs.liveness import Holder
 
-pytestmark = pytest.mark.live
-
 RAISED = [SystemExit, KeyboardInterrupt, GeneratorExit, type("Mine", (BaseException,), {})]
 
 

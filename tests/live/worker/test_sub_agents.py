@@ -27,8 +27,6 @@ from agentbook.journal.records import Claim
 from agentbook.models import ToolMessage
 from agentbook.models.messages import ToolRequest
 
-pytestmark = pytest.mark.live
-
 CHILD = "r~agent~0~1"
 
 

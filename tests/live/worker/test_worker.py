@@ -20,8 +20,6 @@ from agentbook.runs import liveness
 from agentbook.runs.idempotent_start import start
 from agentbook.runs.timers import now_of
 
-pytestmark = pytest.mark.live
-
 DONE = "done"
 
 
