@@ -10,7 +10,7 @@ from pathlib import Path
 
 import httpx2
 import uvicorn
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 
 from agentbook import gateway
 from agentbook.gateway import tokens
@@ -18,10 +18,15 @@ from agentbook.gateway.server import listen
 
 
 class Gateway(ExitStack):
-    """A gateway at `url`. `http` is a client with `token`, which has every right."""
+    """A gateway at `url`. `http` is a client with `token`, which has every right.
 
-    def __init__(self, book, port):
+    Clients reuse an idle connection for `keep_alive` seconds. uvicorn closes it after 5 by default, so with the equal
+    default of httpx, a request could meet a closing connection.
+    """
+
+    def __init__(self, book, port, keep_alive=1):
         super().__init__()
+        self._limits = httpx2.Limits(keepalive_expiry=keep_alive)
         self.book, self.port, self.url = book, port, f"http://127.0.0.1:{port}"
         self.token = self.issue(f"tester-{os.urandom(4).hex()}", "all")
         self.http = self.client(self.token)
@@ -31,19 +36,24 @@ class Gateway(ExitStack):
 
     def client(self, token=None):
         headers = {"Authorization": f"Bearer {token}"} if token else {}
-        client = httpx2.Client(base_url=self.url, headers=headers, timeout=DEADLINE, trust_env=False, verify=False)
+        client = httpx2.Client(
+            base_url=self.url, headers=headers, timeout=DEADLINE, limits=self._limits, trust_env=False, verify=False
+        )
         return self.enter_context(client)
 
 
 @contextmanager
 def serving(book, app=None):
     """Serve a book, or an app that is made of it, from a thread."""
-    server = uvicorn.Server(uvicorn.Config(app or gateway.app(book), log_config=None, timeout_graceful_shutdown=1))
+    config = uvicorn.Config(
+        app or gateway.app(book), log_config=None, timeout_graceful_shutdown=1, timeout_keep_alive=NEVER
+    )
+    server = uvicorn.Server(config)
     with listen("127.0.0.1", 0) as listener:
         thread = threading.Thread(target=server.run, args=([listener],), daemon=True)
         thread.start()
         try:
-            with Gateway(book, listener.getsockname()[1]) as served:
+            with Gateway(book, listener.getsockname()[1], keep_alive=NEVER) as served:
                 yield served
         finally:
             server.should_exit = True
