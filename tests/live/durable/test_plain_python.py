@@ -130,9 +130,8 @@ def asked(run, count=1):
 
 def halted(run, *words):
     """Wait until a run is halted with a cause that contains all the given fragments."""
-    with pytest.raises((RunHalted, TimeoutError)) as caught:
+    with pytest.raises(RunHalted) as caught:
         run.wait(DEADLINE)
-    assert isinstance(caught.value, RunHalted)
     assert [word for word in words if word not in str(caught.value)] == []
     return caught.value
 
@@ -365,6 +364,8 @@ def test_an_override_applies_to_all_later_replays(replayed, now, say, paid):
 
     replayed.start(bills(bank, "pay ada"))
     replayed.answer(True, then=then)
+    wait_until(lambda: replayed.run.status == "halted" or bank.charged != ["ada"])
+    assert bank.charged == ["ada"]
     halted(replayed.run, "pay ada", now[0])
     say(replayed.run)
     replayed.answer(True)
