@@ -404,7 +404,7 @@ def test_a_remote_worker_cannot_repeat_a_call_whose_outcome_is_unknown(worker, o
     assert [task.put(f"calls/{n}/tools", calls)[0]["do"] for n in (0, 1)] == ["use", "run"]
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("at-most-once")
 def test_a_call_that_was_interrupted_while_declared_safe_blocks_its_unsafe_repetition(worker):
     worker.start().put("calls/0/tools", [PAY | {"replay": "safe"}])
     task = worker.take_over()
@@ -630,7 +630,7 @@ def test_a_task_of_a_cancelled_run_is_refused(worker):
     task.assert_all_refused(409, "cancelled")
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("at-most-once")
 def test_a_result_that_arrives_after_a_cancellation_resolves_its_call(worker):
     task = worker.start()
     task.put("calls/0/tools", [PAY])

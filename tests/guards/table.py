@@ -241,15 +241,15 @@ GUARDS = (
     Guard(
         "replay: a recorded step does not run again",
         "durable/steps.py",
-        "            return recorded_outcome(step.final_record)\n        error =",
+        "            return recorded_outcome(step.final_record, call)\n        error =",
         "            return None\n        error =",
         "live/durable/test_steps.py::test_a_recorded_step_is_returned_and_its_function_is_not_called",
     ),
     Guard(
         "replay: the intent of an unsafe step precedes its function",
         "durable/steps.py",
-        '        if call.replay == "unsafe":\n            await self._named.mark_started(',
-        "        if False:\n            await self._named.mark_started(",
+        "            if not is_marked:\n",
+        "            if False:\n",
         "live/durable/test_steps.py::test_a_process_that_dies_leaves_the_step_unknown",
     ),
     Guard(

@@ -105,7 +105,7 @@ CAUGHT = WAYS | {
 }
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("no-fallback-after-an-abandoned-call")
 @pytest.mark.parametrize("way", CAUGHT)
 def test_a_cell_that_catches_the_interrupt_starts_no_fallback(kernel, ledger, setup_cell, way):
     set_up(kernel, setup_cell)

@@ -182,7 +182,7 @@ def test_a_cell_whose_agent_was_renamed_pays_again_only_if_asked(kernel, ledger)
     assert [cell("old"), cell("new"), cell("new", "--again"), cell("new")] == [1, 1, 2, 2]
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("recorded-work-is-not-repeated")
 def test_a_cell_whose_run_was_purged_does_not_pay_again_with_a_renamed_agent(kernel, ledger):
     before = ledger.count("pay")
     kernel.open_gate("purged")
@@ -192,7 +192,7 @@ def test_a_cell_whose_run_was_purged_does_not_pay_again_with_a_renamed_agent(ker
     assert ledger.count("pay") - before == 1
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("recorded-work-is-not-repeated")
 def test_a_renamed_agent_does_not_start_beside_its_cells_running_run(kernel):
     ran(kernel, "import asyncio\nasync def think(request): await asyncio.Event().wait()")
     ran(kernel, "thinker = Agent('old', model=think, tools=holder.tools)")
@@ -203,7 +203,7 @@ def test_a_renamed_agent_does_not_start_beside_its_cells_running_run(kernel):
     assert "may make unsafe calls" in refusal
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("recorded-work-is-not-repeated")
 def test_a_cell_does_not_resume_its_first_agent_after_another_has_paid(kernel, ledger):
     before = ledger.count("pay")
     kernel.open_gate("there and back")
@@ -216,7 +216,7 @@ def test_a_cell_does_not_resume_its_first_agent_after_another_has_paid(kernel, l
     assert ledger.count("pay") - before == 1
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("recorded-work-is-not-repeated")
 def test_a_cell_without_an_id_pays_again_only_if_asked(kernel, ledger):
     def cell(options=""):
         kernel.execute(f"%%turn holder --wait -o run {options}\nunidentified")

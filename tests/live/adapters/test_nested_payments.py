@@ -7,7 +7,7 @@ import pytest
 from deadlines import DEADLINE
 from live.adapters.test_pydantic_ai_durable import Shop
 from live.durable.test_plain_python import asked, result_or_halt
-from live.durable.test_second_payments import outcome, reopened
+from live.durable.test_replay_guards import outcome, reopened
 from pydantic_ai.capabilities import ProcessHistory
 from pydantic_ai.messages import ModelRequest, UserPromptPart
 from pydantic_evals import Case, Dataset

@@ -31,7 +31,7 @@ class Bank:
         asyncio.get_running_loop().call_later(0.3, self.responds.append, True)
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("no-fallback-after-an-abandoned-call")
 async def test_a_fallback_does_not_start_while_the_payment_that_timed_out_is_still_in_flight(book):
     bank = Bank()
     with suppress(StepMismatch):
@@ -61,7 +61,7 @@ async def test_another_task_continues_once_the_late_result_is_delivered(book):
     assert bank.paid == ["card", "tip"]
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("a-fallback-pins-the-error")
 async def test_a_failed_step_with_new_arguments_waits_for_its_recorded_fallback(book):
     paid = []
 

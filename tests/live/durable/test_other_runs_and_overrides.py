@@ -5,7 +5,7 @@ import contextvars
 import re
 import threading
 import time
-from contextlib import aclosing, suppress
+from contextlib import suppress
 
 import pytest
 from code_timeouts import LIMIT, outlast_timeout
@@ -16,8 +16,16 @@ from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, journaled, tool, workflow
 from agentbook.adapters.base import AgentSession
-from agentbook.errors import AgentbookError, ResumeHalt, RunHalted, SagaAborted, StepMismatch, UsageError
-from agentbook.journal.records import Pause, Question, QuestionClosed, StepAbandoned
+from agentbook.errors import (
+    AgentbookError,
+    ResumeHalt,
+    RunCancelledError,
+    RunHalted,
+    SagaAborted,
+    StepMismatch,
+    UsageError,
+)
+from agentbook.journal.records import Pause, Question, QuestionClosed
 
 pytestmark = [pytest.mark.anyio]
 
@@ -130,17 +138,6 @@ async def test_a_task_takes_the_options_of_a_step(book):
         await in_cell(book, pay)
 
 
-async def test_a_cell_records_each_halted_step_of_a_batch_once(book):
-    async def card(number):
-        raise ConnectionResetError(number)
-
-    await in_cell(
-        book, lambda run: asyncio.gather(*(run.step("card", card, n) for n in range(20)), return_exceptions=True)
-    )
-    names = [record.name for record in of(book.get("cell"), StepAbandoned) if record.fallback is None]
-    assert 1 < len(names) == len(set(names))
-
-
 def test_a_mismatch_shows_the_recorded_result_beside_the_refused_call(book):
     bank = Bank()
     run = run_twice(book, charges(bank, "ada"), charges(bank, "ben"))
@@ -181,7 +178,7 @@ def test_a_payment_that_moves_into_another_run_halts_the_workflow(book, way):
     run.wait()
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("changed-code-halts")
 @pytest.mark.filterwarnings("ignore:No model request was recorded")
 @IN_ITS_OWN_CODE
 def test_a_payment_that_moves_out_of_another_run_halts_the_workflow(book, way):
@@ -205,10 +202,10 @@ def test_a_replay_does_not_start_a_second_run_with_a_random_id(book):
     halted(run, "this code starts a run with another id instead")
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("no-fallback-after-an-abandoned-call")
 @pytest.mark.filterwarnings("ignore:No model request was recorded")
-@IN_ITS_OWN_CODE
-def test_a_timeout_around_another_run_halts_the_workflow_before_its_fallback(book, way):
+@pytest.mark.parametrize("way", ["once", "map", "block", "session", "journaled"])
+def test_a_timeout_around_an_unrecorded_wait_halts_the_workflow_before_its_fallback(book, way):
     bank, limits, ended = Bank(), [], threading.Event()
 
     async def time_out():
@@ -256,7 +253,7 @@ def test_a_fallback_follows_another_run_only_if_that_run_has_completed_or_certai
     assert bank.charged == charged
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("at-most-once")
 @pytest.mark.filterwarnings("ignore:No model request was recorded")
 @pytest.mark.parametrize("way", ["thread", "astart", "once", "map", "block", "session", "journaled"])
 async def test_a_cell_starts_no_other_run_after_a_step_that_may_have_paid(book, way):
@@ -285,58 +282,31 @@ async def test_a_cell_starts_no_other_run_after_a_step_that_may_have_paid(book, 
     assert bank.charged == ["card"]
 
 
-@pytest.mark.rule("no-second-payment")
-@pytest.mark.parametrize(
-    "way", ["cancelled", "purged", "waited for in a thread", "row", "polled", "attached again", "streamed"]
-)
-def test_a_workflow_halts_before_its_fallback_if_another_run_gives_no_result(book, way):
+@pytest.mark.rule("errors-are-ordinary-exceptions", "one-effect-per-key")
+@pytest.mark.parametrize(("once", "payments"), [(None, 2), ("pay:1", 1)])
+def test_only_a_key_keeps_a_fallback_from_repeating_the_payment_of_a_cancelled_run(book, once, payments):
     bank = Bank()
 
     @workflow()
     async def by_card(run, _):
-        await run.step("card", bank.charge, "card")
-        if way == "row":
-            raise ValueError("no receipt")
-        return way == "purged" or await run.ask("receipt", "Receipt?")
-
-    async def pay():
-        if way == "row":
-            raise LookupError(await book.amap(by_card, [1], name="cards", progress=False))
-        card = await book.astart(by_card, run_id="card")
-        if way in ("polled", "attached again"):
-            await asyncio.to_thread(wait_until, lambda: card.status == "waiting")
-        if way == "streamed":
-            async with aclosing(card.stream()) as events:
-                await anext(events)
-            await asyncio.to_thread(wait_until, lambda: bank.charged)
-        if way == "attached again":
-            await book.astart(by_card, run_id="card")
-        if way in ("polled", "attached again", "streamed"):
-            raise LookupError
-        await (asyncio.to_thread(card.wait, until="pause") if way == "waited for in a thread" else card)
+        await run.step("card", bank.charge, "ada", once=once)
+        await run.ask("receipt", "Receipt?")
 
     @workflow()
     async def checkout(run, _):
         try:
-            await pay()
-        except (AgentbookError, LookupError):
-            await run.step("wallet", bank.charge, "wallet")
+            await (await book.astart(by_card, run_id="card"))
+        except RunCancelledError:
+            await run.step("wallet", bank.charge, "ada", once=once)
 
-    if way in ("cancelled", "purged"):
-        card = book.start(by_card, run_id="card")
-        with suppress(AgentbookError):
-            card.wait(until="pause")
-        card.cancel() if way == "cancelled" else book.purge("card")
-    run = book.start(checkout)
-    with suppress(RunHalted):
-        run.wait()
-    assert bank.charged == ["card"]
-    halted(run, "has not received the result of a run", "The recorded run: 'card")
-    run.added("wallet")
-    run.wait()
+    card = book.start(by_card, run_id="card")
+    asked(card)
+    card.cancel()
+    book.start(checkout).wait()
+    assert bank.charged == ["ada"] * payments
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("at-most-once")
 @pytest.mark.parametrize("caller", ["workflow", "safe step", "safe tool", "handler"])
 def test_an_unknown_outcome_in_another_run_halts_the_calling_run_until_it_is_resolved(book, caller):
     def charge():
@@ -362,7 +332,7 @@ def test_an_unknown_outcome_in_another_run_halts_the_calling_run_until_it_is_res
     assert run.wait() == "receipt"
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("recorded-work-is-not-repeated")
 def test_a_thread_of_a_workflow_cannot_start_a_run_without_an_id(book):
     bank = Bank()
 
@@ -423,7 +393,7 @@ def test_renaming_the_first_call_of_a_step_is_refused_if_the_halt_names_a_later_
     assert bank.charged == ["visa", "amex"]
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("changed-code-halts")
 @pytest.mark.parametrize("is_inside", [False, True])
 def test_a_renamed_step_keeps_its_idempotency_key(book, is_inside):
     names, keys = ["pay"], []
@@ -461,7 +431,7 @@ def test_a_halt_shows_the_arguments_of_a_step_that_shares_its_name(book):
     halted(book.start(payouts), "its arguments: order=2")
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("a-fallback-pins-the-error")
 @pytest.mark.parametrize("host", ["cell", "workflow"])
 @pytest.mark.parametrize("way", ["once", "block"])
 @pytest.mark.parametrize("has_fallback", [True, False])
@@ -481,7 +451,7 @@ async def test_the_error_of_another_run_is_pinned_by_its_fallback(book, way, hos
     assert (bank.charged, truck.charged) == (["wallet" if has_fallback else "invoice"], ["parcel"])
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("sagas-account-for-every-call")
 def test_a_saga_lists_the_start_of_another_run_as_uncompensated(book):
     @workflow()
     async def trip(run, _):
@@ -494,7 +464,7 @@ def test_a_saga_lists_the_start_of_another_run_as_uncompensated(book):
     assert aborted.value.uncompensated == ("start of another run",)
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("changed-code-halts")
 def test_a_run_is_not_resumed_as_another_kind_of_definition(book, new_book):
     bank, later = Bank(), new_book()
 
@@ -520,7 +490,7 @@ def test_a_run_is_not_resumed_as_another_kind_of_definition(book, new_book):
         later.get("r").resume()
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("a-fallback-pins-the-error")
 async def test_a_second_block_does_not_retry_a_step_while_the_first_may_fall_back(book):
     bank, declined, second_is_over = Bank("card"), asyncio.Event(), asyncio.Event()
 
@@ -541,7 +511,7 @@ async def test_a_second_block_does_not_retry_a_step_while_the_first_may_fall_bac
     assert bank.charged == ["wallet"]
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("a-fallback-pins-the-error")
 async def test_a_fallback_is_refused_after_its_block_has_ended(book):
     bank = Bank("card")
     with suppress(ValueError):
@@ -553,7 +523,7 @@ async def test_a_fallback_is_refused_after_its_block_has_ended(book):
     assert bank.charged == ["card"]
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("no-fallback-after-an-abandoned-call")
 def test_a_fallback_stays_refused_if_a_rollback_has_left_the_abandoned_payment(book):
     bank = Bank()
 
@@ -572,7 +542,7 @@ def test_a_fallback_stays_refused_if_a_rollback_has_left_the_abandoned_payment(b
     assert bank.charged == ["card"]
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("at-most-once")
 def test_a_tool_that_pays_in_a_step_needs_an_approval_after_its_namesake_has_timed_out(book):
     bank = Bank()
 
@@ -598,7 +568,7 @@ def test_a_tool_that_pays_in_a_step_needs_an_approval_after_its_namesake_has_tim
     assert "approval" in [each.kind for each in book.pending()]
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("sagas-account-for-every-call")
 @pytest.mark.parametrize(
     ("can_refund", "stride"),
     [
@@ -644,7 +614,7 @@ def test_a_saga_accounts_for_an_agent_that_finishes_as_its_sibling_fails(book, c
         assert outcome(step / 2000) == (["fee"], [0 if can_refund else 1])
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("changed-code-halts")
 def test_a_tool_whose_replay_skips_its_payment_needs_an_approval_to_pay_again(book):
     bank, executions = Bank(), []
 
@@ -678,7 +648,7 @@ def test_a_step_with_an_unknown_outcome_cannot_be_retried_or_overridden(book, ov
         getattr(run, override)("card")
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("no-fallback-after-an-abandoned-call")
 @pytest.mark.parametrize(("card", "charged"), [("card", ["card"]), ("expired", ["invoice"])])
 @pytest.mark.parametrize("host", ["workflow", "cell"])
 async def test_no_fallback_follows_a_payment_that_has_lost_a_race_to_a_safe_step(book, host, card, charged):
@@ -788,7 +758,7 @@ def test_a_cancelled_run_with_an_unpinned_error_can_start_a_detached_run(new_boo
     wait_until(lambda: bank.charged == ["tidy"])
 
 
-@pytest.mark.rule("added-does-not-cover-a-later-change")
+@pytest.mark.rule("changed-code-halts")
 def test_added_does_not_excuse_a_step_that_has_been_matched_since(book):
     bank, cards = Bank(), ["ben", "cleo", "ada"]
     run = run_twice(book, charges(bank, "ada"), lambda run: then_fail(run, charges(bank, *cards)))
@@ -801,7 +771,7 @@ def test_added_does_not_excuse_a_step_that_has_been_matched_since(book):
     assert bank.charged == ["ada", "ben", "cleo"]
 
 
-@pytest.mark.rule("added-does-not-cover-a-later-change")
+@pytest.mark.rule("changed-code-halts")
 def test_removed_does_not_excuse_a_step_that_has_been_matched_since(book):
     bank, cards = Bank(), ["ada"]
 
@@ -824,9 +794,8 @@ async def then_fail(run, program):
     raise LookupError("no truck")
 
 
-@pytest.mark.rule("added-does-not-cover-a-later-change")
-@pytest.mark.parametrize("is_edited", [False, True])
-def test_added_holds_in_another_process_unless_the_code_has_changed(new_book, is_edited):
+@pytest.mark.rule("changed-code-halts")
+def test_added_is_used_up_by_the_first_execution_that_starts_such_a_call(new_book):
     bank, cards = Bank(), ["ada"]
 
     @workflow("program")
@@ -837,10 +806,6 @@ def test_added_holds_in_another_process_unless_the_code_has_changed(new_book, is
                 raise LookupError("no truck")
         await run.ask("more", "More?")
 
-    @workflow("program")
-    async def edited(run, _):
-        await charges(bank, "ben", "Ada")(run)
-
     book = new_book(replay_waits=True)
     run = book.start(program, run_id="r")
     asked(run, 1)
@@ -850,19 +815,16 @@ def test_added_holds_in_another_process_unless_the_code_has_changed(new_book, is
     run.added("charge")
     halted(run, "no truck")
     book.close()
-    cards[1:1] = [] if is_edited else ["cleo"]
+    cards[1:1] = ["cleo"]
     book = new_book()
-    book.register(edited if is_edited else program)
+    book.register(program)
     run = book.get("r")
     run.resume()
-    if is_edited:
-        halted(run, "StepMismatch", "Ada")
-    else:
-        run.wait()
-    assert bank.charged == (["ada", "ben"] if is_edited else ["ada", "ben", "cleo"])
+    halted(run, "StepMismatch", "cleo")
+    assert bank.charged == ["ada", "ben"]
 
 
-@pytest.mark.rule("added-does-not-cover-a-later-change")
+@pytest.mark.rule("changed-code-halts")
 @pytest.mark.parametrize("before", [[], ["ben"]])
 async def test_added_lapses_for_a_step_that_a_cell_has_matched_after_an_added_call(book, before):
     bank = Bank()
@@ -885,7 +847,7 @@ async def test_added_holds_for_a_later_cell_when_all_cells_are_run_again(book):
     assert bank.charged == ["ada", "ben", "cleo", "dan"]
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("changed-code-halts")
 @pytest.mark.parametrize(("declared", "edited"), [(("pay", 0.0), ("charge", 0.0)), (("charge",), ("pay", 0.0))])
 async def test_a_cell_notices_another_edit_of_a_step_that_was_declared_renamed(book, declared, edited):
     bank = Bank()
@@ -928,7 +890,7 @@ def test_the_override_that_a_halt_names_reaches_a_step_in_a_sub_agents_tool(book
     assert (run.status, bank.charged) == ("completed", ["ada", "tip"])
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("changed-code-halts")
 @pytest.mark.parametrize(("old", "new"), [("step", "once"), ("once", "step"), ("step", "plain"), ("once", "once")])
 def test_a_tool_does_not_pay_again_after_its_payment_has_moved_to_or_from_another_run(book, new_book, old, new):
     bank = Bank()

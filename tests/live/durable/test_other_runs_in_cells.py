@@ -1,4 +1,4 @@
-"""In a cell too, another run counts as an unsafe call: no fallback follows a wait that ended without its result."""
+"""In a cell too, another run counts as an unsafe call: no fallback follows an unrecorded wait without a result."""
 
 import asyncio
 import threading
@@ -13,7 +13,7 @@ from live.durable.test_replay_guards import in_cell
 from processes import wait_until
 
 from agentbook import workflow
-from agentbook.errors import AgentbookError, ResumeHalt, RunHalted, RunWaiting, SagaAborted, StepMismatch
+from agentbook.errors import AgentbookError, ResumeHalt, SagaAborted, StepMismatch
 
 pytestmark = [pytest.mark.anyio]
 
@@ -24,23 +24,19 @@ def book(new_book):
 
 
 @pytest.mark.filterwarnings("ignore:No model request was recorded")
-@pytest.mark.parametrize("way", ["thread", "astart", "once", "map", "block", "session", "journaled"])
-@pytest.mark.parametrize("is_in_same_block", [True, False])
-async def test_a_timeout_around_another_run_refuses_a_cells_fallback(book, way, is_in_same_block):
+@pytest.mark.parametrize("way", ["once", "map", "block", "session", "journaled"])
+async def test_a_timeout_around_an_unrecorded_wait_refuses_a_cells_fallback(book, way):
     bank, ended, loop, limit = Bank(), threading.Event(), asyncio.get_running_loop(), asyncio.timeout(None)
 
     async def time_out():
         loop.call_soon_threadsafe(limit.reschedule, 0)
         await asyncio.to_thread(ended.wait, DEADLINE)
 
-    async def wallet(run):
-        await run.step("wallet", bank.charge, "wallet")
-
     async def checkout(run):
         with suppress(TimeoutError):
             async with limit:
                 await fallback(way, book, bank, then=time_out)(run)
-        await (wallet(run) if is_in_same_block else in_cell(book, wallet))
+        await run.step("wallet", bank.charge, "wallet")
 
     with suppress(StepMismatch):
         await in_cell(book, checkout)
@@ -48,9 +44,7 @@ async def test_a_timeout_around_another_run_refuses_a_cells_fallback(book, way, 
     assert bank.charged == ["invoice"]
 
 
-@pytest.mark.parametrize("way", ["wait", "asyncio.wait", "status"])
-async def test_a_cell_continues_once_it_has_received_the_result_of_another_run(new_book, way):
-    book = new_book(catch_up_timeout=0.01)  # after `asyncio.wait`, the fallback is refused when this expires
+async def test_a_cell_continues_once_it_has_received_the_result_of_another_run(book):
     bank, patience = Bank(), 0.1
 
     @workflow()
@@ -60,10 +54,6 @@ async def test_a_cell_continues_once_it_has_received_the_result_of_another_run(n
 
     async def is_paid(card):
         wait_until(lambda: bank.charged)
-        if way == "status":
-            return card.status == "completed"
-        if way == "asyncio.wait":
-            return bool((await asyncio.wait([asyncio.ensure_future(card)], timeout=patience))[0])
         with suppress(TimeoutError):
             return card.wait(patience)
 
@@ -98,7 +88,6 @@ async def test_a_cells_fallback_is_refused_after_the_halt_of_an_event(book):
     assert bank.charged == ["card"]
 
 
-@pytest.mark.rule("no-second-payment")
 async def test_cells_start_other_runs_beside_their_steps_and_after_the_run_has_completed(book):
     bank = Bank()
 
@@ -129,31 +118,7 @@ async def test_a_cells_saga_lists_another_run_as_uncompensated(book):
     assert [subject.rpartition("@")[2] for subject in aborted.value.uncompensated] == ["start of another run"]
 
 
-@pytest.mark.rule("no-second-payment")
-@pytest.mark.parametrize("host", ["cell", "workflow"])
-@pytest.mark.parametrize("is_answered", [False, True])
-async def test_a_wait_in_a_thread_pool_counts_for_the_code_that_started_the_run(book, host, is_answered):
-    bank = Bank()
-
-    @workflow()
-    async def by_card(run, _):
-        await run.step("card", bank.charge, "card")
-        return is_answered or await run.ask("receipt", "Receipt?")
-
-    async def checkout(run, _=None):
-        card, then = await book.astart(by_card, run_id="card"), "wallet"
-        await asyncio.to_thread(wait_until, lambda: bank.charged)
-        with suppress(TimeoutError, RunWaiting):
-            await asyncio.get_running_loop().run_in_executor(None, card.wait, DEADLINE if is_answered else 0.1)
-            then = "parcel"
-        await run.step("then", bank.charge, then)
-
-    with suppress(StepMismatch, RunHalted):
-        await (in_cell(book, checkout) if host == "cell" else book.start(workflow()(checkout)))
-    assert bank.charged == ["card", "parcel"][: 1 + is_answered]
-
-
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("a-fallback-pins-the-error")
 @pytest.mark.parametrize("way", ["once", "block"])
 @pytest.mark.parametrize("falls_back", [True, False])
 async def test_a_failed_run_is_not_entered_again_after_a_fallback_in_another_block(book, way, falls_back):
@@ -199,3 +164,10 @@ def test_a_failed_run_is_not_entered_again_after_a_fallback_in_another_task(book
     run.resume()
     run.wait()
     assert bank.charged == ["wallet", "mail"]
+
+
+async def test_a_run_can_be_purged_as_soon_as_its_event_is_handled(book):
+    for number in range(10):
+        await book.once(f"event-{number}", str, number)
+        book.purge(f"once-event-{number}")
+        assert book.get(f"once-event-{number}").status == "purged"

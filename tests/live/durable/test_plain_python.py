@@ -228,7 +228,7 @@ def fails_once(error):
     return function
 
 
-@pytest.mark.rule("errors-are-replayed")
+@pytest.mark.rule("errors-are-ordinary-exceptions")
 @pytest.mark.parametrize("replay", ["safe", "unsafe"])
 @pytest.mark.parametrize("error", ERRORS, ids=lambda error: type(error).__name__)
 def test_a_replayed_error_has_its_class_message_and_attributes(replayed, monkeypatch, error, replay):
@@ -319,6 +319,7 @@ def test_retry_executes_a_step_again_despite_a_pinned_error(book):
 
     @workflow()
     async def sell(run, _):
+        await run.step("reserve", str, "12a")
         try:
             return await run.step("charge", bank.charge, "ada")
         finally:
@@ -1125,7 +1126,7 @@ async def test_in_a_cell_a_new_step_may_come_first_and_other_cells_may_follow(ne
     assert (ends, bank.charged) == ([RECEIPTS[:1], [RECEIPTS[1], RECEIPTS[0]], RECEIPTS[2:]], ["ada", "ben", "cleo"])
 
 
-@pytest.mark.rule("a-cell-notices-a-renamed-step")
+@pytest.mark.rule("changed-code-halts")
 async def test_a_step_that_is_renamed_in_a_cell_is_refused_and_shows_both(new_book):
     bank = Bank()
 

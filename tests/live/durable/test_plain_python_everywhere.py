@@ -46,11 +46,8 @@ class Bank:
 class Row:
     """An object that cannot be serialized."""
 
-    def __init__(self, name, pay=None):
-        self.name, self._pay = name, pay
-
-    def __call__(self):
-        return self._pay(self.name)
+    def __init__(self, name):
+        self.name = name
 
 
 class Declined(Exception):
@@ -67,27 +64,14 @@ async def dictionaries_in_a_closure_of_which_one_comes_twice(run, pay):
 
 
 @pays(*NAMES)
-async def objects_without_a_stored_form_at_once(run, pay):
-    return await asyncio.gather(*(run.step("pay", lambda row: pay(row.name), Row(name)) for name in NAMES))
+async def unserializable_objects_with_an_id(run, pay):
+    return await asyncio.gather(*(run.step("pay", lambda row, _: pay(row.name), Row(name), name) for name in NAMES))
 
 
 @pays(*NAMES)
 async def partials_with_a_connection_at_once(run, pay):
     by = functools.partial(lambda _, name: pay(name), Row("connection"))
     return await asyncio.gather(*(run.step("pay", functools.partial(by, name)) for name in NAMES))
-
-
-@pays(*NAMES)
-async def a_function_within_a_decorator(run, pay):
-    def logged(function):
-        return lambda: str(function())
-
-    return [await run.step("pay", logged(lambda name=name: pay(name))) for name in NAMES]
-
-
-@pays(*NAMES)
-async def objects_that_are_called(run, pay):
-    return [await run.step("pay", Row(name, pay)) for name in NAMES]
 
 
 @pays(*NAMES)

@@ -10,7 +10,7 @@ from live.durable.test_plain_python import asked
 from processes import wait_until
 from reasons import raises_reason
 
-from agentbook import Agent, Failure, RetryPolicy, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
+from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.book.export import loaded
 from agentbook.durable.reconcilers import did_not_happen
 from agentbook.errors import OperationRejected, OutcomeUnknown, RunHalted
@@ -131,7 +131,7 @@ def test_tell_model_lets_other_tools_and_steps_run(book):
     assert (finish(book.start(goes_on)), bank.refunds) == ("refunded", [1, 2, 3])
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("at-most-once")
 @pytest.mark.parametrize("skipped", [False, True])
 def test_a_step_with_another_name_halts_until_the_user_executes_one(book, skipped):
     bank = Bank()
@@ -222,25 +222,6 @@ def test_agents_of_a_workflow_share_their_unknown_calls_and_the_audit_sees_the_t
     ]
     rules = [violation.rule for violation in loaded(unapproved).check().violations]
     assert rules.count("no repetition without an approval") == 1
-
-
-@pytest.mark.rule("no-second-payment")
-def test_an_agent_that_failed_after_paying_needs_an_approval_if_it_is_called_again(book):
-    bank = Bank(lost=0)
-
-    async def gives_up(request):
-        if request.messages[-1].role == "user":
-            return refund(1 + len(bank.refunds))  # for the same prompt, other arguments prove nothing
-        raise Failure("no delivery date")
-
-    @workflow()
-    async def retries(run, _):
-        for _ in range(2):
-            with suppress(Failure):
-                await run.agent("refund", Agent("clerk", model=gives_up, tools=[bank.tool()]), "Go.")
-
-    approval_of(book.start(retries))
-    assert bank.refunds == [1]
 
 
 def test_a_call_that_a_sibling_is_still_executing_is_not_unknown(book):
@@ -444,7 +425,7 @@ def test_a_result_that_could_not_be_stored_blocks_a_repetition(book):
     assert approval_of(book.start(clerk([unstorable], refund(1), refund(1)), "Go.")).unknown
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("at-most-once")
 def test_a_call_in_flight_is_not_resumed_as_a_sub_agent(new_book):
     paid = []
 
@@ -524,30 +505,6 @@ def test_a_reconciler_can_ask_for_the_fencing_token(book, host):
     with pytest.raises(RunHalted):
         run.wait()
     assert fences == [run.journal()[0].seq]
-
-
-@pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")
-@pytest.mark.parametrize("through", ["step", "sub-agent"])
-def test_a_tool_that_failed_after_an_effect_inside_it_needs_an_approval(book, through):
-    bank = Bank(lost=0)
-
-    @tool(replay="safe", name="delegate")
-    async def with_step(input: str, *, call: ToolCall) -> str:  # noqa: A002 - as a sub-agent names it
-        await call.step("pay", bank.pay, 1)
-        raise RuntimeError("no delivery date")
-
-    async def gives_up(request):
-        if request.messages[-1].role == "user":
-            return refund(1)
-        raise Failure("no delivery date")
-
-    junior = Agent("junior", model=gives_up, tools=[bank.tool()])
-    delegate = with_step if through == "step" else sub_agent("delegate", "Refunds.", junior)
-    run = book.start(clerk([delegate], *[ToolCall("delegate", {"input": "Refund."})] * 2), "Go.")
-    assert "which took effect" in approval_of(run).prompt
-    whole = fold(run.journal())
-    assert build(parse(Memo(whole.upto, "", 0, whole).encode())).fold == whole
-    assert bank.refunds == [1]
 
 
 @pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")

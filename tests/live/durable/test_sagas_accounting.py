@@ -5,11 +5,21 @@ from contextlib import suppress
 
 import pytest
 from deadlines import DEADLINE
+from live.durable.test_plain_python import Bank
+from live.durable.test_replay_guards import outcome
 from processes import wait_until
 
-from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
+from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.durable.turn_journal import TurnJournal
-from agentbook.errors import ResumeHalt, RunCancelledError, RunHalted, RunWaiting, SagaAborted, StepMismatch, UsageError
+from agentbook.errors import (
+    ConfigError,
+    ResumeHalt,
+    RunCancelledError,
+    RunHalted,
+    SagaAborted,
+    StepMismatch,
+    UsageError,
+)
 
 FLIGHT, MAIL, SEAT = ToolCall("flight", {}), ToolCall("mail", {}), ToolCall("seat", {})
 
@@ -109,7 +119,7 @@ async def test_a_cells_saga_accounts_for_every_unsafe_call_inside_it_and_repeats
 
 @pytest.mark.rule("sagas-account-for-every-call")
 @pytest.mark.parametrize("names", [("clerk", "clerk"), ("try 1", "try 2")])
-def test_an_agent_that_is_called_again_after_a_rollback_repeats_only_what_was_compensated(book, world, names):
+def test_an_agent_that_is_called_again_after_a_rollback_starts_from_the_beginning(book, world, names):
     @workflow()
     async def trip(run, _):
         for name in names:
@@ -118,12 +128,11 @@ def test_an_agent_that_is_called_again_after_a_rollback_repeats_only_what_was_co
                     await run.agent(name, world.clerk(FLIGHT, MAIL), "go")
                     declined()
 
-    with suppress(RunWaiting):
-        book.start(trip, None).wait(until="pause")
-    assert (world.held, [each.kind for each in book.pending()]) == (["flight", "mail", "flight"], ["approval"])
+    book.start(trip, None).wait()
+    assert world.held == ["flight", "mail"] * 2
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("sagas-account-for-every-call")
 @pytest.mark.anyio
 @pytest.mark.parametrize(("call", "held"), [(FLIGHT, ["flight", "flight"]), (MAIL, ["mail"])])
 async def test_changed_code_halts_for_a_rolled_back_agent_only_if_a_call_is_uncompensated(book, world, call, held):
@@ -313,3 +322,37 @@ def test_an_error_beside_a_saga_does_not_interrupt_its_step_in_flight(book):
     run = book.start(trip)
     wait_until(lambda: run.info.ended or run.status == "halted")
     assert (run.status, world.undone) == ("aborted", ["hotel"])
+
+
+@pytest.mark.rule("sagas-account-for-every-call")
+def test_a_handler_cannot_call_an_unsafe_tool_inside_a_saga(book):
+    bank = Bank()
+
+    @handler("clerk")
+    async def books(ctx):
+        journal, run = await ctx.journal(), await ctx.workflow()
+        async with run.saga("first"):
+            await journal.tool(ToolCall("look", {}), "safe", lambda _: None)
+        await journal.tool(ToolCall("pay", {}), "unsafe", lambda _: bank.charge("outside"))
+        async with run.saga("second"):
+            with suppress(ConfigError):
+                await journal.tool(ToolCall("pay", {}), "unsafe", lambda _: bank.charge("inside"))
+        await ctx.complete(None)
+
+    book.start(books).wait()
+    assert bank.charged == ["outside"]
+
+
+@pytest.mark.rule("sagas-account-for-every-call")
+async def test_a_cell_does_not_pay_again_while_its_rollback_is_unfinished(book):
+    bank = Bank("hotel", "refund")
+
+    async def tries_twice(run):
+        for number in range(2):
+            with suppress(SagaAborted):
+                async with run.saga() as saga:
+                    await saga.do(f"card {number}", bank.charge, "card", undo=lambda: bank.charge("refund"))
+                    await saga.do("hotel", bank.charge, "hotel")
+
+    await outcome(book, tries_twice)
+    assert bank.charged == ["card"]

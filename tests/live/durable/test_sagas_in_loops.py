@@ -27,7 +27,7 @@ async def pay_each(book, bank, cards, *, fall_back_on=()):
     return aborted
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("sagas-account-for-every-call")
 async def test_a_paid_item_in_the_place_of_a_failed_saga_is_not_reported_as_rolled_back(book):
     bank = Bank("expired")
     assert await pay_each(book, bank, ["expired", "visa"]) == ["expired"]
@@ -35,7 +35,7 @@ async def test_a_paid_item_in_the_place_of_a_failed_saga_is_not_reported_as_roll
         await pay_each(book, bank, ["visa"])
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("sagas-account-for-every-call")
 async def test_no_fallback_follows_a_step_that_is_recorded_in_another_saga(book):
     bank = Bank("expired")
     await pay_each(book, bank, ["expired", "visa"])

@@ -74,7 +74,7 @@ def rate_limited_in_requests(body):
     return requests.HTTPError("slow down", response=response, request=requests.Request())
 
 
-@pytest.mark.rule("errors-are-replayed")
+@pytest.mark.rule("errors-are-ordinary-exceptions")
 @pytest.mark.parametrize("make", [rate_limited, rate_limited_in_requests])
 async def test_an_error_keeps_its_response_and_explains_a_dropped_attribute_live_and_in_a_replay(runs, make):
     for _ in ("live", "replay"):

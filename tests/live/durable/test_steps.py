@@ -507,17 +507,16 @@ async def test_a_repeated_event_is_handled_once_with_a_warning(runs):
     assert await runs.told("one") == ["start", "value"]
 
 
-@pytest.mark.rule("no-second-payment")
-@pytest.mark.parametrize(("first", "second"), [(Decimal("9.9"), Decimal("9.90")), (10, Decimal("10.0"))])
-async def test_a_payment_is_not_repeated_for_an_amount_that_is_written_differently(runs, first, second):
-    run, paid = await runs.holder("pauses"), []
+@pytest.mark.rule("one-effect-per-key")
+async def test_a_key_holds_for_an_amount_that_is_written_differently(book):
+    paid = []
 
     def pay(amount):
         paid.append(amount)
 
-    await run.step("pay", pay, first)
-    with pytest.warns(UserWarning, match="'pay' is recorded with equal arguments"):
-        await run.step("pay", pay, second)
+    async with book.run("cell") as run:
+        await run.step("pay", pay, Decimal("9.9"), once="pay:1")
+        await outcome(run.step("pay", pay, Decimal("9.90"), once="pay:1"))
     assert len(paid) == 1
 
 

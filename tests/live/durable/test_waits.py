@@ -3,18 +3,22 @@
 import asyncio
 import dataclasses
 import math
+from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta, timezone
 from typing import Literal
 
 import pytest
 from compose_runs import Dies, Runs, cancelled, dies_at, outcome, until
 from deadlines import DEADLINE
+from live.durable.test_plain_python import Bank
+from processes import wait_until
 
+from agentbook import workflow
 from agentbook.clock import SettableClock
 from agentbook.durable.step_functions import Task
 from agentbook.durable.tool_call_types import SubmittedAnswer
 from agentbook.durable.workflow_control import WorkflowControl
-from agentbook.errors import ConfigError, Fenced, QuestionPending, ResumeHalt, Sleeping
+from agentbook.errors import ConfigError, Fenced, OperationRejected, QuestionPending, ResumeHalt, Sleeping
 from agentbook.journal.records import Answer, Question, Timer
 
 pytestmark = [pytest.mark.anyio]
@@ -327,3 +331,50 @@ async def test_a_cancelled_wait_is_no_reason_to_pause(runs, clock):
     assert await working == ["w"]
     assert await run.step("next", runs.does("next")) == "next"
     assert "pause" not in await runs.step.kinds()
+
+
+@pytest.mark.rule("an-answer-reaches-its-question")
+def test_one_yes_does_not_release_the_payments_of_two_tasks(new_book):
+    bank = Bank()
+
+    @workflow()
+    async def refunds(run, _):
+        async def refund(order):
+            if await run.ask("agreed", "Refund 20 EUR to Ada?", bool):
+                await run.step("refund", bank.charge, order)
+
+        await asyncio.gather(refund("first"), refund("second"))
+
+    run = new_book(replay_waits=True).start(refunds)
+    wait_until(run.pending)
+    for question, answer in zip(sorted(each.subject for each in run.pending(DEADLINE)), (True, False), strict=False):
+        run.answer(question, answer)
+    run.wait()
+    assert bank.charged == ["first"]
+
+
+@pytest.mark.rule("an-answer-reaches-its-question")
+def test_an_answer_reaches_the_question_with_its_id_and_not_a_namesake(book):
+    @workflow()
+    async def refunds(run, _):
+        tasks = [asyncio.create_task(run.ask("agreed", f"Refund {euros}?", bool)) for euros in (5, 5000)]
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return [not task.cancel() for task in tasks]
+
+    run = book.start(refunds)
+    wait_until(run.pending)
+    run.answer(next(each.subject for each in run.pending(DEADLINE) if each.prompt == "Refund 5?"), True)
+    assert run.wait() == [True, False]
+
+
+def test_a_late_answer_does_not_reach_the_next_question_of_its_name(book):
+    @workflow()
+    async def refunds(run, _):
+        with suppress(TimeoutError):
+            await run.ask("agreed", "Refund 5?", bool, timeout=0.1)
+        await run.ask("agreed", "Refund 5000?", bool)
+
+    run = book.start(refunds)
+    wait_until(lambda: [each.subject for each in book.pending()] == ["agreed·2"])
+    with pytest.raises(OperationRejected, match="too late"):
+        run.answer("agreed", True)

@@ -130,7 +130,7 @@ def _bill(number, **defaults):
     return cls(number)
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("changed-code-halts")
 @pytest.mark.parametrize("change", ["a key of one row", "a field of the class"])
 def test_inputs_of_another_structure_do_not_repeat_their_rows(book, change):
     is_dict = change == "a key of one row"
@@ -150,7 +150,7 @@ def test_a_batch_takes_its_rows_in_portions_and_added_rows_of_any_structure(book
     assert [row["order"] for row in executed] == [1, 2, 3]
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("changed-code-halts")
 @pytest.mark.parametrize("edited", [{"to": "Ada"}, {"to": "ada", "note": None}], ids=["spelling", "nested key"])
 def test_an_edited_row_that_made_an_unsafe_call_is_not_repeated(book, edited):
     book.map(echo, [{"bill": {"to": "ada"}}, {"bill": 2}], name="orders")

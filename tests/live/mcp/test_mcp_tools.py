@@ -77,7 +77,7 @@ def called(book, run_id, tools, *calls):
     return [message for message in model.received()[-1].messages if message.role == "tool"]
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("at-most-once")
 @pytest.mark.parametrize("card", ["slow", "crash", "none"])
 def test_an_error_that_names_a_timeout_or_masks_its_cause_leaves_the_outcome_unknown(shop, tools, card):
     [told] = called(shop, f"unknown-{card}", [tools["charge"]], ToolCall("charge", {"card": card}))

@@ -149,7 +149,7 @@ def test_an_invalid_result_of_the_hook_halts_the_run_before_the_request(book, re
     assert model_calls(run) == []
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("recorded-work-is-not-repeated")
 @pytest.mark.parametrize(("kept", "halts"), [(1, True), (2, True), (3, False)])
 def test_a_hook_cannot_drop_an_unsafe_result_that_the_model_has_not_read(book, kept, halts):
     tools = [tool(replay="unsafe", name="pay", description="Pay.")(lambda: "paid"), returning(1)]

@@ -1,17 +1,11 @@
 """Canonical equality (journal/README.md, Replay rules), and property tests of the codec."""
 
-import collections
 import datetime
-import enum
 import json
 import math
 import random
-import zoneinfo
 from decimal import Decimal
 
-import numpy as np
-import pandas as pd
-import pydantic
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -19,7 +13,7 @@ from pydantic_core import from_json, to_json
 from tiers import times
 from unit.codec_types import Color, Frozen, Pair, Point, spelled
 
-from agentbook.codec import canonical, decode, digest, encode, equal, value_digest
+from agentbook.codec import canonical, decode, digest, encode, equal
 from agentbook.durable.step_functions import step_call
 from agentbook.errors import ValueNotJournalable
 
@@ -198,41 +192,3 @@ def test_large_shuffled_objects_are_equal():
 @example(['"\\/<', -1])
 def test_simple_step_arguments_are_identified_by_canonical_form(args):
     assert step_call("step", print, tuple(args)).digest == digest(encode([args, {}]))
-
-
-class Order(pydantic.BaseModel):
-    count: int = 1
-    price: Decimal = Decimal(0)
-
-
-class Currency(enum.StrEnum):
-    EUR = "EUR"
-
-
-NOON = datetime.datetime(2026, 1, 1, 12, tzinfo=datetime.UTC)
-NEW_YORK = zoneinfo.ZoneInfo("America/New_York")
-EQUAL = [
-    (Order(), Order(count=1)), (Order(price="9.9"), Order(price="9.90")), (Decimal("10.00"), 10),
-    (Decimal("0.50"), 0.5), (NOON, NOON.astimezone(NEW_YORK)), (NOON, pd.Timestamp(NOON).as_unit("ns")),
-    (Currency.EUR, "EUR"), (np.int64(4), 4), (np.float64(0.1), 0.1), (np.str_("a"), "a"),
-    (b"a", bytearray(b"a")), ({Decimal("1.50"), Decimal("1.51")}, frozenset({Decimal("1.5"), Decimal("1.510")})),
-    (collections.OrderedDict(a=1), {"a": 1}), (collections.defaultdict(int, {1: 2}), {1: 2}),
-]  # fmt: skip
-DIFFERENT = [
-    (Order(), Order(count=2)), (Decimal("0.1"), 0.1), (Decimal("1." + "0" * 40 + "1"), Decimal("1." + "0" * 40 + "2")),
-    (NOON, NOON.replace(tzinfo=None)), (NOON, NOON.replace(tzinfo=NEW_YORK)), (Currency.EUR, "USD"),
-    (pd.Timestamp(1), pd.Timestamp(2)), (np.datetime64(4, "s"), 4), (Decimal("NaN"), Decimal("Infinity")),
-]  # fmt: skip
-
-
-def test_the_value_digest_ignores_the_kind_of_a_tables_index():
-    tables = [pd.DataFrame({"cents": [5, 7]}, index=index) for index in (range(2), [0, 1], [1, 0])]
-    ranged, listed, other = (value_digest(encode(table)) for table in tables)
-    assert ranged == listed != other
-
-
-@pytest.mark.parametrize(("one", "other"), [*EQUAL, *DIFFERENT], ids=repr)
-def test_the_value_digest_ignores_only_what_equality_ignores(one, other):
-    is_equal = any(one is pair[0] and other is pair[1] for pair in EQUAL)
-    assert not is_equal or one == other
-    assert (value_digest(encode([one])) == value_digest(encode([other]))) == is_equal

@@ -32,7 +32,7 @@ MAY_BE_LEFT_OUT = {
     "tool.result": ("ms",),
     "input.placed": ("by",),
     "timer.fired": ("name",),
-    "step.abandoned": ("received",),
+    "step.abandoned": ("fallback",),
     "observed": ("after", "matched"),
     "question": ("digest",),
     "stopped": ("by", "text"),

@@ -79,7 +79,6 @@ NAMED = [
     HistoryEdited(length=2, value=[1]),
     Observed(matched="a"),
     StepAbandoned(name="a"),
-    StepAbandoned(name="a", received=True),
     StepAbandoned(name="a", fallback="b"),
     Question(id="q", prompt="Which?", schema={"type": "string"}, digest="d"),
     Question.model_validate({"id": "p", "prompt": "Sure?", "schema": True}),

@@ -104,7 +104,7 @@ KINDS = {
     "step.values": st.builds(StepValues, values=st.builds(StepValue, name=text, value=values).map(lambda v: [v, v])),
     "step.started": st.builds(StepStarted, name=text, role=st.just(Role(kind="tool", name="look")), input=values),
     "timer.fired": st.builds(TimerFired, name=st.none() | text, code=st.none() | text),
-    "step.abandoned": st.builds(StepAbandoned, name=text, received=st.booleans(), fallback=st.none() | text),
+    "step.abandoned": st.builds(StepAbandoned, name=text, fallback=st.none() | text),
     "observed": st.builds(Observed, after=st.lists(seqs, max_size=2), matched=st.none() | text),
     "question.closed": st.builds(QuestionClosed, id=text),
     "answer": st.builds(Answer, id=text, value=values, by=st.none() | text),
