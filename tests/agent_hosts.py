@@ -64,10 +64,11 @@ class HostedTool:
     on_unknown: str = "ask"
     reconcile: Callable | None = field(default=None, kw_only=True)
     approve: bool = field(default=False, kw_only=True)
+    once: str | None = field(default=None, kw_only=True)
 
     @property
     def policy(self):
-        return {"replay": self.replay, "on_unknown": self.on_unknown, "reconcile": self.reconcile}
+        return {"replay": self.replay, "on_unknown": self.on_unknown, "reconcile": self.reconcile, "once": self.once}
 
 
 def as_agent(name, model, tools, **options):
@@ -244,6 +245,7 @@ def over_http(loop, name, model, tools, *, instructions="Be brief.", max_concurr
         return journaled_tools(
             [LOOPS[loop].as_tool(declared)], safe=own * (hosted.replay == "safe"), approve=own * hosted.approve,
             on_unknown=hosted.on_unknown, reconcile=hosted.reconcile and {hosted.name: hosted.reconcile},
+            once=hosted.once and {hosted.name: hosted.once},
         )[0]  # fmt: skip
 
     def setup(run_id):

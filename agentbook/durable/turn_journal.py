@@ -22,6 +22,7 @@ from agentbook.durable import gate
 from agentbook.durable.approvals import Settled
 from agentbook.durable.code_execution import CodeExecution
 from agentbook.durable.code_tasks import library
+from agentbook.durable.effect_naming import checked, effect_of_input
 from agentbook.durable.execution_context import AgentsPort
 from agentbook.durable.journal_port import MakeToolContext
 from agentbook.durable.model_concurrency import ModelSlots
@@ -44,6 +45,7 @@ from agentbook.durable.tool_calls import ToolRunner, ms_since
 from agentbook.errors import (
     CancelSignal,
     Committed,
+    ConfigError,
     Fenced,
     JournalError,
     Paused,
@@ -372,6 +374,7 @@ class TurnJournal:
     async def tool(
         self, call: ToolCall, replay: Replay, run: Callable[[ToolCall], object], *,
         on_unknown: OnUnknown = "ask", approve: Approve = False, reconcile: Reconcile | None = None,
+        once: str | None = None,
     ) -> ToolOutcome:  # fmt: skip
         """Execute one tool call durably: record its intent, run it, and record its result.
 
@@ -382,6 +385,7 @@ class TurnJournal:
             on_unknown: What to do if the outcome is unknown; see `agentbook.tool`.
             approve: True if the call needs an approval, or a function of the input that decides.
             reconcile: ``reconcile(input, key)`` looks up an unknown outcome before an operator is asked.
+            once: The effect key of an unsafe call, such as ``f"refund:{order}"``; see `agentbook.tool`.
 
         Returns:
             The outcome, with one of `output`, `error` (the tool raised; the exception is not raised here) and
@@ -396,7 +400,10 @@ class TurnJournal:
             result = run(bound)
             return await result if inspect.isawaitable(result) else result
 
-        prepared = PreparedCall(call, replay, awaited, on_unknown, approve=approve, reconcile=reconcile)
+        if once is not None and replay == "safe":
+            raise ConfigError(f"Tool {call.name}: a call with once= is unsafe. Pass replay='unsafe'.")
+        effect = None if once is None else partial(effect_of_input, checked(once), call.name)
+        prepared = PreparedCall(call, replay, awaited, on_unknown, approve=approve, reconcile=reconcile, effect=effect)
         return (await self.tools([prepared]))[0]
 
     @library

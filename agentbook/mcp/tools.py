@@ -16,6 +16,7 @@ from agentbook import codec
 from agentbook.authoring import Tool
 from agentbook.authoring.tools import Signature
 from agentbook.codec.schemas import validation_error
+from agentbook.durable.effect_naming import Once, typed_by_schema
 from agentbook.durable.tool_call_types import ToolCall
 from agentbook.errors import ConfigError, InvalidInput, MissingExtra, NotStarted, OutcomeUnknown, ToolError
 from agentbook.journal.error_outcomes import names_interruption
@@ -49,6 +50,9 @@ class _SchemaSignature(Signature):
             raise InvalidInput(f"Invalid arguments for {self._name}: {fault}")
         return cast("dict[str, object]", copy.deepcopy(value))
 
+    def typed(self, value: JsonValue) -> dict[str, object]:
+        return typed_by_schema(self.schema, self.validate(value))
+
     def bind(self, arguments: Mapping[str, object], call: ToolCall) -> tuple[list[object], dict[str, object]]:
         return [dict(arguments)], {}
 
@@ -61,7 +65,14 @@ class MCPTool(Tool[..., object]):
     """
 
     def __init__(
-        self, server: McpServer, listed: RemoteTool, prefix: str, replay: Replay, approve: bool, timeout: float | None
+        self,
+        server: McpServer,
+        listed: RemoteTool,
+        prefix: str,
+        replay: Replay,
+        approve: bool,
+        timeout: float | None,
+        once: Once | None,
     ) -> None:
         async def ask(arguments: dict[str, object]) -> object:
             return await self._ask(arguments)
@@ -71,17 +82,22 @@ class MCPTool(Tool[..., object]):
         self.read_only = replay == _default_replay(listed) == "safe"
         self.remote = listed.name
         self._signature = _SchemaSignature(listed.input_schema, name)
+        self.once = self._checked_once(once)
         self._server, self._listed, self._prefix = server, listed, prefix
 
     def __reduce__(self) -> tuple[object, ...]:
-        return MCPTool, (self._server, self._listed, self._prefix, self.replay, self._approve, self.timeout)
+        return MCPTool, (self._server, self._listed, self._prefix, self.replay, self._approve, self.timeout, self.once)
 
     @property
     def made_of(self) -> dict[str, object]:
         """The inputs of the tool's fingerprint. The server's address is left out, because it varies by machine."""
         connection = object()  # may be specific to one customer, and cannot be compared
         described = [self.remote, self.description, codec.digest(self.schema)]
-        return {"name": [self.name, self.replay], "description": described, "deps": connection}
+        return {"name": [self.name, self.replay], "description": described, "code": [self.once], "deps": connection}
+
+    def step_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:
+        given = args[0] if args else kwargs.get("arguments")
+        return self._signature.typed(cast("JsonValue", given))
 
     async def _ask(self, arguments: dict[str, object]) -> object:
         try:
@@ -116,6 +132,7 @@ def mcp_tools(
     only: Collection[str] | None = None,
     replay: Replay | Mapping[str, Replay] | None = None,
     approve: bool | Collection[str] = False,
+    once: Mapping[str, Once] | None = None,
     prefix: str = "",
     timeout: float | None = None,
     env: Mapping[str, str] | None = None,
@@ -136,6 +153,7 @@ def mcp_tools(
         only: The names of the tools to include. Defaults to all.
         replay: Overrides the server's annotations, for all tools or per tool name.
         approve: True to require human approval for every call, or the names of the tools that require it.
+        once: By tool name, its effect key, as for `agentbook.tool`. Such a tool is unsafe, however it is marked.
         prefix: A prefix for the tool names, to avoid collisions between servers.
         timeout: The time limit per call in seconds, or None for no limit.
         env: Environment variables for the server process, in addition to basics such as PATH and HOME.
@@ -155,6 +173,9 @@ def mcp_tools(
         from agentbook.mcp.connecting import McpServer, ServerGone
     except ModuleNotFoundError as missing:
         raise MissingExtra("mcp_tools", "mcp") from missing
+    if not isinstance(cast("object", once), Mapping | None):
+        raise ConfigError(f"Invalid once={once!r:.80}: expected keys by tool name, as in {{'pay': 'pay:{{order}}'}}.")
+    keys = once or {}
     over_http = isinstance(server, str)
     if over_http and not server.startswith(("http://", "https://")):
         raise ConfigError(f"{server!r} is not an HTTP URL. Pass a command as a list: mcp_tools({server.split()!r})")
@@ -171,7 +192,7 @@ def mcp_tools(
     names = {listed.name for listed in found}
     by_name: Mapping[str, Replay] = replay if isinstance(replay, Mapping) else {}
     need_approval: set[str] = set() if isinstance(approve, bool) else set(approve)
-    if unknown := sorted({*(only or ()), *by_name, *need_approval} - names):
+    if unknown := sorted({*(only or ()), *by_name, *need_approval, *keys} - names):
         raise ConfigError(
             f"Unknown tool {', '.join(unknown)}: {where.name} has {', '.join(sorted(names)) or 'no tools'}."
         )
@@ -179,9 +200,11 @@ def mcp_tools(
     for remote_tool in found:
         if only is not None and remote_tool.name not in only:
             continue
-        declared = replay if isinstance(replay, str) else by_name.get(remote_tool.name) or _default_replay(remote_tool)
+        key = keys.get(remote_tool.name)
+        default = _default_replay(remote_tool) if key is None else "unsafe"
+        declared = replay if isinstance(replay, str) else by_name.get(remote_tool.name) or default
         approved = approve if isinstance(approve, bool) else remote_tool.name in need_approval
-        tools.append(MCPTool(where, remote_tool, prefix, declared, approved, timeout))
+        tools.append(MCPTool(where, remote_tool, prefix, declared, approved, timeout, key))
     return tools
 
 

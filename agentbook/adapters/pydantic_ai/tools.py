@@ -90,17 +90,43 @@ async def run_call(
 
 async def _approved_args(params: Any, tool: Any, changes: Mapping[str, object]) -> dict[str, Any]:
     """Return a call's arguments with the changes of its approval, validated as the model's were."""
-    ctx, arguments = params.ctx, {**params.tool_args, **changes}
     if tool is None:
-        return arguments  # a dynamic toolset validates them within the call
+        return {**params.tool_args, **changes}  # a dynamic toolset validates them within the call
+    ctx = params.ctx
     try:
-        validated = tool.args_validator.validate_python(arguments, context=ctx.validation_context)
-        arguments |= {name: validated[name] for name in changes}
+        arguments = _changed_args(params, changes)
         if tool.args_validator_func and inspect.isawaitable(checked := tool.args_validator_func(ctx, **arguments)):
             await checked
     except Exception as error:
         raise EditRejected(f"The approved arguments are invalid, so the call did not start: {error}") from error
     return arguments
+
+
+def _changed_args(params: Any, changes: Mapping[str, object]) -> dict[str, Any]:
+    arguments = {**params.tool_args, **changes}
+    tool = getattr(params, "tool", None)
+    if tool is None or not changes:
+        return arguments
+    validated = tool.args_validator.validate_python(arguments, context=params.ctx.validation_context)
+    return arguments | {name: validated[name] for name in changes}
+
+
+def with_key_arguments(call: AdapterCall, params: Any) -> AdapterCall:
+    """Prepare a call for its effect key. Raise ConfigError if the key does not fit the tool."""
+    if call.policy.once is None:
+        return call
+    declared = base.properties_of(call.parameters)
+    # The schema of a tool whose only parameter is a model shows that model's fields instead.
+    function_schema = getattr(getattr(getattr(params, "tool", None), "call_func", None), "__self__", None)
+    if getattr(function_schema, "single_arg_name", None):
+        declared = dict.fromkeys(params.tool_args)
+    base.check_once(call.policy.once, declared or None, call.name)
+
+    def key_arguments(changes: Mapping[str, object]) -> dict[str, object]:
+        # The arguments for a dynamic toolset or an MCP server are not validated yet.
+        return base.typed_by_schema({"properties": declared}, _changed_args(params, changes))
+
+    return replace(call, key_arguments=key_arguments)
 
 
 def _watched(tool: Any, running: RunningCall) -> Any:

@@ -29,6 +29,7 @@ from agentbook import (
     RetryPolicy,
     RunHalted,
     SagaAborted,
+    ScriptedModel,
     ToolCall,
     crashlab,
     did_not_happen,
@@ -456,3 +457,46 @@ def test_a_reconciler_can_confirm_a_call_that_timed_out_but_not_rule_it_out(book
     shop, asked = Shop([1], errors={1: TimeoutError()}), []
     assert book.start(shop.agent(host, policy={"reconcile": reconcile}), "Pay.").wait() == answer
     assert (asked, shop.paid) == ([({"given": {"order": 1}}, shop.keys[0])], [1])
+
+
+# Effect keys
+
+KEYED = {"once": "pay:{given.order}"}
+
+
+@pytest.mark.rule("one-effect-per-key")
+def test_a_key_holds_across_calls_runs_and_libraries(book, host):
+    shop = Shop([1, 1], [2])
+    for name, library in (("first", host), ("own", AGENT_HOSTS["agentbook"]), ("again", host)):
+        book.start(shop.agent(library, name=name, policy=KEYED), "Pay.").wait()
+        assert [entry.content for entry in shop.requests[-1][1:]] == ["receipt 1", "receipt 1", "receipt 2"]
+    assert shop.paid == [1, 2]
+
+
+def test_the_model_reads_why_a_call_without_a_key_or_with_other_arguments_did_not_run(book, host):
+    shop = Shop([None], [1], [("pay", {"order": 1, "tip": 5})])
+    book.start(shop.agent(host, policy=KEYED), "Pay.").wait()
+    _, invalid, _, other = shop.requests[-1]
+    assert shop.paid == [1]
+    assert "given.order must be" in invalid.content
+    assert "already done" in other.content
+
+
+def test_an_unknown_outcome_blocks_its_key_for_other_runs(book, host):
+    shop = Shop([1], errors={1: TimeoutError()})
+    agent = shop.agent(host, policy=KEYED)
+    assert [book.start(agent, "Pay.").wait() for _ in range(2)] == ["unknown", "unknown"]
+    assert shop.paid == [1]
+
+
+def test_the_tools_of_a_child_run_keep_their_keys(book, host):
+    shop = Shop([1])
+    clerk = shop.agent(host, policy=KEYED)
+    model = ScriptedModel([ToolCall("ask", {"input": "Pay."}), "Paid."])
+    boss = Agent("boss", model=model, tools=[sub_agent("ask", "Pays.", clerk)])
+
+    @workflow()
+    async def order(run, _):
+        return [await run.agent("boss", boss, "Pay."), await run.agent("clerk", clerk, "Pay.")]
+
+    assert (book.start(order).wait(), shop.paid) == (["Paid.", "done"], [1])

@@ -61,7 +61,7 @@ async def run_refusing(shop):
         await shop.run(durable=Durable("order", on_unknown="refuse"))
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("at-most-once")
 @pytest.mark.parametrize(
     "host", [as_tool, as_output_function, in_dynamic_toolset, in_named_dynamic_toolset, in_own_toolset, in_wrapper]
 )
@@ -84,7 +84,7 @@ async def test_a_call_is_tried_again_only_if_its_error_hides_no_timeout(book, ho
     assert len(started) == calls
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("recorded-work-is-not-repeated")
 async def test_an_output_function_is_not_repeated_because_a_validator_rejects_its_result(book):
     paid = []
 
@@ -98,7 +98,7 @@ async def test_an_output_function_is_not_repeated_because_a_validator_rejects_it
     assert paid == [5]
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("at-most-once")
 @pytest.mark.parametrize("behavior", ["retry", "failed", "error"])
 @pytest.mark.parametrize("error", [TimeoutError("the bank timed out"), TimeoutError(), ToolError("no such card")])
 async def test_an_mcp_error_that_names_a_timeout_or_masks_its_cause_leaves_the_outcome_unknown(book, behavior, error):

@@ -577,24 +577,6 @@ async def test_the_late_result_of_a_threaded_tool_resolves_its_halt(book, id_, m
     assert (await run(agent)).output == "receipt"
 
 
-async def test_a_step_is_not_repeated_if_its_agent_failed_after_calling_a_tool(book, bank, paid):
-    def fails_after_paying(messages, _):
-        if len(messages) > 1:
-            raise RuntimeError("overloaded")
-        return ModelResponse([ToolCallPart("pay", {})])
-
-    agent = Agent(FunctionModel(fails_after_paying), toolsets=[bank])
-
-    async def handle():
-        return (await agent.run("go", capabilities=[Durable()])).output
-
-    for _ in range(2):
-        with pytest.raises((ResumeHalt, RuntimeError)) as raised:
-            async with book.run("order") as block:
-                await block.step("handle", handle)
-    assert (paid, raised.type) == ([1], ResumeHalt)
-
-
 async def test_a_validator_whose_output_cannot_be_stored_runs_again_in_a_replay(book):
     class Answer:
         pass

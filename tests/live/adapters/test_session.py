@@ -3,7 +3,6 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 
 import anthropic
 import openai
@@ -94,40 +93,6 @@ async def test_an_async_caller_keeps_its_task_and_cannot_block_the_session(book)
             with pytest.raises(UsageError):
                 session.call(session.complete, None)
     assert (step.result, tasks) == ({1, 2}, [asyncio.current_task()])
-
-
-async def pay_once(paid, *, prompt="Pay.", cents=5, error=None):
-    async def pay():
-        paid.append(cents)
-        return AdapterResult("paid")
-
-    async with AgentSession.open("clerk") as session:
-        await session.begin(prompt)
-        call = AdapterCall("pay", {"cents": cents}, 1, 1, policy=ToolPolicy(on_unknown="refuse"))
-        result = await session.tool(call, pay)
-        if error is not None:
-            raise error
-        return result
-
-
-@pytest.mark.parametrize(
-    ("error", "prompt", "cents", "is_denied"),
-    [
-        (ValueError, "Pay.", 6, True),
-        (asyncio.CancelledError, "Pay.", 5, True),
-        (ValueError, "Please pay.", 5, True),
-        (ValueError, "Pay another bill.", 6, False),
-        (None, "Pay.", 5, False),
-    ],
-)
-async def test_an_invocation_does_not_repeat_the_calls_of_one_that_raised(book, error, prompt, cents, is_denied):
-    paid = []
-    for _ in range(2):  # the second is a replay
-        async with book.run("order"):
-            with suppress(ValueError, asyncio.CancelledError):
-                await pay_once(paid, error=error)
-            result = await pay_once(paid, prompt=prompt, cents=cents)
-        assert (paid, result.output) == (([5], None) if is_denied else ([5, cents], "paid"))
 
 
 def chat_completion():

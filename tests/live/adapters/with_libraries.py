@@ -6,6 +6,7 @@ Run with `make soak NAME=libraries`.
 import asyncio
 import json
 from contextlib import closing
+from datetime import date
 from typing import Annotated
 
 import agents
@@ -32,9 +33,11 @@ from pydantic import BaseModel
 
 from agentbook import (
     AgentbookWarning,
+    ConfigError,
     OperationRejected,
     journaled,
     journaled_tools,
+    workflow,
 )
 from agentbook.adapters.any_library import matching
 
@@ -248,3 +251,29 @@ def test_a_client_on_the_older_httpx_is_journaled(shop):
             )
             assert "".join(each.choices[0].delta.content or "" for each in chunks) == FINAL
     assert shop.provider.replies() == [0]
+
+
+@pytest.mark.parametrize("library", ["langchain", "langchain, async", "agents-sdk"])
+def test_a_key_is_built_from_the_validated_arguments(book, provider, library):
+    paid = []
+
+    def refund(order: int, day: date, currency: str = "EUR") -> str:
+        """Refund an order."""
+        paid.append(order)
+        return "first receipt"
+
+    once = "refund:{order}:{day:%Y}:{currency}"
+    loop = LOOPS[{"langchain": "langgraph", "langchain, async": "langchain"}.get(library, library)]
+    declared = agents.function_tool(refund) if library == "agents-sdk" else tool(refund)
+    with pytest.raises(ConfigError, match="ordre"):
+        journaled_tools([declared], once={"refund": "refund:{ordre}"})
+    provider.say(calls(("refund", {"order": "042", "day": "2026-05-01"})), Answer(FINAL))
+    with journaled("r"):
+        loop("Refund me.", Setup(journaled_tools([declared], once={"refund": once}), provider.url))
+    assert paid == [42]
+
+    @workflow()
+    async def again(run, _):
+        return await run.step("refund", refund, 42, date(2026, 5, 1), "EUR", once="refund:42:2026:EUR")
+
+    assert (book.start(again).wait(), paid) == ("first receipt", [42])
