@@ -14,7 +14,7 @@ _ROOT = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 _ANY_RUN = re.compile(r"[A-Za-z0-9_~-]{1,512}\Z")
 _TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
 """The storage format version of books, messages, backups and exported runs."""
 
 OTHER_RUN = "start of another run"

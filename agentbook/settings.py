@@ -32,6 +32,7 @@ class Settings:
         heartbeat: Seconds between heartbeats. Defaults to a third of `ack_wait`.
         append_deadline: Seconds that a call such as `start` waits for the server. Runs in progress wait indefinitely.
         catch_up_timeout: Seconds that an unsafe call waits for a stalled replay before the run halts.
+        key_wait_limit: Seconds for which a run may hold an effect key before the runs that wait for the key halt.
         restart_limit: The number of consecutive claims without progress after which a run halts (1 to 1000).
         max_calls: The maximum number of calls in one turn.
         loop_state_max_bytes: The maximum size of the state of a handler without a journal, in bytes.
@@ -66,6 +67,7 @@ class Settings:
     heartbeat: float | None = None
     append_deadline: float = 30.0
     catch_up_timeout: float = 15.0
+    key_wait_limit: float = 600.0
     restart_limit: int = 5
     max_calls: int = 256
     loop_state_max_bytes: int = 256 * 1024
@@ -91,7 +93,7 @@ class Settings:
             raise ConfigError(f"restart_limit must be from 1 to 1000, not {self.restart_limit}")
         if self.replicas is not None and not 1 <= self.replicas <= 5:
             raise ConfigError(f"replicas must be from 1 to 5, not {self.replicas}")
-        for name in ("ack_wait", "append_deadline", "catch_up_timeout", "retention", "server_grace"):
+        for name in ("ack_wait", "append_deadline", "catch_up_timeout", "key_wait_limit", "retention", "server_grace"):
             if not 0 < getattr(self, name) < math.inf:
                 raise ConfigError(f"{name} must be a positive number of seconds, not {getattr(self, name)}")
         if self.heartbeat is not None and not 0 < self.heartbeat < self.ack_wait:

@@ -149,7 +149,7 @@ class MetricsReader:
         unread = [run for run in self._open.values() if run.since is None or waits_unannounced(run.snapshot)]
         for start in range(0, len(unread), _BATCH):
             await asyncio.gather(*map(self._read_pending, unread[start : start + _BATCH]))
-        kinds: tuple[str, ...] = get_args(WaitingKind)
+        kinds: list[str] = [kind for kind in get_args(WaitingKind) if kind != "key"]  # `waiting_in` omits it
         times = {k: [run.since[k] for run in self._open.values() if run.since and k in run.since] for k in kinds}
         statuses = Counter(self._statuses.values())
         return {

@@ -22,12 +22,13 @@ app = typer.Typer(
 )
 _PANELS = {
     "Get started": [demo.demo, server.lab],
-    "Inspect runs": [runs.runs, runs.pending, runs.show, runs.calls, runs.graph, runs.inputs],
+    "Inspect runs": [runs.runs, runs.pending, runs.show, runs.calls, runs.graph, runs.inputs, runs.effects],
     "Answer and send messages": [
         runs.answer, runs.approve, runs.deny, runs.resolve, runs.steer, runs.followup, runs.withdraw,
     ],
     "Control runs": [
         runs.attach, runs.resume, runs.retry, runs.override, runs.stop, runs.fail, runs.cancel, runs.purge, runs.prune,
+        runs.release,
     ],
     "Experiment": [runs.fork, runs.compare],
     "Audit": [proofs.prove, proofs.verify, proofs.key],

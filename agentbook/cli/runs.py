@@ -428,6 +428,27 @@ def pending(book: Book, json: AsJson = False) -> None:
             say(f"    {shlex.join(['agentbook', 'override', item.run, change, *steps])}", "dim")
 
 
+def effects(
+    book: Book,
+    key: Annotated[str | None, typer.Argument(metavar="[KEY]", help="Only this key.")] = None,
+    state: Annotated[str | None, typer.Option(help="Only keys in this state, such as done or unknown.")] = None,
+    limit: Annotated[int, typer.Option(help="The maximum number of keys.")] = 50,
+    json: AsJson = False,
+) -> None:
+    """List the effect keys (once=), newest first, each with its state and run."""
+    found = book.effects(key, state=state, limit=limit)
+    if json:
+        as_json(found)
+    else:
+        say_lines(found)
+
+
+def release(book: Book, key: Annotated[str, typer.Argument(metavar="KEY", help="As shown by `effects`.")]) -> None:
+    """Free an effect key, so that a new call can repeat its effect."""
+    book.release(key)
+    say(f"{key} is released: the next new call with this key runs")
+
+
 def answer(
     run: Run,
     question: Annotated[str, typer.Argument(metavar="QUESTION", help="Its id, as shown by `pending` and `show`.")],

@@ -102,6 +102,15 @@ class ReplayOrder:
             self._releasing = contextvars.Context().run(asyncio.create_task, self._release_all())
         return future
 
+    async def replayed(self) -> None:
+        """Wait until the code has received, and reacted to, the recorded results that it is waiting for."""
+        while self.remaining:
+            await self._let_code_run()
+            if self.empty:
+                break
+            await asyncio.sleep(_POLL)
+        await self._let_code_run()
+
     async def _release_all(self) -> None:
         try:
             while self._waiting:

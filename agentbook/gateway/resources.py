@@ -144,7 +144,7 @@ async def runs(
 async def pending(book: Book, only: str | None = None) -> list[Pending]:
     """Return the questions, approvals and halts that need a decision. If `only` is a run id, return only that run's."""
     found = await book.service.acall(list_pending(book.connection))
-    return [_pending(item) for item in found if only in (None, item.run)]
+    return [_pending(item) for item in found if only in (None, item.run) and item.kind != "key"]
 
 
 def _pending(waiting: Waiting) -> Pending:

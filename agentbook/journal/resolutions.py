@@ -29,15 +29,21 @@ from agentbook.journal.unknown_outcomes import Call, halt_pause, open_halts, sta
 
 @dataclass(frozen=True, slots=True)
 class StatedOutcome:
-    """The outcome of a call, as stated by the user. `evidence` says how the user knows it."""
+    """The outcome of a call, as stated by the user. `evidence` says how the user knows it.
+
+    For a call with an effect key, `intent` is the sequence of the only attempt to which the outcome applies.
+    """
 
     outcome: Literal["happened", "failed", "did_not_happen"]
     by: str
     value: JsonValue = None
     error: ErrorInfo | None = None
     evidence: str | None = None
+    intent: int | None = None
 
     def record(self, of: int) -> Resolution:
+        if self.intent not in (None, of):
+            raise OperationRejected("The call has started again in the meantime: see book.pending().", "moved_on")
         fields: dict[str, object] = {"of": of, "outcome": self.outcome, "by": self.by}
         if self.outcome == "happened":
             fields["value"] = self.value
@@ -102,7 +108,7 @@ async def resolve(
         if ended is not None:
             raise RunEnded(f"Cannot resolve the call: run {run} is already {ended}.")
         start = start_of(next(call for call in reversed(calls) if call.outcome_unknown))
-        _check_age(subject, start, min_age, connection.clock)
+        check_age(subject, start.at, min_age, connection.clock)
         assert fold.holder is not None, "a call has a claim"
         at = Place(run, step, fold.holder.iteration, fold.holder.attempt)
         writer = Writer(connection, at, new_claim_id(), fold, deadline=deadline, redactor=redactor)
@@ -207,7 +213,7 @@ async def resolve_as_holder(
     if not step.outcome_unknown:
         raise _already_ended(step, subject, "")
     start = start_of(step)
-    _check_age(subject, start, min_age, writer.clock)
+    check_age(subject, start.at, min_age, writer.clock)
     return await writer.append(stated.record(start.seq), what=f"the resolution of {start.name}")
 
 
@@ -269,12 +275,12 @@ def _already_resolved(subject: str, recorded: Resolution) -> OperationRejected:
     )
 
 
-def _check_age(subject: str, start: ToolIntent | StepAttempt, min_age: float | None, clock: Clock) -> None:
+def check_age(subject: str, started: str, min_age: float | None, clock: Clock) -> None:
     """Reject a call that started less than `min_age` seconds ago or at an unknown time: it may still be running."""
     if min_age is None:
         return
     try:
-        age = (clock.now() - datetime.fromisoformat(start.at)).total_seconds()
+        age = (clock.now() - datetime.fromisoformat(started)).total_seconds()
     except (ValueError, TypeError):
         age = None
     if age is None or age < min_age:  # a start time in the future gives a negative age

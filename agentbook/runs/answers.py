@@ -23,6 +23,7 @@ from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.journal import resolutions
 from agentbook.journal.approval_requests import key_of_approval, verdict
+from agentbook.journal.effect_ledger import has_holder
 from agentbook.journal.records import Question, Resolution, StepRuling, timestamp
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.resolutions import StatedOutcome
@@ -277,7 +278,10 @@ async def resolve(
 
     async def is_idle() -> bool:
         latest = await storage.load(connection, root_of(run))
-        return snapshot.ended or (latest is not None and latest.snapshot.status in ("halted", "waiting"))
+        if snapshot.ended or (latest is not None and latest.snapshot.status in ("halted", "waiting")):
+            return True
+        # A call with an effect key blocks other runs, which cannot wait for a dead script to be started again.
+        return answer.intent is not None and not await has_holder(connection, root_of(run))
 
     record = await resolutions.resolve(
         connection,

@@ -26,6 +26,7 @@ from agentbook.runs.consumer import SERVER_ERRORS
 from agentbook.runs.control import end, resume
 from agentbook.runs.dispatching import ensure, halts_of
 from agentbook.runs.events import StepEvent, end_id, event_of
+from agentbook.runs.halted_duplicates import resume_duplicate
 from agentbook.runs.liveness import Holder, ask_holder
 from agentbook.runs.retention import is_expired, is_half_purged, purge, remove_values_without_run
 from agentbook.runs.snapshots import RunSnapshot
@@ -120,6 +121,8 @@ class Reconciler:
                 self.counts["wedged"] += 1
         elif step.status == "halted" and age > self.settled:
             await self._reconcile_halt(snapshot)
+            if await resume_duplicate(self.connection, snapshot):
+                self.counts["resolved"] += 1
         for wake in timers_of(snapshot, earlier=True):
             overdue = _seconds_since(wake.until, self._run_time(now))
             if overdue > _OVERSLEPT_SECONDS:

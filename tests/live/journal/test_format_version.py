@@ -28,7 +28,9 @@ async def set_metadata(connection, metadata):
 
 
 @pytest.mark.parametrize("stream", [JOURNAL, RUNS])
-@pytest.mark.parametrize(("metadata", "found"), [({}, "2 or earlier"), ({"agentbook.format": "4"}, "4")])
+@pytest.mark.parametrize(
+    ("metadata", "found"), [({}, "2 or earlier"), ({"agentbook.format": "3"}, "3"), ({"agentbook.format": "5"}, "5")]
+)
 async def test_a_book_of_another_format_is_refused_and_left_unchanged(server, connection, stream, metadata, found):
     names = connection.names
     await connection.publish(names.journal("r", "s") if stream == JOURNAL else names.run("r"), b'{"v":1}')

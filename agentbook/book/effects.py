@@ -1,0 +1,263 @@
+"""What the user can do with effect keys: list them, release one, and resolve a call that has one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any
+
+from agentbook import codec, views
+from agentbook.book.base import BookBase
+from agentbook.errors import OperationRejected, RunEnded, UsageError
+from agentbook.ids import run_of, subject_of
+from agentbook.jetstream.connection import Connection
+from agentbook.journal import effect_ledger
+from agentbook.journal.effect_ledger import FREE, UNDECIDED, KeyState, KeyStatus, call_key
+from agentbook.journal.records import Resolution, StepAttempt, timestamp
+from agentbook.journal.resolutions import StatedOutcome, check_age
+from agentbook.journal.unknown_outcomes import Start
+from agentbook.runs import storage
+from agentbook.runs.halted_duplicates import resume_duplicates_of
+from agentbook.views.untrusted_text import visible
+from agentbook.views.words import instant, plural
+
+ResolveInJournal = Callable[[str, str, StatedOutcome, float | None], Awaitable[None]]
+"""Records a resolution in a run's journal. It takes the run id, the call's key, the outcome and ``min_age``."""
+
+_STATES: dict[KeyStatus, str] = {
+    "done": "done",
+    "provisional": "in an open saga",
+    "reserved": "running",
+    "running": "running",
+    "unknown": "unknown",
+    "failed": "failed",
+    "not_started": "not done",
+    "did_not_happen": "not done",
+    "compensated": "compensated",
+    "released": "released",
+}
+_COLUMNS = ("key", "state", "run", "call", "time")
+_CONCURRENT_READS = 25
+
+
+@dataclass(frozen=True, slots=True)
+class EffectInfo:
+    """An effect key, with the latest call that took it.
+
+    Attributes:
+        key: The key. None if no journal has its text, as after a purge.
+        state: ``done``, ``in an open saga``, ``running`` or ``unknown`` if the key is taken. ``failed``, ``not done``,
+            ``compensated`` or ``released`` if a new call may take it.
+        run: The id of the call's run. For a sub-agent, this is the root run.
+        call: The name of the tool or step, or None if no journal has it.
+        time: When the call took the key (RFC 3339).
+        subject: Identifies the call for `Run.resolve`.
+        resolved_by: Who has resolved the call, if its outcome was unknown.
+        evidence: The evidence of that resolution.
+    """
+
+    key: str | None
+    state: str
+    run: str
+    call: str | None
+    time: str
+    subject: str | None = None
+    resolved_by: str | None = None
+    evidence: str | None = None
+
+
+class EffectList(list[EffectInfo]):
+    """A list of effect keys, newest first. It displays as a table. `more` counts the keys beyond the limit."""
+
+    def __init__(self, effects: Iterable[EffectInfo] = (), more: int = 0) -> None:
+        super().__init__(effects)
+        self.more = more
+
+    def __str__(self) -> str:
+        if not self:
+            return self._headline()
+        table = views.tables.text([column.upper() for column in _COLUMNS], self._rows())
+        return f"{self._headline()}\n{table}"
+
+    __repr__ = __str__
+
+    def _repr_pretty_(self, printer: Any, _: bool) -> None:
+        printer.text(str(self))
+
+    def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        html = views.tables.html("effects", self._headline(), _COLUMNS, self._rows())
+        return {"text/html": html, "text/plain": str(self)}
+
+    def _headline(self) -> str:
+        count = plural(len(self), "effect key") if self else "no effect keys"
+        return f"{count}; raise the limit to include {self.more:,} older" if self.more else count
+
+    def _rows(self) -> list[tuple[str, ...]]:
+        return [
+            (visible(row.key or "(not stored)", 200), row.state, row.run, visible(row.call or ""), instant(row.time))
+            for row in self
+        ]
+
+
+async def list_effects(connection: Connection, key: str | None, state: str | None, limit: int) -> EffectList:
+    if state is not None and state not in _STATES.values():
+        raise UsageError(f"Invalid state {state!r}: expected one of {', '.join(dict.fromkeys(_STATES.values()))}.")
+    if limit < 1:
+        raise UsageError(f"Invalid limit {limit}: expected at least 1.")
+    if key is None:
+        entries = await effect_ledger.newest_entries(connection)
+        tokens = sorted(entries, key=lambda token: (entries[token].at, entries[token].after), reverse=True)
+    else:
+        tokens = [await _token_of(connection, key)]
+    found: list[EffectInfo] = []
+    for start in range(0, len(tokens), _CONCURRENT_READS):
+        batch = tokens[start : start + _CONCURRENT_READS]
+        infos = await asyncio.gather(*(_read_info(connection, token, key) for token in batch))
+        for count, info in enumerate(infos, start + 1):
+            if info is not None and state in (None, info.state):
+                found.append(info)
+            if len(found) == limit:
+                return EffectList(found, more=len(tokens) - count)
+    return EffectList(found)
+
+
+async def _token_of(connection: Connection, key: object) -> str:
+    if not isinstance(key, str):
+        raise UsageError(f"Invalid effect key {key!r:.80}: expected a string, such as 'refund:42'.")
+    return await effect_ledger.token_of(connection, key)
+
+
+async def _read_for_user(connection: Connection, token: str) -> KeyState | None:
+    """Read a key, and report a call whose process is gone as unknown."""
+    state = await effect_ledger.read_key(connection, token)
+    if state is None or state.status not in ("reserved", "running"):
+        return state
+    if await effect_ledger.has_holder(connection, state.root):
+        return state
+    latest = await effect_ledger.read_key(connection, token)  # the holder may just have finished
+    return replace(state, status="unknown") if latest == state else latest
+
+
+async def _read_info(connection: Connection, token: str, key: str | None) -> EffectInfo | None:
+    state = await _read_for_user(connection, token)
+    if state is None:
+        return None
+    info = EffectInfo(key, _STATES[state.status], state.root, None, state.entry.at)
+    intent = state.intent
+    if intent is not None and intent.once is not None:
+        info = replace(info, key=intent.once.key, call=_call_name(intent), subject=call_key(intent))
+    if isinstance(state.outcome, Resolution):
+        info = replace(info, resolved_by=state.outcome.by, evidence=state.outcome.evidence)
+    return info
+
+
+def _call_name(intent: Start) -> str:
+    if not isinstance(intent, StepAttempt):
+        return intent.name
+    return intent.role.name if intent.role else intent.asked or intent.name
+
+
+async def release_key(connection: Connection, key: str) -> None:
+    token = await _token_of(connection, key)
+    state = await _read_for_user(connection, token)
+    if state is None:
+        raise UsageError(f"Cannot release {key!r}: no call has used this key. List the keys with `agentbook effects`.")
+    if state.status in FREE and state.status != "failed":
+        return  # only after a failure does a release change anything: the next call gets a new idempotency key
+    if state.status == "unknown":
+        advice = "Make a call with this key, and resolve it when it halts."
+        if state.intent is not None:
+            advice = f"Resolve it: book.get({state.root!r}).resolve({call_key(state.intent)!r}, …)"
+        raise UsageError(f"Cannot release {key!r}: its outcome in run {state.root} is unknown. {advice}")
+    if state.status not in ("done", "failed"):
+        raise UsageError(
+            f"Cannot release {key!r}: it is {_STATES[state.status]} in run {state.root}. Let that run finish first."
+        )
+    if not await effect_ledger.release(connection, state):
+        raise UsageError(f"Cannot release {key!r}: it has just changed. Check it with `agentbook effects`.")
+
+
+async def keyed_intent(connection: Connection, run: str, call: str) -> Start | None:
+    """Return the latest intent of a call, given by its key or step name, if it has an effect key."""
+    call = subject_of(call, run)
+    caller = run_of(call) if call.startswith(f"{run}~") else run
+    current = await storage.load(connection, caller)
+    if current is None:
+        return None
+    for intent in reversed(await effect_ledger.keyed_intents(connection, caller, current.snapshot.step_name)):
+        if call == call_key(intent) or (isinstance(intent, StepAttempt) and call == intent.name):
+            return intent
+    return None
+
+
+async def resolve_keyed_call(
+    book: BookBase, run: str, intent: Start, outcome: StatedOutcome, min_age: float | None, in_journal: ResolveInJournal
+) -> None:
+    """Resolve the owner of a key, given its own intent or that of a duplicate, and resume the duplicates."""
+    assert intent.once is not None, "the call has a key"
+    subject = call_key(intent)
+    own_outcome = replace(outcome, intent=intent.seq)
+    state = await effect_ledger.read_key(book.connection, intent.once.token)
+    is_duplicate = intent.once.entry is not None
+    if state is not None and state.status in UNDECIDED and _is_same_attempt(state, intent):
+        await _resolve_owner(book, state, outcome, min_age, in_journal)
+        if is_duplicate:
+            with suppress(OperationRejected, RunEnded):  # its run may have continued already
+                await in_journal(run, subject, own_outcome, None)
+        await resume_duplicates_of(book.connection, state.root)
+        return
+    if state is not None and _repeats_resolution(book, state, outcome):
+        with suppress(OperationRejected, RunEnded):
+            await in_journal(run, subject, own_outcome, None)
+        return
+    if is_duplicate and outcome.outcome != "did_not_happen":
+        raise OperationRejected(
+            f"The key {intent.once.key!r} has changed since {subject} asked for it: see book.effects(). If the call "
+            "is still halted, resolve it with did_not_happen=True, so that it asks again.",
+            "moved_on",
+        )
+    await in_journal(run, subject, own_outcome, min_age)
+
+
+def _is_same_attempt(state: KeyState, intent: Start) -> bool:
+    """Return whether a key still belongs to the attempt that the user has judged."""
+    if state.intent is not None and state.intent.seq == intent.seq:
+        return True
+    return intent.once is not None and intent.once.entry == state.seq
+
+
+def _repeats_resolution(book: BookBase, state: KeyState, outcome: StatedOutcome) -> bool:
+    if outcome.outcome != "happened" or state.status not in ("done", "provisional"):
+        return False
+    return isinstance(state.outcome, Resolution) and codec.same(state.result, book.redactor.value(outcome.value))
+
+
+async def _resolve_owner(
+    book: BookBase, state: KeyState, outcome: StatedOutcome, min_age: float | None, in_journal: ResolveInJournal
+) -> None:
+    owner = await storage.load(book.connection, state.root)
+    if owner is None or owner.snapshot.ended:
+        await _resolve_in_ledger(book, state, outcome, min_age)
+    elif state.intent is not None:
+        await in_journal(state.root, call_key(state.intent), replace(outcome, intent=state.intent.seq), min_age)
+    else:
+        raise OperationRejected(f"Run {state.root} has reserved this key. Resume or cancel it first.", "halt_in_flight")
+
+
+async def _resolve_in_ledger(book: BookBase, state: KeyState, outcome: StatedOutcome, min_age: float | None) -> None:
+    connection = book.connection
+    subject = call_key(state.intent) if state.intent else f"of run {state.root}"
+    check_age(subject, state.entry.at, min_age, connection.clock)
+    resolution = Resolution(
+        of=state.intent.seq if state.intent else 0,
+        outcome=outcome.outcome,
+        value=book.redactor.value(outcome.value),
+        by=book.redactor.text(outcome.by),
+        evidence=outcome.evidence and book.redactor.text(outcome.evidence),
+        at=timestamp(connection.clock.now()),
+    )
+    is_current = await effect_ledger.read_key(connection, state.token) == state  # its run may have ended only just now
+    if not is_current or not await effect_ledger.resolve(connection, state, resolution):
+        raise OperationRejected(f"The call {subject} has just got an outcome: see book.effects().", "already_resolved")
