@@ -79,7 +79,6 @@ def test_resolving_the_duplicate_resumes_both_runs(book):
     assert bank.keys == [halt.key] * 2
 
 
-@pytest.mark.xfail(reason="nothing wakes a halted duplicate yet", strict=True)
 def test_resolving_the_owner_resumes_the_duplicate(book):
     bank = Bank(TimeoutError())
     halt = halt_of(first := book.start(bank.checkout, "a"))
