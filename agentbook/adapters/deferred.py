@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 
 from agentbook.adapters.calls import AdapterCall, digest
-from agentbook.adapters.unstored_state import Session, warn
+from agentbook.adapters.unstored_state import Session
 from agentbook.errors import OperationRejected
+from agentbook.journal.error_locations import warn
 
 _RETURNED, _RESUMED = "deferred/turn-", "deferred/resumed-"
 

@@ -9,7 +9,6 @@ import os
 import socket
 import sys
 import threading
-import warnings
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,7 +16,7 @@ from typing import Any, Literal
 
 from agentbook import system
 from agentbook.book.loop_thread import process_kind
-from agentbook.notices import AgentbookWarning
+from agentbook.journal.error_locations import warn
 from agentbook.runs.snapshots import Origin, RunSnapshot
 
 log = logging.getLogger(__name__)
@@ -106,11 +105,10 @@ def warn_if_foreign(run: RunSnapshot, now: Origin | None) -> None:
     if original is None or now is None or (kind := whose(original, now)) == "own":
         return
     if kind == "other" or not (original.turn == "unnamed" or _contains_cell(Path(now.notebook), original.cell)):
-        warnings.warn_explicit(
+        warn(
             f"Run {run.run} was started by {name_now(original, now)}, and its completed calls are not repeated. "
-            "For a separate run in this notebook, use another id.",
-            AgentbookWarning, now.name, 0,
-        )  # fmt: skip
+            "For a separate run in this notebook, use another id."
+        )
 
 
 def _found(original: Origin, now: Origin) -> Path | None:

@@ -1,8 +1,8 @@
 """Provenance: which code produced a result, so that reusing it with other code gives a warning.
 
 It is stored as one short digest for each part of a function or an agent (durable/README.md, Results of other code).
-**It never decides whether a recorded result is used.** Unlike a `Fingerprint`, it is read at each call, covers global
-constants, and ignores comments.
+Only a cell's safe step runs again because of it (`reruns.py`). Unlike a `Fingerprint`, it is read at each call, covers
+global constants, and ignores comments.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import hashlib
 import re
 import sys
 import sysconfig
-import warnings
 from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import partial
@@ -21,8 +20,9 @@ from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, Modul
 from typing import NamedTuple, cast
 
 from agentbook.durable.code_fingerprints import EMPTY_CELL, Declared, captured_values, compiled
+from agentbook.journal.error_locations import warn
 from agentbook.journal.records import StepValue
-from agentbook.notices import AgentbookWarning, redacted
+from agentbook.notices import redacted
 from agentbook.wrappers import try_wrap_foreign
 
 _DIGITS = 6
@@ -120,10 +120,10 @@ class ChangeWarnings:
         """Allow each warning again: rerunning a cell erases its output."""
         self._warned.clear()
 
-    def check_step(self, name: str, now: Provenance | None, recorded: StepValue | None) -> None:
+    def check_step(self, name: str, now: Provenance | None, recorded: StepValue | None, why: str = "") -> None:
         if now is not None and recorded is not None and recorded.made_by != now.stored:
             what = f"Step {name!r}"
-            advice = "To execute the step again with the new code, give it another name, or use a new run id."
+            advice = f"{why}To execute the step again with the new code, give it another name, or use a new run id."
             if recorded.role is not None and recorded.role.kind != "tool":  # an adapter has named this step
                 what, advice = "The agent", "For a new result, use a new run id."
             self.check(what, now, recorded.made_by, advice)
@@ -139,10 +139,6 @@ class ChangeWarnings:
         if key not in self._warned:
             self._warned.add(key)
             warn(f"{what} returns a result that was recorded with other code (changed: {changes}). {advice}")
-
-
-def warn(text: str) -> None:
-    warnings.warn_explicit(text, AgentbookWarning, "agentbook", 0)
 
 
 class _Walk:

@@ -72,6 +72,7 @@ from agentbook.journal.records import (
     Pause,
     Replay,
     StepAttempt,
+    StepSkipped,
     ToolIntent,
     Wait,
 )
@@ -139,6 +140,7 @@ class TurnJournal:
         holds: the `interceptors` that hold calls for an approval: the `fork`, and that of ``step=True``.
         record_late: records a late result in the background; None without a worker.
         earlier_calls: returns the calls in this run's tree that a new call could repeat.
+        skipped: the skipped steps that the worker has yet to report (`worker/skipped_steps.py`).
         unknown_below: the names of sub-agents' calls with an unknown outcome, which the commit also reports.
         tool_names: the agent's current tools; None for a handler.
         check_unsafe_tool: raises if a saga forbids an unsafe tool call here; None until the code uses a saga.
@@ -162,6 +164,7 @@ class TurnJournal:
         self.holds: tuple[gate.Interceptor, ...] = ()
         self.record_late: Callable[[LateResult], None] | None = None
         self.earlier_calls: Callable[[], Awaitable[list[EarlierCall]]] | None = None
+        self.skipped: tuple[StepSkipped, ...] = ()
         self.unknown_below: Sequence[str] = ()
         self.tool_names: Collection[str] | None = None
         self.check_unsafe_tool: Callable[[str], None] | None = None
@@ -251,7 +254,7 @@ class TurnJournal:
                 marker
                 and marker.role
                 and marker.role.form
-                and not (facts.is_removed(name) or facts.excuses(tool, marker))
+                and not (facts.is_removed(name) or marker.seq < facts.excused_before(tool))
             ):
                 return name
         return None
@@ -262,7 +265,7 @@ class TurnJournal:
             intent, failed = call.intent, not call.outcome_unknown and call.result and call.result.error
             if intent is None or intent.replay == "safe" or failed:
                 continue
-            if call.position >= self.position and not self.writer.fold.facts.excuses(step, intent):
+            if call.position >= self.position and intent.seq > self.writer.fold.facts.excused_before(step):
                 return intent.name
         return None
 

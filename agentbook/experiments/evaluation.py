@@ -21,11 +21,12 @@ from pydantic_evals.otel import SpanTreeRecordingError
 from pydantic_evals.reporting import EvaluationReport
 
 from agentbook import codec
-from agentbook.durable.provenance import provenance_of, warn
+from agentbook.durable.provenance import provenance_of
 from agentbook.durable.step_functions import in_thread
 from agentbook.errors import AgentbookError, ConfigError, ValueNotJournalable
 from agentbook.experiments.batch import Batch, BatchRow
 from agentbook.ids import text_token
+from agentbook.journal.error_locations import warn
 
 Once = Callable[..., Awaitable[Any]]
 """`Book.once`."""

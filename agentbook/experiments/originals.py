@@ -231,6 +231,8 @@ def _role(call: Call) -> Role | None:
 def _refusal(call: Call) -> str | None:
     """Return the reason why a call is neither answered in a fork nor a possible point; None for all other calls."""
     record, role = call.events[0].record, _role(call)
+    if call.status == "skipped":
+        return "it was skipped. Fork at a call that was executed"
     if call.kind == "question" and key_of_approval(call.key):
         return "it is an approval, which a fork never reuses. Fork at the call that needed the approval"
     if re.match(rf"{re.escape(call.run)}\.\w+\.\d+\.\d+/", call.step or call.key):

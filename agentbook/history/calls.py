@@ -15,10 +15,10 @@ from agentbook.journal.records import ErrorInfo, Record, Replay, Resolution, Wit
 from agentbook.usage import amounts
 
 CallKind = Literal["model", "tool", "step", "question", "sleep", "input"]
-CallStatus = Literal["open", "completed", "failed", "unknown", "unanswered"]
+CallStatus = Literal["open", "completed", "failed", "unknown", "unanswered", "skipped"]
 EventKind = Literal[
     "started", "emitted", "returned", "failed", "not_started", "unknown", "interrupted", "did_not_happen", "unanswered",
-    "other",
+    "skipped", "other",
 ]  # fmt: skip
 
 PROMPT = "prompt"
@@ -26,7 +26,7 @@ PROMPT = "prompt"
 
 _STATUS: dict[EventKind, CallStatus] = {
     "returned": "completed", "failed": "failed", "not_started": "failed", "unknown": "unknown",
-    "interrupted": "unknown", "unanswered": "unanswered",
+    "interrupted": "unknown", "unanswered": "unanswered", "skipped": "skipped",
 }  # fmt: skip
 
 
@@ -178,7 +178,11 @@ class Call:
 
     @property
     def status(self) -> CallStatus:
-        """``open`` (no outcome yet), ``completed``, ``failed``, ``unknown`` (may have happened) or ``unanswered``."""
+        """``open`` (no outcome yet), ``completed``, ``failed``, ``unknown`` (may have happened) or ``unanswered``.
+
+        A step is ``skipped`` if it got the result of an equal unsafe step, or if a cancellation prevented it. `source`
+        is then ``equal`` or ``prevented``.
+        """
         return _STATUS.get(self.events[-1].kind, "completed" if self.elapsed else "open")
 
     @property

@@ -38,6 +38,7 @@ from agentbook.journal.records import (
     StepAttempt,
     StepError,
     StepRuling,
+    StepSkipped,
     StepStarted,
     StepValue,
     Timer,
@@ -167,6 +168,8 @@ class History:
 
     def _read(self, record: Record) -> Event:
         event = Event(record, self._continued.get(record.claim, record.claim), usage=usage_in(record))
+        if isinstance(record, StepSkipped):  # after a cancellation, the last holder writes it under a new claim id
+            event.claim = next(reversed(self.claims), event.claim)
         turn = self._turns.get(event.turn) or self._turns.setdefault(event.turn, _TurnPositions())
         self._turn_of_claim[event.claim] = turn
         if isinstance(record, Claim):
@@ -194,7 +197,7 @@ class History:
             return event  # this includes the resolution with which a holder closes an interrupted tool call
         if isinstance(record, Resolution):
             event.resolution = record
-        if record.kind in FENCING:
+        if record.kind in FENCING and event.kind != "skipped":
             self._fences.append(record)
         return event
 
@@ -228,6 +231,12 @@ class History:
         match record := event.record:
             case StepAttempt() | StepStarted() | StepValue() | StepError():
                 return self._step_call(event, record)
+            case StepSkipped():
+                call = self._call("step", record, step_key(record.run, record.step, record.name), record.seq)
+                call.step = event.name = record.name
+                call.source = record.reason
+                event.replay = record.replay
+                return call
             case ModelResponse() | FailedRequest():
                 event.name, event.ms = record.model, record.ms
                 key = call_key(record.run, record.step, record.iteration, record.position)
@@ -363,6 +372,8 @@ def outcome_in(record: Record) -> _Outcome:
             return record.outcome, None, record.error
         case Resolution():
             return _RESOLVED[record.outcome], record.value, record.error
+        case StepSkipped():
+            return "skipped", None, None
         case QuestionClosed():
             return "unanswered", None, None
         case TimerFired(name=str()):

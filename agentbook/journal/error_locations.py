@@ -1,12 +1,17 @@
-"""Locate the line of user code that raised an error, from its stored traceback."""
+"""Locate the line of user code that raised an error, or that a warning is about."""
 
 from __future__ import annotations
 
+import asyncio
+import functools
 import re
 import sys
+import warnings
+from contextvars import ContextVar
 from pathlib import Path, PureWindowsPath
 
 from agentbook.journal.records import ErrorInfo
+from agentbook.notices import AgentbookWarning
 
 _FRAME = re.compile(
     r'^  File "(?P<file>[^"\n]+)", line (?P<line>\d+), in (?P<name>\S+)(?:\n    (?P<code>\S.*))?$', re.M
@@ -16,6 +21,32 @@ _LIBRARIES = tuple(str(Path(file).parent.parent / "_")[:-1] for file in (__file_
 """The directories of agentbook and the standard library. On Windows the latter has no recognizable name."""
 
 _CELL = re.compile(r"[\\/]ipykernel_\d+[\\/]|^<ipython-input-(?P<number>\d+)")
+
+_user_line: ContextVar[tuple[str, int]] = ContextVar("user_line", default=("agentbook", 0))
+"""The file and line from which user code has last called agentbook."""
+
+
+def warn(message: str) -> None:
+    """Issue an `AgentbookWarning` for the line of user code that has called agentbook.
+
+    Unlike `warnings.warn`, this repeats an equal warning: it is about another run, or about a cell that was run again.
+    """
+    remember_user_line()
+    file, line = _user_line.get()
+    warnings.warn_explicit(message, AgentbookWarning, file, line)
+
+
+def remember_user_line() -> None:
+    """Keep the calling line for `warn`. Call it before work moves to a task whose stack has no user code."""
+    frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage] - documented
+    while frame is not None:
+        file = frame.f_code.co_filename
+        if _is_user_file(file):
+            _user_line.set((file, frame.f_lineno))
+            return
+        if file == asyncio.events.__file__:
+            return  # the outer frames only run the event loop
+        frame = frame.f_back
 
 
 def with_cell_numbers(trace: str) -> str:
@@ -62,5 +93,6 @@ def _place(frame: re.Match[str]) -> str:
     return f"cell [{cell['number'] or '?'}], line {frame['line']}"
 
 
+@functools.lru_cache(maxsize=1024)
 def _is_user_file(file: str) -> bool:
     return not file.startswith(_LIBRARIES) and _LIBRARY_PATH.search(file) is None

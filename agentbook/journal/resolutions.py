@@ -19,7 +19,7 @@ from agentbook.errors import OperationRejected, RunEnded, UsageError
 from agentbook.ids import OTHER_RUN, new_claim_id, step_key
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.fenced_writer import Place, TailMoved, Writer
-from agentbook.journal.fold import Fold, NamedStep
+from agentbook.journal.fold import Facts, Fold, NamedStep
 from agentbook.journal.payloads import filled
 from agentbook.journal.reader import FoldCache, read_fold, read_journal
 from agentbook.journal.records import ErrorInfo, Pause, Record, Resolution, StepAttempt, StepRuling, ToolIntent
@@ -168,20 +168,27 @@ def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
     if ruling.ruling == "added":
         pins = refused is not None and refused.attempted == ruling.name and refused.after
         return ruling.model_copy(update={"after": pins}) if pins else ruling
-    target, steps = ruling.was or ruling.name, fold.facts.steps
-    failed = ruling.ruling == "retried"
-    same = [name for name, step in steps.items() if step.asked == target and (step.error is not None or not failed)]
-    if target not in steps and not same:
+    target = ruling.was or ruling.name
+    same = [name for name, step in fold.facts.steps.items() if target in (name, step.asked)]
+    if not same:
         raise UsageError(f"Run {fold.holder.run if fold.holder else ''} has no recorded step {target!r}.")
-    name = target if target in steps and not failed else same[-1] if same else target
-    if failed and steps[name].outcome_unknown:
+    if ruling.ruling == "retried":
+        return ruling.model_copy(update={"steps": _retriable(fold.facts, target, same)})
+    return ruling.model_copy(update={"was": target if target in same else same[-1]})
+
+
+def _retriable(facts: Facts, target: str, calls: Sequence[str]) -> list[str]:
+    """Return the failed ones among the `calls` of the step `target`. Raise `UsageError` if there is none."""
+    unknown = {name for name in calls if facts.steps[name].outcome_unknown}
+    failed = set(facts.failed_steps()).intersection(calls) - unknown
+    if failed:
+        return sorted(failed)
+    if unknown:
         raise UsageError(f"Cannot retry step {target!r}: its outcome is unknown. Resolve it first: see book.pending().")
-    if failed and steps[name].final_record is not None:
-        raise UsageError(
-            f"Cannot retry step {name!r}: it has completed or was resolved. To continue the run, resume it or run its "
-            "cell again. To do the work again, add a step with another name."
-        )
-    return ruling.model_copy(update={"name": name} if failed else {"was": name})
+    raise UsageError(
+        f"Cannot retry step {target!r}: it has completed or was resolved. To continue the run, resume it or run its "
+        "cell again. To do the work again, add a step with another name."
+    )
 
 
 async def resolve_as_holder(

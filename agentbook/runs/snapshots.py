@@ -12,7 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field, JsonValue
 
 from agentbook.ids import AGENT_STEP as AGENT_STEP
 from agentbook.ids import FORMAT_VERSION, is_generated_id
-from agentbook.journal.records import ErrorInfo, Overrun, Wait
+from agentbook.journal.records import ErrorInfo, Overrun, SkipReason, Wait
 from agentbook.runs.budgets import Budget
 from agentbook.runs.limits import LoopBounds
 from agentbook.runs.retries import RetryPolicy
@@ -265,6 +265,7 @@ class RunSnapshot(_SnapshotPart):
         reserved: True for a purged run that made an unsafe call. Its id can never be reused.
         fork: set if the run is a fork, or a sub-agent of one.
         stepping: True if each tool call and step waits for an approval (``step=True``).
+        skipped: the newest steps that the code has called but that were not executed, each with the reason.
         final: how the run ended or, during a rollback, how it will end.
     """
 
@@ -296,6 +297,7 @@ class RunSnapshot(_SnapshotPart):
     reserved: bool = False
     fork: Fork | None = None
     stepping: bool = False
+    skipped: dict[str, SkipReason] = Field(default_factory=dict[str, SkipReason])
     status: Status = "running"
     final: Final | None = None
     created: str

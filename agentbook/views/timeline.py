@@ -150,6 +150,7 @@ class _Work:
 
     def __init__(self) -> None:
         self.tools: set[str] = set()
+        self.skipped: dict[str, str | None] = {}
         self.failed: list[str] = []
         self.ms = 0.0
         self.requests = 0
@@ -171,6 +172,8 @@ class _Work:
             self.failed.clear()
         elif call is None or event.resolution or event.reuses:
             return
+        elif event.kind == "skipped":
+            self.skipped[event.name] = call.source
         elif call.kind == "model":
             self.requests += call.step is not None and event.kind == "returned"
         elif call.kind == "tool" and event.name != FINAL_ANSWER:
@@ -213,6 +216,7 @@ def _head(history: History, blocks: Sequence[Block], work: _Work, facts: RunFact
         check = words.joined(words.calls_to_check(history.unknown_calls()), failed) or None
     elif status == "cancelled" or (facts.in_cell and status == "waiting"):
         check = words.calls_to_check(history.unknown_calls())
+    check = words.joined(check, words.skipped_steps(work.skipped)) or None
     left = status == "running" and bool(turns) and (turns[-1].outcome == "lost" or facts.silent)
     since = None
     if status == "running" and turns and not left and label != words.NEEDS_ANSWER:

@@ -25,6 +25,7 @@ from agentbook.journal.records import (
     SagaCompensated,
     SagaFailed,
     StepRuling,
+    StepSkipped,
     Timer,
     TimerFired,
 )
@@ -188,6 +189,8 @@ class Slots:
 
 def _slot_id(event: Event) -> SlotId | None:
     match event.record, event.call:
+        case StepSkipped(), _:
+            return "ruling", event.seq
         case Resolution(of=seq), _ if event.resolution:
             return "resolution", seq
         case _, Call(kind="model") if event.error and not event.start:
@@ -469,6 +472,8 @@ def _fact(visit: Visit, event: Event) -> tuple[ChipKind, str, State, str]:
             return "wait", f"sleep {visible(name, 60)}", "recorded", note
         case TimerFired():
             return "timer", "in user code", "recorded", _FIRED
+        case StepSkipped():
+            return "step", visible(record.name), "recorded", f"skipped: {words.source(event.call)}"
         case StepRuling():
             return "step", visible(record.name), "recorded", words.override(record)
         case Question():
