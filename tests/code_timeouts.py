@@ -9,6 +9,7 @@ from contextvars import Context
 from compose_runs import until
 from deadlines import DEADLINE, NEVER
 
+from agentbook.durable import questions_and_sleeps
 from agentbook.durable.code_execution import calling_code
 from agentbook.durable.code_tasks import blocks
 from agentbook.durable.replay_order import yield_to_loop
@@ -47,6 +48,19 @@ async def outlast_cancellation():
     (caller,) = {task.asyncio_task for _, task in calling_code() if task}
     await until(caller.cancelling)
     await _let_code_react()
+
+
+def repeat_recorded_timeouts(patch):
+    """Let the rerun of a cell wait for a recorded timeout however late it is. One of `LIMIT` seconds fires at once."""
+    replay_timeout = questions_and_sleeps.QuestionsAndSleeps.replay_timeout
+
+    async def expiring(waits, name, **options):
+        if waits._recorded_wait(name) is not None:
+            expire_timeouts(calling_executions())
+        await replay_timeout(waits, name, **options)
+
+    patch(questions_and_sleeps, "_GRACE", NEVER)
+    patch(questions_and_sleeps.QuestionsAndSleeps, "replay_timeout", expiring)
 
 
 def _timers_of(execution):
