@@ -1,21 +1,46 @@
-"""Each rule that the guarantees page names with ``<!-- rule: ID -->`` has a test with that `rule` marker."""
+"""Each guarantee links to an example, and each ``<!-- rule: ID -->`` in the guide has a test with that marker."""
 
 import re
 
 from lint.check_files import texts
+from lint.check_links import LINK, found, headings
 
 PAGE = "docs/concepts/guarantees.md"
 RULE = re.compile(r"<!-- rule: (\S+) -->")
 MARKER = re.compile(r"^ *@pytest\.mark\.rule\(([^)]*)\)", re.MULTILINE)
 
 
-def test_every_guarantee_names_a_rule_that_has_a_test():
-    page = texts()[PAGE]
-    section = page.partition("\n## Guarantees\n")[2].partition("\n## ")[0]
-    guarantees = section.split("\n- ")[1:]
-    assert guarantees
-    assert [guarantee for guarantee in guarantees if not RULE.search(guarantee)] == []
+def guarantees():
+    section = texts()[PAGE].partition("\n## Guarantees\n")[2].partition("\n## ")[0]
+    items = re.split(r"\n\d+\. ", section)[1:]
+    assert items
+    return items
 
+
+def linked_section(guarantee):
+    """Return the text behind a guarantee's first link, up to the next heading."""
+    target, anchor = LINK.search(guarantee).groups()
+    page = found(PAGE, target)
+    text = texts()[page]
+    if anchor:
+        text = text.partition(f"# {headings(page)[anchor]}\n")[2]
+    return text.partition("\n##")[0]
+
+
+def test_the_contract_fits_on_a_page():
+    assert len(texts()[PAGE].split()) < 700
+
+
+def test_every_guarantee_names_a_rule():
+    assert [guarantee for guarantee in guarantees() if not RULE.search(guarantee)] == []
+
+
+def test_every_guarantee_links_to_an_example_with_output():
+    assert [guarantee for guarantee in guarantees() if "#> " not in linked_section(guarantee)] == []
+
+
+def test_every_rule_that_a_page_names_has_a_test():
+    pages = "\n".join(text for name, text in texts().items() if name.startswith("docs/"))
     tests = "\n".join(text for name, text in texts().items() if "/test_" in name)
     tested = re.findall(r'"([^"]+)"', " ".join(MARKER.findall(tests)))
-    assert set(RULE.findall(page)) - set(tested) == set()
+    assert set(RULE.findall(pages)) - set(tested) == set()
