@@ -301,4 +301,25 @@ GUARDS = (
         "    if False:\n",
         "live/durable/test_plain_python.py::test_an_override_applies_to_all_later_replays",
     ),
+    Guard(
+        "keys: a reservation names the entry that it replaces",
+        "journal/effect_ledger.py",
+        "data, expect=expect)",
+        "data)",
+        "live/durable/test_effect_keys.py::test_parallel_tasks_share_a_key",
+    ),
+    Guard(
+        "keys: an unknown outcome does not free a key",
+        "durable/effect_keys.py",
+        "state.status in FREE or",
+        'state.status in (*FREE, "unknown") or',
+        "live/durable/test_effect_keys.py::test_a_call_does_not_run_while_the_owners_outcome_is_unknown",
+    ),
+    Guard(
+        "keys: a resolution applies only to the attempt that the duplicate saw",
+        "book/effects.py",
+        " and _is_same_attempt(state, intent)",
+        "",
+        "live/durable/test_effect_keys.py::test_a_stale_resolution_does_not_free_a_later_attempt",
+    ),
 )

@@ -1,5 +1,6 @@
 """The CLI in a real process: exit codes, output, JSON and error messages."""
 
+import asyncio
 import json
 import os
 import re
@@ -255,6 +256,14 @@ def test_journal_show_prints_the_records(book, cli):
     last = records[-1]["seq"]
     assert [record["seq"] for record in cli.json("journal", "show", "r", "--from", str(last))] == [last]
     assert len(cli("journal", "show", "r").splitlines()) == len(records)
+
+
+def test_effects_lists_a_key_and_release_frees_it(book, cli):
+    asyncio.run(book.once("refund:42", abs, 42))
+    assert "refund:42  done" in cli("effects")
+    assert "no call has used this key" in cli("release", "refund:43", code=2)
+    cli("release", "refund:42")
+    assert [effect["state"] for effect in cli.json("effects", "refund:42")] == ["released"]
 
 
 def test_journal_check_passes_a_clean_journal(book, cli):

@@ -106,12 +106,12 @@ def test_url_check_ignores_the_folder(settings, tmp_path):
 
 
 def test_doctor_and_an_open_book_name_the_permission_that_a_user_lacks(settings, tmp_path):
-    user = 'user: u, password: p, permissions: {publish: {deny: ["journal.>", "$JS.ACK.>"]}}'
+    user = 'user: u, password: p, permissions: {publish: {deny: ["journal.>", "once.>", "$JS.ACK.>"]}}'
     server = NatsServer(tmp_path / "nats", f"authorization {{ users: [{{{user}}}] }}").start()
     try:
         with agentbook.open(url := f"u:p@127.0.0.1:{server.port}", settings=settings) as book:
             found = examine(settings, url)["permissions"].found
-            assert found == "this user may not publish to journal.*.*, publish to $JS.ACK.>"
+            assert found == "this user may not publish to journal.*.*, publish to once.*, publish to $JS.ACK.>"
             book.start(asks, run_id="r")
             wait_until(lambda: "this user may not publish to" in book.status()["trouble"])
     finally:
