@@ -96,7 +96,7 @@ class EffectList(list[EffectInfo]):
 
     def _rows(self) -> list[tuple[str, ...]]:
         return [
-            (visible(row.key or "(not stored)", 200), row.state, row.run, visible(row.call or ""), instant(row.time))
+            (visible(row.key or "(not stored)", 200), row.state, row.run, visible(row.call or "-"), instant(row.time))
             for row in self
         ]
 
