@@ -248,7 +248,8 @@ async def begin_model_call(held: TheTask, n: Number, body: ModelCall) -> Instruc
 async def begin_tool_calls(held: TheTask, n: Number, body: list[RemoteCall]) -> list[Instruction]:
     """Ask whether to execute or replay the tool calls n, n + 1, …, which may run concurrently.
 
-    Repeat this request only if its response was lost. For a call that you have started, it would say `run` again.
+    Repeat this request only if its response was lost, or if it said `wait` and you have sent all other results. For a
+    call in flight, it would say `run` again.
     """
     return await held.claiming(lambda turn: turn.tools(n, body))
 

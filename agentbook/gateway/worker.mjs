@@ -66,7 +66,7 @@ async function turn(task, { model, name: modelName, tools = {} }, ask, say, sign
     for (const mode of modes) hear(await ask("POST", "inputs", { mode, n }));
   }
   async function obey(n, instruction, run) {
-    if (instruction.do === "use") return instruction.result;
+    if (instruction.do !== "run") return instruction.result;
     const result = await run();
     if (result) await ask("PUT", `calls/${n}/result`, result);
     return result;
@@ -88,19 +88,27 @@ async function turn(task, { model, name: modelName, tools = {} }, ask, say, sign
 
   const unknown = { replay: "safe", run: () => Promise.reject(new Error(`the tools are: ${Object.keys(tools)}`)) };
   const used = calls.map(({ name }) => (Object.hasOwn(tools, name) ? tools[name] : unknown));
-  const instruction = await ask("PUT", "calls/1/tools", used.map(({ replay, approve, on_unknown }, i) => ({ ...calls[i], replay, approve, on_unknown })));
-  const results = await Promise.all(used.map((tool, i) => obey(1 + i, instruction[i], async () => {
-    let pieces = instruction[i].partial.length;
+  // A key function that returns nothing gives an empty key, which the gateway answers with an error for the model.
+  const wanted = used.map(({ replay, approve, on_unknown, once }, i) =>
+    ({ ...calls[i], replay, approve, on_unknown, once: once && (once(calls[i].input ?? {}) ?? "") }));
+  async function runTool(i, { key, partial }) {
+    const tool = used[i];
+    let pieces = partial.length;
     const emit = (output) => ask("PUT", `calls/${1 + i}/partial/${pieces++}`, { output });
     try {
-      return { output: await tool.run(calls[i].input ?? {}, { key: instruction[i].key, emit, signal }) };
+      return { output: await tool.run(calls[i].input ?? {}, { key, emit, signal }) };
     } catch (error) {
       if (error instanceof Refused) throw error;
       if (!isLost(error) || tool.replay === "safe") return { error: described(error) };
       return tool.on_unknown === "halt" ? null : { interrupted: { cause: String(error) } };
     }
-  })));
-  if (results.includes(null)) return ask("POST", "pause", { delay: 0 }); // the replay finds the open call, and halts the run
+  }
+  let instructions, results;
+  do {
+    instructions = await ask("PUT", "calls/1/tools", wanted);
+    results = await Promise.all(instructions.map((instruction, i) => obey(1 + i, instruction, () => runTool(i, instruction))));
+    if (results.includes(null)) return ask("POST", "pause", { delay: 0 }); // the replay finds the open call, and halts the run
+  } while (instructions.some((instruction) => instruction.do === "wait"));
   messages.push(...calls.map(({ id, name }, i) => ({ role: "tool", call_id: id, name, ...results[i] })));
   return ask("POST", "continue", { state: { messages } });
 }

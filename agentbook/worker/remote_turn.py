@@ -8,6 +8,7 @@ Remote values are plain JSON. They pass through the codec, so none can be mistak
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Callable, Sequence
 from typing import Annotated, Literal, Self, cast
@@ -15,12 +16,13 @@ from typing import Annotated, Literal, Self, cast
 from pydantic import AwareDatetime, BaseModel, Field, JsonValue, ValidationError, model_validator
 
 from agentbook import codec
-from agentbook.durable.approvals import Admitted
+from agentbook.durable.approvals import Admitted, Settled
+from agentbook.durable.effect_naming import effect_of_input
 from agentbook.durable.gate import NewCall
 from agentbook.durable.tool_call_types import Blocked, PreparedCall, ToolCall
 from agentbook.durable.tool_calls import ms_since
 from agentbook.durable.turn_journal import TurnJournal
-from agentbook.errors import ConfigError, HaltSignal, InputsQueued, OperationRejected, ToolError, UsageError
+from agentbook.errors import ConfigError, HaltSignal, InputsQueued, OperationRejected, Paused, ToolError, UsageError
 from agentbook.failpoints import failpoint
 from agentbook.ids import outside_key
 from agentbook.journal import approval_requests, replay_by_position
@@ -76,9 +78,7 @@ class RemoteError(RemoteBody):
         return ToolError(self.type, self.message)
 
 
-class RemoteCall(RemoteBody):
-    """A tool call that a remote worker asks to make."""
-
+class _Call(RemoteBody):
     name: Name
     input: JsonValue = {}
     replay: Replay = Field("unsafe", description="`safe` if running it twice is harmless.")
@@ -89,6 +89,22 @@ class RemoteCall(RemoteBody):
         description="After an unknown outcome, a later call of the tool needs an approval (`ask`), is denied "
         "(`refuse`) or runs (`tell_model`). With `halt`, the run halts if the worker dies during the call.",
     )
+
+
+class RemoteCall(_Call):
+    """A tool call that a remote worker asks to make."""
+
+    once: str | None = Field(
+        None,
+        description="The finished effect key of an unsafe call, such as `refund:42`. At most one call with it takes "
+        "effect in the book.",
+    )
+
+    @model_validator(mode="after")
+    def _is_unsafe_if_keyed(self) -> Self:
+        if self.once is not None and self.replay == "safe":
+            raise ValueError("A call with once is unsafe. Remove replay.")
+        return self
 
 
 class CallResult(RemoteBody):
@@ -107,12 +123,15 @@ class CallResult(RemoteBody):
 
 
 class Instruction(BaseModel):
-    """What the worker must do with a call: `run` it and send the result, or `use` the enclosed result."""
+    """What the worker must do with a call: `run` it and send the result, or `use` the enclosed result.
 
-    do: Literal["run", "use"]
+    A call with an effect key may have to `wait`: send the results of the list's other calls, then ask again.
+    """
+
+    do: Literal["run", "use", "wait"]
     key: str | None = Field(default=None, description="The idempotency key, if a tool is to run.")
     partial: list[JsonValue] = Field(default=[], description="The partial output that the tool has already emitted.")
-    why: Literal["replayed", "interrupted", "denied", "resolved"] | None = None
+    why: Literal["replayed", "interrupted", "denied", "resolved", "duplicate"] | None = None
     result: CallResult | None = None
 
 
@@ -125,8 +144,8 @@ class RawModel(RemoteBody):
     response: JsonValue
 
 
-class RawIntent(RemoteCall):
-    """The record that a tool is about to start."""
+class RawIntent(_Call):
+    """The record that a tool is about to start. It takes no effect key, because the response cannot say `use`."""
 
     kind: Literal["tool.intent"]
     position: Position
@@ -250,7 +269,7 @@ class RemoteTurn:
         await self._reply(position, result)
         return Instruction(do="use", why="replayed", result=result)
 
-    async def tools(self, first: int, calls: Sequence[RemoteCall], *, concurrent: bool = False) -> list[Instruction]:
+    async def tools(self, first: int, calls: Sequence[_Call], *, concurrent: bool = False) -> list[Instruction]:
         """Decide which calls run, and record their intents. If one needs an operator, none starts.
 
         `concurrent` is True if earlier calls may still be in flight.
@@ -261,22 +280,47 @@ class RemoteTurn:
         if isinstance(decisions, Blocked):
             raise await self._journal.block(decisions.signals)
         decided = [(*place, decision) for place, decision in zip(places, decisions, strict=True)]
-        if halts := [cast("Blocked", await runner.run(*item)) for item in decided if isinstance(item[2], Unresolved)]:
+        unresolved = [item for item in decided if isinstance(item[2], Unresolved) and not _is_duplicate(item[2].call)]
+        halts = [cast("Blocked", await runner.run(*item)) for item in unresolved]
+        if halts:
             raise await self._journal.block([signal for halt in halts for signal in halt.signals])
+        instructions: list[Instruction] = []
+        signals: list[Paused] = []
         for position, call, decision in decided:
-            if isinstance(decision, Admitted) and decision.use is None:
-                await runner.begin(position, call, decision)
-                self._started[position] = time.perf_counter()
-            elif not isinstance(decision, replay_by_position.Recorded):
-                await runner.run(position, call, decision)
-        return [self._instruction(cast("PastCall", self._calls[position])) for position, _ in places]
+            blocked = await self._begin(position, call, decision)
+            if blocked is None:
+                instructions.append(self._instruction(cast("PastCall", self._calls[position])))
+            else:
+                instructions.append(Instruction(do="wait"))
+                signals += blocked.signals
+        # A pause would give the calls that are about to run an unknown outcome, so it is left to the next request.
+        if signals and all(instruction.do != "run" for instruction in instructions):
+            raise await self._journal.block(signals)
+        return instructions
+
+    async def _begin(self, position: int, call: PreparedCall, decision: Settled) -> Blocked | None:
+        """Record a call's intent, and its result if the worker must not run it. Return `Blocked` if it must wait."""
+        runner = self._journal.runner
+        if isinstance(decision, replay_by_position.Recorded):
+            return None
+        if not isinstance(decision, Admitted) or decision.use is not None:
+            begun = await runner.run(position, call, decision)
+        elif call.effect is not None and decision.intent is None:
+            begun = await runner.begin_keyed(position, call, decision.key)
+        else:
+            begun = await runner.begin(position, call, decision)
+        if isinstance(begun, int):
+            self._started[position] = time.perf_counter()
+        return begun if isinstance(begun, Blocked) else None
 
     def _unless_own(self, decision: ToolDecision) -> ToolDecision:
         """Let a worker run a call whose intent it recorded itself: a repeated request means the reply was lost."""
         if not isinstance(decision, Unresolved | Interrupted):
             return decision
         intent = (decision.call if isinstance(decision, Unresolved) else self._fold.intents[decision.intent]).intent
-        return RunAgain(intent.key, intent.seq) if intent is not None and intent.seq > self._since else decision
+        if intent is None or intent.source is not None or intent.seq < self._since:
+            return decision
+        return RunAgain(intent.key, intent.seq)
 
     def _instruction(self, call: PastCall) -> Instruction:
         if call.result is not None:
@@ -284,12 +328,17 @@ class RemoteTurn:
         assert call.intent is not None
         partial, result = [codec.plain(chunk) for chunk in call.partial], call.result
         if result is None:
-            return Instruction(do="run", key=outside_key(self._writer.book, call.intent.key), partial=partial)
+            key = call.intent.once.outside if call.intent.once else outside_key(self._writer.book, call.intent.key)
+            return Instruction(do="run", key=key, partial=partial)
         if result.interrupted is not None:
             interruption = Interruption(partial=partial, cause=result.interrupted.cause)
             return Instruction(do="use", why="interrupted", result=CallResult(interrupted=interruption))
-        denied = approval_requests.denial_of(self._fold.facts, call.intent)
-        why = "denied" if denied else "resolved" if call.resolution else "replayed"
+        if approval_requests.denial_of(self._fold.facts, call.intent):
+            why = "denied"
+        elif call.resolution:
+            why = "resolved"
+        else:
+            why = "duplicate" if _is_duplicate(call) else "replayed"
         if result.error is not None:
             return Instruction(do="use", why=why, result=CallResult(error=_remote(result.error)))
         return Instruction(do="use", why=why, result=CallResult(output=codec.plain(result.output)))
@@ -466,9 +515,16 @@ def _with_values(state: JsonValue, convert: Callable[[JsonValue], JsonValue]) ->
     return {**state, "messages": [converted(item) for item in messages]}
 
 
-def _prepared(call: RemoteCall) -> PreparedCall:
+def _is_duplicate(call: PastCall) -> bool:
+    source = call.intent.source if call.intent else None
+    return source is not None and source.startswith("once ")
+
+
+def _prepared(call: _Call) -> PreparedCall:
     named = ToolCall(call.name, call.input, call.id)
-    return PreparedCall(named, call.replay, _not_here, call.on_unknown, approve=call.approve)
+    once = call.once if isinstance(call, RemoteCall) else None
+    effect = None if once is None else functools.partial(effect_of_input, once, call.name)
+    return PreparedCall(named, call.replay, _not_here, call.on_unknown, approve=call.approve, effect=effect)
 
 
 async def _not_here(call: ToolCall) -> object:

@@ -6,6 +6,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
+from datetime import timedelta
 
 import httpx2
 import pytest
@@ -677,3 +678,67 @@ def test_missing_journal_stream_returns_503(settings):
         gateway.book.service.call(connection.api.once, f"STREAM.DELETE.{connection.names.stream(JOURNAL)}")
         with deadlines_expire():
             assert task.once("PUT", "calls/0/tools", [PAY]) == (503, "not_provisioned")
+
+
+def keyed(worker, **options):
+    return {**PAY, "once": f"pay:{worker.agent}", **options}
+
+
+def verbs(instructions):
+    return [instruction["do"] for instruction in instructions]
+
+
+@pytest.mark.rule("one-effect-per-key")
+def test_a_duplicate_waits_for_its_sibling_and_python_shares_their_key(worker):
+    task = worker.start()
+    calls = [keyed(worker), keyed(worker), FIND]
+    assert verbs(task.put("calls/0/tools", calls)) == ["run", "wait", "run"]
+    task.put("calls/0/result", {"output": "paid"})
+    task.put("calls/2/result", {"output": "found"})
+    assert task.put("calls/0/tools", calls)[1] == {"do": "use", "why": "duplicate", "result": {"output": "paid"}}
+    assert task.post("complete") == 204
+
+    @agentbook.workflow()
+    async def in_python(run, key):
+        return await run.step("pay", lambda order: "paid again", 42, once=key)
+
+    assert worker.book.start(in_python, calls[0]["once"]).wait() == "paid"
+
+
+def test_a_duplicate_sleeps_without_its_worker_and_takes_the_key_of_a_failed_call(new_book, clock):
+    with serving(new_book(clock=clock, ack_wait=NEVER)) as own:
+        first, second = Worker(own), Worker(own)
+        calls = [keyed(first)]
+        owner = first.start()
+        (started,) = owner.put("calls/0/tools", calls)
+        clock.advance(timedelta(minutes=5))
+        assert second.start().once("PUT", "calls/0/tools", calls) == (409, "waiting")
+        owner.put("calls/0/result", {"error": ERROR})
+        wait_until(lambda: second.run.status == "waiting")
+        clock.advance(timedelta(minutes=2))
+        assert second.take().put("calls/0/tools", calls) == [started]
+
+
+@pytest.mark.rule("one-effect-per-key")
+def test_the_duplicate_of_an_unknown_call_halts_after_its_siblings_have_run(gateway, worker):
+    owner = Worker(gateway).start()
+    owner.put("calls/0/tools", [keyed(worker)])
+    owner.put("calls/0/result", {"interrupted": {"cause": "timeout"}})
+    owner.post("complete")
+    task = worker.start()
+    calls = [keyed(worker, on_unknown="halt"), {**PAY, "name": "mail"}]
+    assert verbs(task.put("calls/0/tools", calls)) == ["wait", "run"]
+    task.put("calls/1/result", {"output": "sent"})
+    assert task.once("PUT", "calls/0/tools", calls) == (409, "waiting")
+    with pytest.raises(RunHalted) as halted:
+        worker.run.wait()
+    worker.run.resolve(halted.value.halt.subject, value="paid")
+    assert [each["result"]["output"] for each in worker.take().put("calls/0/tools", calls)] == ["paid", "sent"]
+
+
+def test_a_key_that_cannot_be_honored_is_refused(alone):
+    task = alone.start()
+    assert task.put("calls/0/tools", [keyed(alone, replay="safe")])[0] == 422
+    assert task.put("journal/1", keyed(alone, kind="tool.intent", position=0))[0] == 422
+    (instruction,) = task.put("calls/0/tools", [keyed(alone, once="pay:{order}")])
+    assert "not filled in" in instruction["result"]["error"]["message"]

@@ -20,7 +20,7 @@ from agentbook.testing import audit
 
 FOLDER = Path(agentbook.__file__).parent / "gateway"
 OTHERS = """
-let asked = 0;
+let asked = 0, paid = 0;
 const run = async () => { throw new DOMException("the bank is silent", "TimeoutError"); };
 const lost = Object.assign(new Error("other side closed"), { code: "UND_ERR_SOCKET" });
 const errors = {
@@ -34,9 +34,13 @@ const errors = {
 const failing = Object.entries(errors).map(([name, error]) => [name, { run: () => Promise.reject(error) }]);
 const calling = async ({ messages: [first, , result] }) =>
   result ? { text: JSON.stringify(result) } : { tool_calls: [{ id: "1", name: first.content }] };
+const paying = async ({ messages: [, , ...results] }) => results.length
+  ? { text: results.map(({ output, error }) => output ?? error.type).join() }
+  : { tool_calls: ["a", "a", null].map((order, i) => ({ id: `${i}`, name: "pay", input: { order } })) };
 work({ url: process.env.GATEWAY, token: process.env.TOKEN, agents: {
   echo: { model: async ({ messages }) => ({ text: messages.flatMap((each) => each.content ?? []).join() }) },
   flaky: { model: async () => { if (!asked++) throw new Error("no key"); return { text: "mended" }; } },
+  keyed: { model: paying, tools: { pay: { once: ({ order }) => order, run: async () => ++paid } } },
   client: { model: calling, tools: Object.fromEntries(failing) },
   bank: { model: calling, tools: { pay: { run }, wire: { run, on_unknown: "halt" }, find: { run, replay: "safe" } } },
 } });
@@ -64,7 +68,7 @@ def remote(gateway, tmp_path_factory):
     env = os.environ | {"GATEWAY": gateway.url, "TOKEN": gateway.issue("node", "work")}
     with subprocess.Popen(["node", "billing.mjs"], cwd=folder, env=env) as process:
         try:
-            wait_until(lambda: {"billing", "bank", "client"} <= set(gateway.book.agents()))
+            wait_until(lambda: {"billing", "bank", "client", "keyed"} <= set(gateway.book.agents()))
             yield gateway.book
         finally:
             process.kill()
@@ -157,3 +161,7 @@ def test_name_starts_the_registered_agent(book):
     book.unregister(agent)
     with pytest.raises(UsageError, match="Unknown agent 'greeter'"):
         book.start("greeter", "hi")
+
+
+def test_a_tool_with_a_key_runs_once(remote):
+    assert [remote.start("keyed", "Pay.").wait() for _ in range(2)] == ["1,1,ConfigError"] * 2
