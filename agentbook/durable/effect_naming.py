@@ -30,12 +30,13 @@ _SCHEMA_TYPES = {"integer": int, "number": float, "boolean": bool, "date": date,
 
 
 class Effect(NamedTuple):
-    """A call's key, with the name of its function and its arguments."""
+    """A call's key, with the name of its function and its arguments. The other fields are those of `Entry`."""
 
     key: str
     function: str
     arguments: Mapping[str, object]
     in_saga: bool = False
+    agent_step: int | None = None
 
 
 def check_once(once: Once, arguments: Collection[str] | None, tool: str) -> None:

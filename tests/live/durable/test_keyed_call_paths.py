@@ -1,12 +1,15 @@
 """Each way of calling a function with an effect key either honors the key or refuses the call."""
 
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 
 import pytest
+from deadlines import DEADLINE
+from processes import wait_until
 from pydantic_evals import Case, Dataset
 
-from agentbook import Agent, ConfigError, ScriptedModel, Task, ToolCall, handler, tool, workflow
+from agentbook import Agent, ConfigError, SagaAborted, ScriptedModel, Task, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.testing import assert_replays
 
 pytestmark = [pytest.mark.anyio]
@@ -100,7 +103,7 @@ async def test_a_keyed_compensation_is_refused_before_its_step_starts(book, pay,
     assert paid == []
 
 
-async def test_experiments_touch_a_key_only_with_a_live_call(book, pay, paid, tmp_path):
+async def test_experiments_touch_a_key_only_with_a_live_call(book, pay, paid):
     agent, other = calling(pay), calling(pay, {"order": 43})
     run = book.start(agent, "Pay.")
     run.wait()
@@ -119,3 +122,33 @@ def test_the_export_of_a_duplicate_replays(book, pay, paid, tmp_path):
     duplicate.wait()
     assert_replays(duplicate.export(tmp_path / "run.jsonl"), agent)
     assert paid == [42]
+
+
+@pytest.mark.parametrize(("confirms", "effects"), [(False, [42, -42, 42]), (True, [42])])
+@pytest.mark.parametrize("delegates", [True, False])
+def test_a_duplicate_waits_for_the_saga_around_an_agent(new_book, clock, pay, paid, confirms, effects, delegates):
+    book = new_book(clock=clock)
+    agent = calling(tool(once=pay.once, compensate=pay.compensation.undo, approve=True)(pay.function))
+    if delegates:
+        agent = calling(sub_agent("boss", "Pays.", agent), {"input": "Pay."})
+
+    @workflow()
+    async def trip(run, _):
+        with suppress(SagaAborted):
+            async with run.saga():
+                await run.agent("book", agent, "Pay.")
+                if not await run.ask("confirm", "Confirm?", bool):
+                    raise ValueError("declined")
+        await run.ask("stay open", "Anything else?")
+
+    owner = book.start(trip)
+    owner.approve(owner.pending(DEADLINE)[0].subject)
+    wait_until(lambda: [item.subject for item in owner.pending()] == ["confirm"])
+    clock.advance(timedelta(minutes=5))
+    duplicate = book.start(calling(pay), "Pay.")
+    wait_until(lambda: duplicate.status in ("waiting", "completed"))
+    assert duplicate.status == "waiting"
+    owner.answer("confirm", confirms)
+    wait_until(lambda: [item.subject for item in owner.pending()] == ["stay open"])
+    clock.advance(timedelta(minutes=2))
+    assert (duplicate.wait(), paid) == (f"receipt {len(effects)}", effects)
