@@ -260,12 +260,19 @@ class TurnJournal:
         return None
 
     def unmatched_tool(self, step: str) -> str | None:
-        """Return an unsafe tool call of this attempt that the code has not made yet, and that `step` must wait for."""
-        for call in self.writer.fold.attempt(self.writer.place.attempt).tool_calls():
-            intent, failed = call.intent, not call.outcome_unknown and call.result and call.result.error
-            if intent is None or intent.replay == "safe" or failed:
+        """Return an unsafe tool call of this turn that the code has not made yet, and that `step` must wait for."""
+        fold = self.writer.fold
+        calls = [
+            call for call in fold.attempt(self.writer.place.attempt).tool_calls() if call.position >= self.position
+        ]
+        # A new attempt may make other calls. But changed code may also have turned a tool call into this step.
+        calls += [call for call in fold.unmatched_calls() if call.intent and call.intent.seq < fold.facts.code_changed]
+        for call in calls:
+            intent = call.intent
+            has_failed = not call.outcome_unknown and call.result and call.result.error
+            if intent is None or intent.replay == "safe" or has_failed or intent.iteration != fold.iteration:
                 continue
-            if call.position >= self.position and intent.seq > self.writer.fold.facts.excused_before(step):
+            if intent.seq > fold.facts.excused_before(step):
                 return intent.name
         return None
 

@@ -104,7 +104,7 @@ def test_a_retry_does_not_let_a_handler_repeat_its_step_as_a_tool(new_book, name
     ("old", "new"),
     [
         ("step", "tool"),
-        pytest.param("tool", "step", marks=pytest.mark.xfail(strict=True, reason="The retry pays twice")),
+        ("tool", "step"),
     ],
 )
 async def test_a_handler_does_not_pay_again_after_its_payment_has_changed_its_kind(book, new_book, old, new):

@@ -695,7 +695,7 @@ async def test_steps_that_are_added_at_the_end_run(book):
 @pytest.mark.parametrize(
     ("fails", "outages", "falls_back"),
     [
-        pytest.param("check", 1, True, marks=pytest.mark.xfail(strict=True, reason="The rerun pays twice")),
+        ("check", 1, True),
         ("card", 1, True),
         ("check", 1, False),
     ],
