@@ -459,8 +459,8 @@ def test_already_done_holds_the_next_call_without_a_key(book, host):
     assert done == ["alert", "transfer"]
 
 
-def test_added_outlasts_a_cells_retry_of_an_already_done_step(book):
-    done = []
+def test_added_outlasts_a_cells_retry_of_an_already_done_step(new_book):
+    book, done = new_book(), []
     book.start(Bank().checkout, "a").wait()
 
     async def cell():
@@ -471,6 +471,8 @@ def test_added_outlasts_a_cells_retry_of_an_already_done_step(book):
 
     with pytest.raises(agentbook.StepMismatch):
         asyncio.run(cell())
+    book.close()
+    book = new_book()  # the book that refused the call would pin the error instead
     book.get("cell").added("ship")
     asyncio.run(cell())
     assert done == ["ship"]
