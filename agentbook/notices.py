@@ -141,14 +141,6 @@ def what_happened(cause: str) -> str:
     return known.get(cause.partition(": ")[2].partition(": ")[0], "may or may not have happened")
 
 
-def how_to_resolve(run: str, subject: str) -> str:
-    root = run.partition("~")[0]
-    return (
-        f"run.resolve({subject!r}, …) with value=…, error=… or did_not_happen=True, or "
-        f"`agentbook resolve {root} {_quoted(subject)}` with --value, --error or --did-not-happen"
-    )
-
-
 def how_to_answer(run: str, question: str) -> str:
     root, key = run.partition("~")[0], question.removeprefix("approve:")
     if key != question:

@@ -18,6 +18,7 @@ from agentbook.book.base import BookBase
 from agentbook.codec import schemas
 from agentbook.durable.gate import why_abandoned
 from agentbook.experiments.forks import FOR_REAL, load_original
+from agentbook.halt_messages import how_to_resume
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import Mismatch, Record
@@ -192,7 +193,7 @@ async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> As
         case "error":
             title = prose(waiting.error) or f"{name} cannot continue with its current code."
             # The stored advice is for a script; here there is a button.
-            cause = waiting.cause.replace(f"restart run {waiting.run} with the same id and input", "resume the run")
+            cause = waiting.cause.replace(how_to_resume(waiting.run), "resume the run")
             return ask(title, prose(cause, 2_000), since=waiting.since)
 
 

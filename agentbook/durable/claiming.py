@@ -15,6 +15,7 @@ from agentbook.durable.tool_call_types import Reconcile
 from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import Committed, RestartLimit, Stale
 from agentbook.failpoints import failpoint
+from agentbook.halt_messages import handle_code
 from agentbook.ids import new_claim_id
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.approval_requests import denial_of
@@ -229,9 +230,9 @@ async def _enforce_restart_limit(writer: Writer, limit: int | None) -> None:
     if limit is None or row < max(limit, 2):
         return
     message = (
-        f"The run was claimed {row} times in a row without recording anything (restart_limit is {limit}): its workers "
-        "keep crashing.\nCheck the output of those processes and fix the cause. Then call run.resume(), or "
-        "run.fail() to end the run."
+        f"The run was claimed {row} times in a row without recording anything (restart_limit is {limit}).\n"
+        "Its workers keep crashing. Check the output of those processes, and fix the cause.\n"
+        f"Then call {handle_code(writer.place.run)}.resume()."
     )
     commit = await writer.append(
         Commit(

@@ -210,7 +210,8 @@ class TurnJournal:
     async def gate_state(self, call: gate.NewCall) -> gate.GateState:
         earlier = await self.earlier_calls() if (call.repeat_check or call.step) and self.earlier_calls else []
         removed = self._removed_tools(earlier) if earlier else ()
-        return gate.GateState(self.interceptors(), earlier, removed, self.writer.fold.facts.steps.values())
+        steps = self.writer.fold.facts.steps.values()
+        return gate.GateState(self.interceptors(), earlier, removed, steps, run=self.writer.place.run)
 
     def _removed_tools(self, earlier: Sequence[EarlierCall]) -> set[str]:
         run = self.writer.place.run

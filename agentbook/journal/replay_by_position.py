@@ -34,11 +34,6 @@ from agentbook.journal.approval_requests import approval_digest, approval_id, ap
 from agentbook.journal.fold import Fold, PastCall
 from agentbook.journal.records import Answer, FailedRequest, ModelResponse, OnUnknown, Replay, ToolIntent, ToolResult
 
-_CAUSE = (
-    "Likely cause: the code of the agent, handler or tools changed after the turn started, or it is not "
-    "deterministic (it depends on time, random numbers or a global)."
-)
-
 
 @dataclass(frozen=True, slots=True)
 class RunNow:
@@ -125,7 +120,7 @@ def decide_model_call(past: Fold, attempt: int, position: int) -> ModelDecision:
             ]
             if failed:
                 return FailedBefore(failed[-1])
-            raise ReplayMismatch(position, _describe(recorded), "a model call", _CAUSE)
+            raise ReplayMismatch(position, _describe(recorded), "a model call", _run_id(past))
 
 
 def decide_tool_call(
@@ -149,7 +144,7 @@ def decide_tool_call(
     if recorded is None:
         return _decide_unrecorded(past, attempt, position, name, value, batch)
     if isinstance(recorded, ModelResponse) or not _matches(past.intent_of(recorded), name, value):
-        raise ReplayMismatch(position, _describe(recorded), _rendered(name, value), _CAUSE)
+        raise ReplayMismatch(position, _describe(recorded), _rendered(name, value), _run_id(past))
     if recorded.result is not None:
         return Recorded(recorded.result)
     assert recorded.intent is not None, "a call without an intent has a result"
@@ -172,7 +167,7 @@ def refuse_missing_calls(past: Fold, attempt: int, made: int) -> None:
     missing = [position for position in past.attempt(attempt).calls if position >= made]
     if missing:
         recorded = past.attempt(attempt).calls[min(missing)]
-        raise ReplayMismatch(min(missing), _describe(recorded), "the end of the turn", _CAUSE)
+        raise ReplayMismatch(min(missing), _describe(recorded), "the end of the turn", _run_id(past))
 
 
 def open_before(past: Fold, attempt: int) -> list[PastCall]:
@@ -230,7 +225,7 @@ def _decide_unrecorded(
     question = past.facts.questions.get(approval_id(key))
     if question is not None and question.digest != approval_digest(name, value):
         recorded = f"an approval request: {question.prompt}, record {question.seq}"
-        raise ReplayMismatch(position, recorded, _rendered(name, value), _CAUSE)
+        raise ReplayMismatch(position, recorded, _rendered(name, value), _run_id(past))
     denied = denial(past.facts, key, name, value)
     return RunNow(key) if denied is None else DeniedCall(key, denied, None)
 
@@ -294,3 +289,8 @@ def _describe(recorded: ModelResponse | PastCall) -> str:
 def _rendered(name: str, value: JsonValue) -> str:
     text = codec.canonical(value).decode("utf-8", "backslashreplace")
     return f"tool {name}({text if len(text) <= 200 else text[:197] + '…'})"
+
+
+def _run_id(past: Fold) -> str:
+    assert past.holder is not None, "a recorded call follows a claim"
+    return past.holder.run

@@ -332,7 +332,7 @@ async def move(old: Connection, new: Connection, place: str, *, replace: bool) -
     if before != [await _last(old, base) for base in (JOURNAL, RUNS, INPUTS)]:
         raise UsageError(f"The book in {place} was used during the move and was not moved. Try again with --replace.")
     already_suspended = set(await suspended(old))
-    reason = f"this book was moved to {new.url} on {await _now(new)}; resuming a run here may repeat work done there"
+    reason = f"this book was moved to {new.url} on {await _now(new)}. Resuming a run here may repeat work done there"
     for run in unfinished:
         await storage.change(old, run, lambda snapshot: snapshot.model_copy(update={"suspended": reason}))
     await streams.note(old, {_MOVED_TO: await streams.read_book_id(new)})

@@ -76,8 +76,8 @@ class Budget:
                 return Overrun(run=run, bound=bound, limit=limit, reached=reached), message
             if unreported:
                 message = (
-                    f"{bound} of run {run} is {_format_number(limit)}, but its usage is unknown: the models "
-                    f"reported none for {unreported} of {calls} responses. To continue, set {bound} to inf"
+                    f"{bound} of run {run} is {_format_number(limit)}, but its usage is unknown. The models "
+                    f"reported none for {unreported} of {calls} responses"
                 )
                 return Overrun(run=run, bound=bound, limit=limit), message
         return None

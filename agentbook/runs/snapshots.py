@@ -10,6 +10,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue
 
+from agentbook.halt_messages import handle_code
 from agentbook.ids import AGENT_STEP as AGENT_STEP
 from agentbook.ids import FORMAT_VERSION, is_generated_id
 from agentbook.journal.records import ErrorInfo, Overrun, SkipReason, Wait
@@ -345,8 +346,9 @@ class RunSnapshot(_SnapshotPart):
     @property
     def why_suspended(self) -> str:
         return (
-            f"{self.suspended}.\nTo resume it here anyway: `agentbook resume {self.run}`, `%resume {self.run}` or "
-            f"book.get({self.run!r}).resume(). To discard it, cancel it; no compensation will run."
+            f"{self.suspended}.\nTo resume it here anyway: {handle_code(self.run)}.resume(), "
+            f"`agentbook resume {self.run}` or `%resume {self.run}`\n"
+            "To discard it, cancel it; no compensation will run."
         )
 
     @property

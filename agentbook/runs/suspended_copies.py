@@ -14,7 +14,7 @@ _COPY = "agentbook.copy"
 
 
 def warning_of(description: str) -> str:
-    return f"this book is {description}; resuming a run here may repeat work done in the original"
+    return f"this book is {description}. Resuming a run here may repeat work done in the original"
 
 
 async def in_a_copy(connection: Connection, run: RunSnapshot, reason: str, book_id: str) -> RunSnapshot:

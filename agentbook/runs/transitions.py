@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
 
+from agentbook.halt_messages import DETAIL
 from agentbook.journal.records import ErrorInfo, Overrun, Wait
 from agentbook.runs.events import StepEvent, StepEventType
 from agentbook.runs.retries import RetryPolicy
@@ -189,10 +190,10 @@ def overrun_of(run: RunSnapshot, bound: str, at: str) -> tuple[Overrun, str]:
     else:
         reached = limit
         message = f"{limit:.10g} s, and {'it has run longer' if step.self_timed else 'its turn took longer'}"
-    part = f" (agent {run.type})" if run.parent else ""
-    return Overrun(
-        run=run.run, bound=bound, limit=limit, reached=reached
-    ), f"{bound} of run {run.run}{part} is {message}"
+    over = Overrun(run=run.run, bound=bound, limit=limit, reached=reached)
+    if run.parent:
+        return over, f"{bound} of agent {run.type} is {message}{DETAIL}in run {run.run}"
+    return over, f"{bound} of run {run.run} is {message}"
 
 
 def _bound_reached(run: RunSnapshot, at: str, *, listens: bool = False) -> str | None:

@@ -407,7 +407,8 @@ class RemoteTurn:
         except TruncatedReply as cut:
             error = ErrorInfo(type="ModelError", message=str(cut))
             await self._writer.append(FailedRequest.model_validate({**fields, "error": error, "retriable": False}))
-            raise await self._journal.block([HaltSignal(self._context.run, str(cut))]) from None
+            cause = f"{cut}\nFix the worker, then run `agentbook resume {self._context.run}`."
+            raise await self._journal.block([HaltSignal(self._context.run, cause)]) from None
         record = ModelResponse.model_validate({**fields, "request": digest_of(parts)})
         failpoint("inside_model", self._context.iteration, name)
         await self._writer.append(record, what=f"the response of {name}")

@@ -301,10 +301,10 @@ class Execution:
             return Settlement.LEAVE  # not an error: the run waits for its script, its cell or a worker
         how = how_to_restart(current.snapshot, f"call book.start(…, run_id={self.run!r}), or rerun its cell")
         why = (
-            f"{OTHER_CODE} {name!r} than any running process has (the code or its captured values differ), and the "
-            f"process that started it is gone.\nRestart it with the same input and the {name!r} that should finish "
-            f"it, old or changed: {how}. If your workers (`agentbook worker`, book.register) now have the right code, "
-            f"run `agentbook resume {self.run}`. Completed calls are not repeated."
+            f"{OTHER_CODE} {name!r} than any running process has.\n"
+            "The code or its captured values differ, and the process that started it is gone.\n"
+            f"To finish it with the code that your workers have now: `agentbook resume {self.run}`\n"
+            f"Without workers, {how}."
         )
         if not await self._save_halted(current, why):
             return Settlement.DECLINE
@@ -665,7 +665,7 @@ async def end_waiting(loops: Loops, run: str) -> None:
 
 
 def _log_halt(halt: Paused) -> None:
-    log.warning("%s", str(halt).partition("\n")[0])  # `agentbook pending` has the advice that follows
+    log.warning("%s (see `agentbook pending`)", str(halt).partition("\n")[0].removesuffix("."))
 
 
 def _take_exception(work: asyncio.Task[None]) -> None:

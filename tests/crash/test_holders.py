@@ -12,11 +12,11 @@ import pytest
 from agents import billing, dying, held
 from agents.ledger import Ledger
 from deadlines import DEADLINE, NEVER
+from live.durable.test_halt_messages import short_message
 from processes import wait_until
 
 from agentbook import crashlab, system
 from agentbook.crashlab import Fault
-from agentbook.errors import RunHalted
 
 ROOT = Path(__file__).parents[2]
 
@@ -167,8 +167,7 @@ def test_a_tool_that_takes_its_process_down_each_time_halts_at_the_restart_limit
                 break
             assert child.process.returncode == dying.CODE
             deaths += 1
-    with pytest.raises(RunHalted, match=rf"restart_limit is {limit}\): its workers keep crashing"):
-        book.get("r").wait()
+    assert f"restart_limit is {limit}" in short_message(book.get("r").wait)
     assert deaths == ledger.count("crash") == limit
     assert [record.kind for record in book.get(dies).journal()][-limit:] == ["claim"] * (limit - 1) + ["commit"]
 

@@ -38,8 +38,8 @@ def test_run_halted_by_a_typo_resumes_after_the_fix(kernel, ledger, way):
     paid = ledger.count("pay")
     kernel.execute(CELL.format(key="oder"))
     halted = kernel.execute(f"%%turn buyer --run {run} --wait\nbuy").text
-    assert re.search(rf"Run {run} is halted: KeyError: 'oder' · raised at cell \[\d+], line 4, in receipt: ret", halted)
-    assert f"restart run {run}" in halted
+    assert re.search(rf"Run {run} is halted: KeyError: 'oder'\s+raised at cell \[\d+], line 4, in receipt: ret", halted)
+    assert f"book.get({run!r}).resume()" in halted
     assert "rerun the cell with `Agent(…)`" in halted
 
     kernel.execute(CELL.format(key="order"))

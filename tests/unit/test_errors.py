@@ -80,21 +80,20 @@ def test_a_payload_too_large_says_both_sizes() -> None:
 
 
 @pytest.mark.parametrize("recorded", ["pay", "pay·2"])
-def test_a_step_with_other_arguments_is_told_from_a_renamed_one_and_where_chance_comes_from(recorded: str) -> None:
-    changed, renamed = str(gate.mismatch(recorded, "pay")), str(gate.mismatch(recorded, "charge"))
+def test_a_step_with_other_arguments_is_told_from_a_renamed_one(recorded: str) -> None:
+    changed, renamed = str(gate.mismatch("r", recorded, "pay")), str(gate.mismatch("r", recorded, "charge"))
     assert "with other arguments" in changed
-    assert "take random values and the time from a safe step" in changed
     assert "asks for 'charge' instead" in renamed
     assert "argument" not in renamed
-    assert f"run.renamed({recorded!r}, 'pay')" in changed
+    assert "book.get('r').resume()" in changed
 
 
 def test_a_replay_mismatch_shows_both_calls_under_each_other() -> None:
-    error = errors.ReplayMismatch(3, "tool charge 1", "tool charge 2", cause="code changed")
+    error = errors.ReplayMismatch(3, "tool charge 1", "tool charge 2", "r")
     lines = str(error).splitlines()
     assert "position 3" in lines[0]
     assert lines[1].index("tool charge") == lines[2].index("tool charge")
-    assert lines[3] == "  code changed"
+    assert "has changed" in lines[3]
     assert "retry()" in lines[4]
     assert (error.position, error.recorded, error.attempted) == (3, "tool charge 1", "tool charge 2")
 
@@ -134,7 +133,7 @@ def test_a_failed_run_carries_what_was_raised() -> None:
 def test_a_loop_bound_names_itself_its_limit_and_the_figure() -> None:
     error = errors.LimitReached("r", "too many turns", "max_iterations", 50, 51, "r")
     assert (error.reason, error.limit, error.reached) == ("max_iterations", 50, 51)
-    assert "agentbook resume r --max-iterations" in str(error)
+    assert "book.get('r').resume(max_iterations=102)" in str(error)
 
 
 def test_a_halt_carries_the_key_to_resolve() -> None:

@@ -884,7 +884,7 @@ def test_the_override_that_a_halt_names_reaches_a_step_in_a_sub_agents_tool(book
     run.answer(asked.subject, "yes")
     with pytest.raises(RunHalted) as halt:
         run.wait()
-    run.added(re.search(r"run\.added\('(.*?)'\)", str(halt.value))[1])
+    run.added(re.search(r"\.added\('(.*?)'\)", str(halt.value))[1])
     with suppress(RunHalted):
         run.wait()
     assert (run.status, bank.charged) == ("completed", ["ada", "tip"])
@@ -913,7 +913,7 @@ def test_a_tool_does_not_pay_again_after_its_payment_has_moved_to_or_from_anothe
     run.answer(question, True)
     ended = str(result_or_halt(run))
     assert bank.charged == ["card"]
-    assert ended == "Paid." if old == new else "run.removed(" in ended and "run.renamed(" not in ended
+    assert ended == "Paid." if old == new else ".removed(" in ended and ".renamed(" not in ended
 
 
 def test_a_tool_may_report_the_status_of_a_run_that_it_has_started(book):

@@ -113,7 +113,7 @@ def test_a_new_call_starts_once_a_slower_task_has_matched_the_recorded_one(book)
 def test_a_workflow_does_not_complete_with_an_unmatched_call_until_it_is_declared_removed(book):
     bank = Bank()
     run = run_twice(book, charges(bank, "ada", "ben", "cleo"), charges(bank, "ada"))
-    halted(run, "'charge·2' is recorded, and this code ends without", "run.removed('charge·2')")
+    halted(run, "'charge·2' is recorded, and this code ends without", ".removed('charge·2')")
     run.removed("charge")
     assert (run.wait(), bank.charged) == (["receipt for ada"], ["ada", "ben", "cleo"])
 

@@ -344,6 +344,7 @@ def test_a_handler_cannot_call_an_unsafe_tool_inside_a_saga(book):
 
 
 @pytest.mark.rule("sagas-account-for-every-call")
+@pytest.mark.anyio
 async def test_a_cell_does_not_pay_again_while_its_rollback_is_unfinished(book):
     bank = Bank("hotel", "refund")
 

@@ -137,7 +137,7 @@ async def test_an_interrupted_function_halts_every_time_and_never_restarts(runs,
     halt = await outcome(run.step("charge", runs.does("charge", error), 42))
     assert isinstance(halt, ResumeHalt)
     assert (halt.run, halt.subject, halt.name) == (runs.id, runs.key("charge"), "charge")
-    assert halt.cause == f"{type(error).__name__}: {error}".removesuffix(": ")
+    assert halt.cause.partition(" · ")[0] == f"{type(error).__name__}: {error}".removesuffix(": ")
     assert halt.input == {"args": [42], "kwargs": {}}
     assert halt.__cause__ is error
     assert await runs.told("charge") == ["start", "unknown"]
@@ -145,7 +145,7 @@ async def test_an_interrupted_function_halts_every_time_and_never_restarts(runs,
         run = await runs.holder()
     halt = await outcome(run.step("charge", runs.does("charge"), 42))
     assert isinstance(halt, ResumeHalt)
-    assert halt.cause == f"{type(error).__name__}: {error}".removesuffix(": ")
+    assert halt.cause.partition(" · ")[0] == f"{type(error).__name__}: {error}".removesuffix(": ")
     assert runs.starts == ["charge"]
 
 
@@ -154,9 +154,9 @@ async def test_settings_and_step_options_define_which_errors_are_unknown(runs):
     run = await runs.holder(settings=Settings(unknown_errors=(name,)))
     assert isinstance(await outcome(run.step("b", runs.does("b", Lost()), failed_on=Lost)), Lost)
     assert isinstance(await outcome(run.step("a", runs.does("a", Lost()))), ResumeHalt)
-    await WorkflowControl(run).record_override(StepRuling(name="c", ruling="added", by="ada"))
+    await WorkflowControl(run).resolve("a", StatedOutcome("did_not_happen", "ada"))
     assert isinstance(await outcome(run.step("c", runs.does("c", KeyError()), unknown_on=KeyError)), ResumeHalt)
-    assert [(await runs.told(name))[-1] for name in "abc"] == ["unknown", "failed", "unknown"]
+    assert [(await runs.told(name))[1] for name in "abc"] == ["unknown", "failed", "unknown"]
 
 
 @pytest.mark.rule("at-most-once")
@@ -349,7 +349,7 @@ async def test_a_timeout_fails_a_safe_step_and_leaves_an_unsafe_one_unknown(runs
         await run.step("read", never, replay="safe", timeout=0.01)
     halt = await outcome(run.step("charge", never, timeout=0.01))
     assert isinstance(halt, ResumeHalt)
-    assert halt.cause == "TimeoutError: step charge took longer than its timeout of 0.01 s"
+    assert halt.cause.startswith("TimeoutError: step charge took longer than its timeout of 0.01 s")
     assert await runs.told("charge") == ["start", "unknown"]
 
 

@@ -195,7 +195,7 @@ def test_halted_run_tells_the_user_how_to_resolve_it(book):
     assert run.status == "halted"
     assert run.info.cause == "charge may or may not have happened (r.agent.0.1): the bank did not answer"
     assert caught.value.cause == run.info.cause
-    assert "run.resolve('r.agent.0.1'" in str(caught.value)
+    assert "book.get('r').resolve('r.agent.0.1'" in str(caught.value)
     halt = caught.value.halt
     assert (halt.run, halt.subject, halt.name, halt.input) == ("r", "r.agent.0.1", "charge", {"cents": 100})
     assert halt.cause == "the bank did not answer"

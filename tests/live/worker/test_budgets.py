@@ -39,7 +39,7 @@ def test_a_run_halts_before_exceeding_its_budget_and_resumes_once_it_is_raised(b
     run = book.start(agent, "hi", run_id="r")
     error = halted(run)
     assert (error.reason, error.limit, error.reached, error.owner) == ("max_model_calls", 1, 1, "r")
-    assert "run.resume(max_model_calls=…)" in str(error)
+    assert "book.get('r').resume(max_model_calls=" in str(error)
     assert (model.requests, run.status) == (1, "halted")
     (waiting,) = book.pending()
     assert (waiting.kind, waiting.subject, waiting.command) == (

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 from deadlines import DEADLINE
 from handler_runs import snapshot
+from live.durable.test_halt_messages import short_message
 from processes import wait_until
 
 import agentbook
@@ -66,8 +67,9 @@ def test_changed_code_resumes_a_run_only_on_explicit_request(new_book):
     two.register(counter("two"))
     run = terminal.get("r")
     run.follow_up("go on")
-    with pytest.raises(RunHalted, match=r"(?s)another definition of 'greeter'.*agentbook resume r"):
-        run.wait()
+    message = short_message(run.wait)
+    assert "another definition of 'greeter'" in message
+    assert "`agentbook resume r`" in message
     assert [each.kind for each in terminal.pending()] == ["error"]
     run.resume()
     assert run.wait() == ["one", "two"]

@@ -65,7 +65,7 @@ def test_the_model_gets_field_errors_for_an_invalid_answer_and_can_correct_it(bo
 
 def test_exhausted_output_retries_halt_the_run_with_the_last_error(book):
     run, model = ask(book, *["warm"] * 5, output_retries=1)
-    with pytest.raises(RunHalted, match=r"gave no valid final answer in 2 tries: .*an object"):
+    with pytest.raises(RunHalted, match=r"(?s)gave no valid final answer in 2 tries.*an object"):
         run.wait()
     assert model.requests == 2
     run, model = ask(book, "warm", "warm", GIVEN, output_retries=2)

@@ -75,9 +75,9 @@ def test_an_agent_resumes_after_its_model_is_fixed(new_book, world, restarted):
     with pytest.raises(RunHalted) as halted:
         book.start(paying(convert), "pay", run_id="r").wait()
     place = f'test_fixed_code.py:{convert.__code__.co_firstlineno + 1}, in convert: return cents * rates["eur"]'
-    first, advice = str(halted.value).splitlines()
-    assert first == f"Run r is halted: KeyError: 'eur' · raised at {place}"
-    assert "restart run r with the same id and input" in advice
+    first, second, _, advice = str(halted.value).splitlines()
+    assert (first, second) == ("Run r is halted: KeyError: 'eur'", f"  raised at {place}")
+    assert "rerun its script with the same run_id" in advice
     assert str(book.get("r").timeline).count("KeyError: 'eur' · raised at test_fixed_code.py") == 1
     if restarted:
         book.close()
@@ -131,7 +131,7 @@ def test_a_step_with_a_typo_runs_again_and_those_before_it_do_not(book, world):
         tried.append(1)
         return rates["eur"]
 
-    with pytest.raises(RunHalted, match=r"KeyError: 'eur' · raised at test_fixed_code\.py:\d+, in convert"):
+    with pytest.raises(RunHalted, match=r"KeyError: 'eur'\s+raised at test_fixed_code\.py:\d+, in convert"):
         book.start(order, run_id="r").wait()
     rates["eur"] = 1.1
     run = book.start(order, run_id="r")
@@ -225,7 +225,7 @@ def test_one_undeclared_error_in_a_group_halts_the_run(book):
     async def order(run, given):
         await run.parallel(Task("account", typo), Task("card", pay))
 
-    with pytest.raises(RunHalted, match=r"'account', 'card'.*KeyError: 'eur' · raised at .*, in typo: raise KeyError"):
+    with pytest.raises(RunHalted, match=r"'account', 'card'.*KeyError: 'eur'\s+raised at .*, in typo: raise KeyError"):
         book.start(order, run_id="r").wait()
 
 
@@ -242,7 +242,7 @@ def test_a_task_group_halt_shows_the_error_and_its_line(book, in_step):
     async def order(run, given):
         await (run.step("all", together) if in_step else together())
 
-    with pytest.raises(RunHalted, match=r"KeyError: 'eur' · raised at .*, in typo: raise KeyError"):
+    with pytest.raises(RunHalted, match=r"KeyError: 'eur'\s+raised at .*, in typo: raise KeyError"):
         book.start(order).wait()
 
 
@@ -300,9 +300,9 @@ def test_a_sub_agent_bug_halts_the_tree_and_resumes_after_the_fix(book):
         boss = ScriptedModel([[ToolCall("file", {"input": "x"}), ToolCall("charge", {"cents": 7})], "all done"])
         return Agent("desk", model=boss, tools=[sub_agent("file", "Files it.", paying(convert)), charge])
 
-    with pytest.raises(RunHalted, match=r"TypeError: .* · raised at test_fixed_code.py") as halted:
+    with pytest.raises(RunHalted, match=r"TypeError: .*\s+raised at test_fixed_code.py") as halted:
         book.start(desk(lambda cents: cents + "x"), "go", run_id="r").wait()
-    assert "restart run r" in str(halted.value)
+    assert "book.get('r').resume()" in str(halted.value)
     assert book.get("r~agent~0~1").status == "halted"
     run = book.start(desk(lambda cents: cents), "go", run_id="r")
     assert run.wait() == "all done"

@@ -47,7 +47,7 @@ def test_the_state_of_a_handler_without_a_journal_is_capped_and_the_error_says_w
         ctx.checkpoint("x" * 2000)
         await ctx.continue_()
 
-    with pytest.raises(RunHalted, match=r"is 2,\d+ bytes, but loop_state_max_bytes accepts 1,000.*ctx\.journal\(\)"):
+    with pytest.raises(RunHalted, match=r"is 2,\d+ bytes, but loop_state_max_bytes accepts 1,000.\s.*ctx\.journal\(\)"):
         book.start(large).wait()
 
 

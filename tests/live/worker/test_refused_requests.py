@@ -1,7 +1,6 @@
 """A permanent provider error halts a run. After the fix, the run resumes without repeating any call."""
 
 import os
-import re
 
 import pytest
 from providers.script import Answer, Call, Refusal
@@ -48,9 +47,10 @@ def clerk(name, **more):
 )
 def test_a_run_resumes_with_the_fixed_definition_and_pays_once(book, provider, name, refusal, said):
     provider.say(PAYS, refusal, Answer("Paid."))
-    with pytest.raises(RunHalted, match=re.escape(said)) as halted:
+    with pytest.raises(RunHalted) as halted:
         book.start(clerk(name), "pay", run_id="r").wait()
-    assert "restart run r with the same id and input" in str(halted.value)
+    assert said in halted.value.cause
+    assert "rerun its script with the same run_id" in str(halted.value)
     run = book.start(clerk(ANTHROPIC if name == CHAT else CHAT), "pay", run_id="r")
     assert run.wait() == "Paid."
     assert paid == [5]

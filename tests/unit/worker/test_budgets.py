@@ -54,8 +54,8 @@ def test_unknown_usage_does_not_count_as_within_budget():
     assert over == Overrun(run="r", bound="max_cost", limit=1)
     assert "2 of 3 responses" in told
     halted = str(LimitReached("r", told, over.bound, over.limit, over.reached, over.run))
-    assert "run.resume(max_cost=float('inf'), max_model_calls=…)" in halted
-    assert "run.resume(max_cost=…)" not in halted
+    assert ".resume(max_cost=float('inf'), max_model_calls=…)" in halted
+    assert ".resume(max_cost=…)" not in halted
     assert Budget(max_tokens=10).exceeded("r", Spent(model_calls=3, cost_untold=2)) is None
     assert Budget(max_cost=math.inf).exceeded("r", Spent(model_calls=3, cost_untold=2)) is None
 
