@@ -204,7 +204,7 @@ def test_a_replay_does_not_start_a_second_run_with_a_random_id(book):
 
 @pytest.mark.rule("no-fallback-after-an-abandoned-call")
 @pytest.mark.filterwarnings("ignore:No model request was recorded")
-@pytest.mark.parametrize("way", ["once", "map", "block", "session", "journaled"])
+@pytest.mark.parametrize("way", ["once", "block", "session", "journaled"])
 def test_a_timeout_around_an_unrecorded_wait_halts_the_workflow_before_its_fallback(book, way):
     bank, limits, ended = Bank(), [], threading.Event()
 

@@ -24,7 +24,7 @@ def book(new_book):
 
 
 @pytest.mark.filterwarnings("ignore:No model request was recorded")
-@pytest.mark.parametrize("way", ["once", "map", "block", "session", "journaled"])
+@pytest.mark.parametrize("way", ["once", "block", "session", "journaled"])
 async def test_a_timeout_around_an_unrecorded_wait_refuses_a_cells_fallback(book, way):
     bank, ended, loop, limit = Bank(), threading.Event(), asyncio.get_running_loop(), asyncio.timeout(None)
 

@@ -502,7 +502,7 @@ async def test_two_functions_under_one_name_in_one_execution_are_rejected_and_na
 async def test_a_repeated_event_is_handled_once_with_a_warning(runs):
     run = await runs.holder("pauses")
     assert await run.step("one", functools.partial(lambda: 1)) == 1
-    with pytest.warns(UserWarning, match="'one' is recorded with equal arguments: its result is returned"):
+    with pytest.warns(UserWarning, match=r"'one' of run .* is recorded with equal arguments: its result is returned"):
         assert await run.step("one", functools.partial(lambda: 1)) == 1
     assert await runs.told("one") == ["start", "value"]
 
