@@ -62,11 +62,12 @@ def warn_of_old_error(journal: TurnJournal, call: StepCall, seq: int, *, has_end
 
 def note_equal_call(journal: TurnJournal, call: StepCall, *, has_ended: bool) -> None:
     """Record that an unsafe call gets the result of an equal one, and warn."""
+    run = journal.writer.place.run
     if not has_ended:
         _note_skipped(journal, call, "equal")
     execution_behind(call).warn(
-        f"Step {call.asked!r} of run {journal.writer.place.run} is recorded with equal arguments: its result is "
-        "returned, and it is not repeated. To execute it each time, pass repeat=True."
+        f"Step {call.asked!r} is recorded with equal arguments: its result is "
+        f"returned, and it is not repeated. To execute it each time, pass repeat=True. (Run {run})"
     )
 
 

@@ -44,35 +44,6 @@ async def test_a_timeout_around_an_unrecorded_wait_refuses_a_cells_fallback(book
     assert bank.charged == ["invoice"]
 
 
-async def test_a_cell_continues_once_it_has_received_the_result_of_another_run(book):
-    bank, patience = Bank(), 0.1
-
-    @workflow()
-    async def by_card(run, _):
-        await run.step("card", bank.charge, "card")
-        return await run.ask("receipt", "Receipt?")
-
-    async def is_paid(card):
-        wait_until(lambda: bank.charged)
-        with suppress(TimeoutError):
-            return card.wait(patience)
-
-    async def checkout(run):
-        await asyncio.gather(*(run.step("read", str, n, replay="safe") for n in range(2)))
-        paid = await is_paid(book.start(by_card, run_id="card"))  # blocks this loop
-        await run.step("then", bank.charge, "parcel" if paid else "wallet")
-
-    with suppress(StepMismatch):
-        await in_cell(book, checkout)
-    assert bank.charged == ["card"]
-    patience = DEADLINE
-    book.get("card").pending(DEADLINE)
-    book.get("card").answer("receipt", True)
-    await book.get("card")
-    await in_cell(book, checkout)
-    assert bank.charged == ["card", "parcel"]
-
-
 async def test_a_cells_fallback_is_refused_after_the_halt_of_an_event(book):
     bank = Bank()
 

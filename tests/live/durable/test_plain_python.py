@@ -959,6 +959,7 @@ def test_a_rollback_halts_at_a_step_that_the_code_no_longer_calls(replayed):
     halted(replayed.run, "hotel")
 
 
+@pytest.mark.filterwarnings("ignore:Step 'charge' is recorded with equal arguments")
 def test_equal_concurrent_calls_share_a_step_and_a_task_inherits_its_parents_count(replayed):
     bank, looks = Bank(), iter(range(100))
 

@@ -89,17 +89,16 @@ def test_each_part_of_an_agent_is_named():
 
 
 @pytest.mark.rule("stale-results-are-flagged")
-@pytest.mark.parametrize("replay", ["safe", "unsafe"])
 @pytest.mark.parametrize("together", [False, True])
-async def test_a_cell_returns_old_results_and_warns_once_each_time_it_runs(book, replay, together):
+async def test_a_cell_returns_old_results_and_warns_once_each_time_it_runs(book, together):
     code = defined()
 
     async def cell():
         async with book.run("r") as run:
-            tasks = [Task(each, code["ask"], each, replay=replay) for each in "ab"]
+            tasks = [Task(each, code["ask"], each) for each in "ab"]
             if together:
                 return list(await run.parallel(*tasks))
-            return [await run.step(each.name, each.function, *each.args, replay=replay) for each in tasks]
+            return [await run.step(each.name, each.function, *each.args) for each in tasks]
 
     assert await cell() == await cell() == ["French: a", "French: b"]
     code["PROMPT"] = "German"

@@ -18,6 +18,7 @@ from agentbook import (
     RunHalted,
     Task,
     UsageError,
+    handler,
     workflow,
 )
 from agentbook.errors import CancelSignal
@@ -150,6 +151,18 @@ def test_an_equal_step_is_listed_once_and_warns_at_its_line_in_each_run(new_book
     assert calls_of(run) == [("mail", "completed"), ("mail", "skipped"), ("done", "completed")]
     assert warning_of(run) == "mail: got the result of an equal step"
     assert "got the result of an equal step" in str(run.timeline)
+
+
+def test_an_equal_step_in_a_later_turn_of_a_handler_is_reported(book, mailer):
+    @handler("clerk")
+    async def clerk(ctx):
+        run = await ctx.workflow()
+        await run.step("mail", mailer.send, "ada")
+        await (ctx.complete(None) if run.iteration else ctx.continue_(None))
+
+    with pytest.warns(AgentbookWarning, match="repeat=True"):
+        book.start(clerk, run_id="clerk").wait()
+    assert calls_of(book.get("clerk")) == [("mail", "completed"), ("mail", "skipped")]
 
 
 async def test_an_equal_step_of_a_cell_is_reported_when_its_block_ends(book, mailer):

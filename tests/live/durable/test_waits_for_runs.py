@@ -95,7 +95,8 @@ def test_a_replay_of_a_workflow_gets_the_same_outcome(new_book, how):
 
 async def test_a_cell_continues_after_a_wait_has_timed_out(book):
     async with book.run("cell") as run:
-        child = book.start(review, run_id="child")
+        await asyncio.gather(*(run.step("read", str, n, replay="safe") for n in range(2)))
+        child = book.start(review, run_id="child")  # like `wait`, this blocks the loop of the block's tasks
         with pytest.raises(TimeoutError, match="has not ended"):
             child.wait(0.01)
         await run.step("remind", pay, "reminder")

@@ -43,6 +43,8 @@ def stands(*after, name="pay"):
 
 
 def ruled(ruling="retried", name="charge", **fields):
+    if ruling == "retried":
+        fields["steps"] = [name]
     return "r", StepRuling(name=name, ruling=ruling, by="ann", **fields)
 
 

@@ -32,7 +32,6 @@ MAY_BE_LEFT_OUT = {
     "tool.result": ("ms",),
     "input.placed": ("by",),
     "timer.fired": ("name",),
-    "step.abandoned": ("fallback",),
     "observed": ("after", "matched"),
     "question": ("digest",),
     "stopped": ("by", "text"),

@@ -34,6 +34,7 @@ from agentbook.journal.records import (
     StepAttempt,
     StepError,
     StepRuling,
+    StepSkipped,
     StepValue,
     Stopped,
     Timer,
@@ -78,7 +79,7 @@ NAMED = [
     Stopped(by="ann", text="Well"),
     HistoryEdited(length=2, value=[1]),
     Observed(matched="a"),
-    StepAbandoned(name="a"),
+    StepSkipped(name="a", reason="equal", replay="unsafe", number=1),
     StepAbandoned(name="a", fallback="b"),
     Question(id="q", prompt="Which?", schema={"type": "string"}, digest="d"),
     Question.model_validate({"id": "p", "prompt": "Sure?", "schema": True}),
@@ -159,7 +160,9 @@ class Teller:
                 self.write(self.pick(*NAMED))
             case "rule" if fold.facts.steps:
                 of = self.pick(*fold.facts.steps)
-                ruling = self.pick({"ruling": "added"}, {"ruling": "retried"}, {"ruling": "renamed", "was": of})
+                ruling = self.pick(
+                    {"ruling": "added"}, {"ruling": "retried", "steps": [of]}, {"ruling": "renamed", "was": of}
+                )
                 self.claims += 1
                 self.write(StepRuling(name="new" if "was" in ruling else of, by="ann", **ruling))
                 self.claim()
@@ -301,7 +304,7 @@ def test_memo_keeps_a_retry_override_after_the_step_fails_again():
     paper.write(Claim(dispatch=1, head=None, **claim), "a" * 32)
     paper.write(marker, "a" * 32)
     first = paper.write(declined, "a" * 32)
-    paper.write(StepRuling(name="charge", ruling="retried", by="ann"), "b" * 32)
+    paper.write(StepRuling(name="charge", ruling="retried", steps=["charge"], by="ann"), "b" * 32)
     paper.write(Claim(dispatch=2, head=paper.head, **claim), "c" * 32)
     paper.write(marker, "c" * 32)
     paper.write(declined, "c" * 32)

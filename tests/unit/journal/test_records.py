@@ -36,6 +36,7 @@ from agentbook.journal.records import (
     StepAttempt,
     StepError,
     StepRuling,
+    StepSkipped,
     StepStarted,
     StepValue,
     StepValues,
@@ -104,7 +105,8 @@ KINDS = {
     "step.values": st.builds(StepValues, values=st.builds(StepValue, name=text, value=values).map(lambda v: [v, v])),
     "step.started": st.builds(StepStarted, name=text, role=st.just(Role(kind="tool", name="look")), input=values),
     "timer.fired": st.builds(TimerFired, name=st.none() | text, code=st.none() | text),
-    "step.abandoned": st.builds(StepAbandoned, name=text, fallback=st.none() | text),
+    "step.abandoned": st.builds(StepAbandoned, name=text, fallback=text),
+    "step.skipped": st.builds(StepSkipped, name=text, reason=st.just("equal"), replay=st.just("unsafe"), number=seqs),
     "observed": st.builds(Observed, after=st.lists(seqs, max_size=2), matched=st.none() | text),
     "question.closed": st.builds(QuestionClosed, id=text),
     "answer": st.builds(Answer, id=text, value=values, by=st.none() | text),
@@ -151,7 +153,7 @@ def raw(kind="tool.result", **changed):
 
 def test_every_kind_of_the_table_is_known():
     assert sorted(KINDS) == sorted(RECORD_KINDS)
-    assert set(FENCING) == {"claim", "resolution", "step.ruling", "purged"}
+    assert set(FENCING) == {"claim", "resolution", "step.ruling", "step.skipped", "purged"}
 
 
 @pytest.mark.parametrize("kind", RECORD_KINDS)
