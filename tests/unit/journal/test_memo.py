@@ -308,7 +308,7 @@ def test_memo_keeps_a_retry_override_after_the_step_fails_again():
     paper.write(Claim(dispatch=2, head=paper.head, **claim), "c" * 32)
     paper.write(marker, "c" * 32)
     paper.write(declined, "c" * 32)
-    assert paper.folded.facts.retried == {first.seq}
+    assert paper.folded.facts.retried.keys() == {first.seq}
     holds_at_every_prefix(paper.records)
 
 
