@@ -47,6 +47,7 @@ class JournalRequest:
         remote: True for a remote worker. Its name is unique to this task, and it may outlive this process.
         write_behind: as `Claim.write_behind`.
         on_open: called with the journal once it is claimed, and with those of its sub-agents.
+        cell_book: the id of the book whose cell drives the run. It hosts no suspended code.
     """
 
     place: Place
@@ -64,6 +65,12 @@ class JournalRequest:
     remote: bool = False
     write_behind: bool = False
     on_open: Callable[[TurnJournal], None] | None = None
+    cell_book: str = ""
+
+    @property
+    def process(self) -> str:
+        """As `Claim.process`. For a remote worker, it is the name without the suffix of this task."""
+        return self.worker.rpartition(" ")[0] if self.remote else (self.book or self.cell_book)[:8]
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,6 +224,7 @@ def _claim(request: JournalRequest, fold: Fold, *, in_place: bool, book: str = "
         head=fold.head,
     )
     optional = {"forced": request.forced, "write_behind": request.write_behind, "in_place": in_place, "book": book}
+    optional["process"] = request.process
     return claim.model_copy(update={name: value for name, value in optional.items() if value})  # stored only if set
 
 

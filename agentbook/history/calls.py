@@ -11,7 +11,8 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.history.model_requests import Request, RequestLog
-from agentbook.journal.records import ErrorInfo, Record, Replay, Resolution, WithRequest
+from agentbook.history.processes import Origin, ProcessLog
+from agentbook.journal.records import ErrorInfo, InputPlaced, Record, Replay, Resolution, WithRequest
 from agentbook.usage import amounts
 
 CallKind = Literal["model", "tool", "step", "question", "sleep", "input"]
@@ -119,6 +120,9 @@ class Call:
         key: the key of a model call, tool call or step, as a halt names it; the id of a question or an input; the name
             of a sleep.
         number: the call's index in `Run.calls`, from 0. It does not change when the run continues.
+        own_position: the `position` within the call's own run, which for a sub-agent lacks that of its `parent`.
+        turn: the turn of the run, from 1. An adapter's agent that has its own run takes a turn for each request.
+        order: the rank of the call's first record among the calls of its own run, from 1.
         step: the name of the step under which the call is recorded; None for a call that is recorded by position.
         replay: whether a tool or step is declared ``safe`` or ``unsafe``.
         call_id: the model's own id for a tool call.
@@ -129,6 +133,7 @@ class Call:
         saga: the saga that a step belongs to.
         branch: the path of the asyncio task that made a step, question or sleep.
         elapsed: True once the run has continued past a sleep's deadline, or has ended. Most sleeps record no end.
+        within: the call of the same run that encloses this one: a tool, or the prompt of an agent in a workflow.
         parent: the call that started this call's run, if that run is a sub-agent.
         children: the calls of the sub-agent that this call started.
         events: the call's records, in order.
@@ -143,6 +148,9 @@ class Call:
     run: str
     key: str
     number: int = -1
+    own_position: str = ""
+    turn: int = 1
+    order: int = 0
     step: str | None = None
     replay: Replay | None = None
     call_id: str | None = None
@@ -151,13 +159,40 @@ class Call:
     saga: str | None = None
     branch: tuple[int, ...] = ()
     elapsed: bool = False
+    within: Call | None = None
     parent: Call | None = None
     children: list[Call] = field(default_factory=list["Call"])
     events: list[Event] = field(default_factory=list[Event])
     _requests: RequestLog = field(default_factory=RequestLog)
+    _processes: ProcessLog = field(default_factory=ProcessLog)
 
     def __repr__(self) -> str:
-        return f"<Call {self.number}: {self.kind} {self.name!r}, {self.status}>"
+        return f"<Call {self.position}: {self.kind} {self.name!r}, {self.status}>"
+
+    @property
+    def position(self) -> str:
+        """The call's address, which never changes: ``2.1`` in turn 2, a step's name, or ``2.1/1.0`` in a sub-agent."""
+        return f"{self.parent.position}/{self.own_position}" if self.parent else self.own_position
+
+    @property
+    def origins(self) -> dict[int, Origin]:
+        """The call's `origin` in each process that has met it, such as ``{1: "interrupted", 2: "ran again"}``."""
+        return self._processes.origins(self)
+
+    @property
+    def origin(self) -> Origin:
+        """How the latest process got the outcome: ``ran``, ``from the journal``, ``ran again`` and so on."""
+        if self.events[-1].resolution:
+            return "resolved"
+        return next(reversed(self.origins.values()), "ran")
+
+    @property
+    def is_named(self) -> bool:
+        """True if a replay finds the call by its name, and False if by its place in the turn."""
+        first = self.events[0].record
+        if isinstance(first, InputPlaced):
+            return first.before is not None
+        return self.step is not None or self.kind in ("question", "sleep")
 
     @property
     def name(self) -> str:

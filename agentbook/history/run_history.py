@@ -18,6 +18,8 @@ from pydantic import JsonValue
 from agentbook import codec
 from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind
 from agentbook.history.model_requests import RequestLog
+from agentbook.history.positions import Positions
+from agentbook.history.processes import Handover, Process, ProcessLog
 from agentbook.ids import call_key, step_key
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import (
@@ -91,6 +93,8 @@ class History:
         records: the stored records, by sequence.
         events: one for each record, in order. The list only grows, so a reader can continue where it stopped.
         calls: the run's own calls, in the order of their first records. `call_tree` adds those of sub-agents.
+        processes: the processes that have held the run, in the order of their first claims.
+        handovers: each change from one process to another, in order.
         claims: the claim records, by claim id.
         endings: the commit or pause that ended each claim.
         changed_code: the claims whose code differs from that of the previous claim.
@@ -107,6 +111,12 @@ class History:
         self.changed_code: set[str] = set()
         self.removed: dict[str, str] = {}
         self.agents: list[tuple[int, str]] = []
+        self._log = ProcessLog()
+        self.processes = self._log.processes
+        self.handovers = self._log.handovers
+        self._positions = Positions()
+        self._parent: Call | None = None
+        self._seqs: list[int] = []
         self._requests = RequestLog()
         self._by_seq: dict[int, list[Event]] = {}
         self._by_identity: dict[tuple[object, ...], Call] = {}
@@ -125,7 +135,46 @@ class History:
         self._requests.add(record)
         events = self._by_seq[record.seq] = [self._read(each) for each in ungrouped(record)]
         self.events += events
+        self._seqs.append(record.seq)
+        self._log.add(events[-1])
         return events
+
+    def adopt(self, call: Call, child: History) -> None:
+        """Link the sub-agent that `call` has started. Its calls, also later ones, get positions below it."""
+        child._parent = call
+        child._log.parent = self._log
+        child._log.renumber()
+        call.children = child.calls
+        for each in child.calls:
+            each.parent = call
+
+    @property
+    def takeovers(self) -> list[Handover]:
+        """The handovers from a process that had not released the run."""
+        return [handover for handover in self.handovers if handover.is_takeover]
+
+    def process_of(self, claim: str) -> Process | None:
+        """Return the process that made a claim, or None for the claim id of an operator's record."""
+        return self._log.process_of(self._continued.get(claim, claim))
+
+    def replayed_at(self, handover: Handover) -> list[Call]:
+        """Return the calls, without inputs, whose outcomes the new process took from the journal."""
+        claim = handover.claim
+        in_turn = (call for call in self.calls if call.iteration == claim.iteration and call.kind != "input")
+        earlier = (call for call in in_turn if call.events[0].seq < claim.seq)
+        return [call for call in earlier if call.origins.get(handover.after.number) == "from the journal"]
+
+    def call_at(self, position: str) -> Call | None:
+        """Return the call that has this `Call.own_position`."""
+        return self._positions.calls.get(position)
+
+    def number_of(self, seq: int) -> int:
+        """Convert a record's sequence, which all runs of a book share, to its number within this run, from 1."""
+        return bisect_right(self._seqs, seq)
+
+    def seq_of(self, number: int) -> int:
+        """Convert a record's number within this run to its sequence."""
+        return self._seqs[number - 1]
 
     def fill(self, record: Record) -> None:
         """Replace a record that was added earlier with `record`, a copy whose large values have been loaded."""
@@ -148,7 +197,7 @@ class History:
 
     def name_at(self, seq: int) -> str:
         """Return the name of the call that a record belongs to."""
-        return event.name if (event := self.event_at(seq)) and event.call else f"record {seq}"
+        return event.name if (event := self.event_at(seq)) and event.call else f"record {self.number_of(seq)}"
 
     def fence_after(self, seq: int) -> Record | None:
         """Return the first fencing record after `seq`. That record fenced the holder that wrote `seq`."""
@@ -191,7 +240,7 @@ class History:
             call.replay = (event.start or event).replay or ("safe" if call.kind == "step" else None)
             if call.number < 0 and not event.hidden:
                 call.number = len(self.calls)
-                self.calls.append(call)
+                self._list(call, event)
         self._track_sleeps(event)
         if event.position is not None or event.hidden:
             return event  # this includes the resolution with which a holder closes an interrupted tool call
@@ -200,6 +249,13 @@ class History:
         if record.kind in FENCING and event.kind != "skipped":
             self._fences.append(record)
         return event
+
+    def _list(self, call: Call, event: Event) -> None:
+        self.calls.append(call)
+        call.order = len(self.calls)
+        call.parent = self._parent
+        role = self._roles.get(call.step or "")
+        self._positions.assign(call, event, by_adapter=bool(role and role.form))
 
     def _track_sleeps(self, event: Event) -> None:
         record = event.record
@@ -223,7 +279,8 @@ class History:
     def _call(self, kind: CallKind, record: Record, key: str, *identity: object) -> Call:
         identity = (kind, key, *identity)
         if (call := self._by_identity.get(identity)) is None:
-            call = self._by_identity[identity] = Call(kind, record.run, key, _requests=self._requests)
+            call = Call(kind, record.run, key, _requests=self._requests, _processes=self._log)
+            self._by_identity[identity] = call
         return call
 
     def _call_of(self, event: Event) -> Call | None:
@@ -286,6 +343,7 @@ class History:
         event.name = record.name
         if role is not None:
             self._roles[record.name] = role
+            self._positions.note_scope(record)
             self._turns[event.turn].renumbered = True
             if role.agent and isinstance(record, StepAttempt | StepValue):
                 self.agents.append((record.seq, role.agent))
@@ -336,14 +394,18 @@ def call_tree(history: History, history_of: Callable[[str], History | None]) -> 
     Args:
         history_of: returns the history of a sub-agent by its run id, or None if that run does not exist.
     """
-    calls, seen = list(history.calls), set[str]()
-    for call in calls:  # the list grows during the loop
-        if call.child is not None and call.child not in seen and (below := history_of(call.child)) is not None:
+    histories = [history]
+    seen = set[str]()
+    for above in histories:  # the list grows during the loop
+        for call in above.calls:
+            if call.child is None or call.child in seen:
+                continue
             seen.add(call.child)
-            call.children = list(below.calls)
-            calls += below.calls
-            for each in below.calls:
-                each.parent = call
+            below = history_of(call.child)
+            if below is not None:
+                above.adopt(call, below)
+                histories.append(below)
+    calls = [call for each in histories for call in each.calls]
     # All runs share one stream, so a later call never sorts before an earlier one.
     calls.sort(key=lambda call: next(event.seq for event in call.events if not event.hidden))
     for number, call in enumerate(calls):
