@@ -27,7 +27,7 @@ from agentbook.journal.check import CheckReport
 from agentbook.journal.records import ModelResponse, Record, ToolIntent, ToolResult
 from agentbook.models import ModelReply, ModelRequest, ScriptedModel, ToolMessage
 from agentbook.settings import Settings
-from agentbook.views.graph import RunGraph
+from agentbook.views.graph_formats import Graph
 from agentbook.views.timeline import Timeline
 
 EFFECTS_VARIABLE = "AGENTBOOK_DEMO_EFFECTS"
@@ -145,7 +145,7 @@ class Outcome:
 
     answer: object
     timeline: Timeline
-    graph: RunGraph
+    graph: Graph
     report: CheckReport
     effects: list[Effect]
     guarantees: list[Guarantee]

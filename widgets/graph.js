@@ -1,125 +1,111 @@
-// The live graph of a run. `agentbook/views/graph.py` describes the messages. The graph and the run's timeline share
-// one selection.
+// The Graph tab of a card. The server draws; `agentbook/live/graph_presenter.py` describes the messages.
 
-import { bdi, make, statusBadge, viewName } from "./dom.js";
-import { rendering } from "./shell.js";
+import { make } from "./dom.js";
 
-const stage = (beside, at) => make("div", { class: "ab-stage" }, at ? "→" : "", make("div", { class: "ab-beside" }, ...beside));
+const NODE_STEPS = { ArrowUp: -1, ArrowLeft: -1, ArrowDown: 1, ArrowRight: 1, Home: -Infinity, End: Infinity };
 
-class Graph {
-  constructor(model, el) {
-    this.model = model;
-    this.id = viewName();
-    this.requests = 0;
-    this.nodes = new Map(); // id -> { node, element }
-    this.toggled = new Map(); // turn title -> whether the user has expanded it
-    this.selected = undefined; // a record
-    this.top = make("div", { class: "ab-head" }, "Loading the graph…");
-    this.body = make("div", { class: "ab-turn", role: "group", "aria-label": "graph of the run" });
-    this.said = make("div", { class: "ab-chosen ab-dim", role: "status" });
-    this.root = make("div", { class: "agentbook-run ab-graph", role: "figure" }, this.top, this.body, this.said);
-    this.root.addEventListener("keydown", (event) => this.key(event));
-    el.append(this.root);
-    this.receive = (message) => this.on(message);
-    model.on("msg:custom", this.receive);
-    this.ask("snapshot");
+const graphButton = (label, onclick) => make("button", { type: "button", onclick }, label);
+
+export class GraphTab {
+  forms = []; // the default form comes first
+  chosen = undefined; // the name of the form that the user has switched to
+  shown = undefined;
+  nodes = []; // the elements that open a call, in the order of the run
+
+  constructor(host, element) {
+    this.host = host;
+    this.drawing = make("div", { class: "ab-drawing", role: "group", "aria-label": "Graph", tabindex: 0 });
+    this.drawing.addEventListener("keydown", (event) => this.onKey(event));
+    this.switches = ["Calls", "Folded"].map((name) => graphButton(name, () => this.choose(name)));
+    this.switcher = make("span", { class: "ab-tabs", role: "group", "aria-label": "Form of the graph" });
+    this.notice = make("span", { class: "ab-push ab-quiet", role: "status" }, "Drawing the graph…");
+    this.bar = make("div", { class: "ab-bar" }, this.switcher, this.notice);
+    this.root = make("div", { class: "ab-graph" }, this.drawing, this.bar);
+    element.append(this.root);
+    host.send({ type: "snapshot" });
   }
 
   close() {
-    this.model.off("msg:custom", this.receive);
     this.root.remove();
   }
 
-  ask(type, more = {}) {
-    this.model.send({ type, id: `${this.id}.${(this.requests += 1)}`, ...more });
+  receive(message) {
+    if (message.type === "error") this.notice.textContent = message.message;
+    if (message.type !== "graph") return;
+    this.forms = message.forms;
+    if (!this.shown) this.addButtons();
+    this.draw();
   }
 
-  on(message) {
-    if (message.id !== undefined && !String(message.id).startsWith(`${this.id}.`)) return;
-    if (message.type === "graph") this.draw(message);
-    else if (message.type === "select") this.select(message.seq);
-    else if (message.type === "error") this.top.replaceChildren(make("span", { class: "ab-state ab-alarm" }, `✗ ${message.message}`));
+  addButtons() {
+    if (this.forms.length > 1) this.switcher.append(...this.switches);
+    this.bar.append(
+      graphButton("Copy Mermaid", () => this.copy(this.shown.mermaid, "graph.mmd")),
+      graphButton("Copy DOT", () => this.copy(this.shown.dot, "graph.dot")),
+      graphButton("Save SVG", () => this.save(this.shown.svg, "graph.svg")),
+    );
   }
 
-  draw({ head, nodes, boxes }) {
-    this.root.setAttribute("aria-label", `Graph of run ${head.run}`);
-    const state = statusBadge(head, { terms: {} });
-    this.top.replaceChildren(make("b", {}, bdi(head.title || head.run)), head.agent ? make("span", { class: "ab-dim" }, bdi(head.agent)) : "", state);
-    if (this.drawn === JSON.stringify([nodes, boxes])) return;
-    this.drawn = JSON.stringify([nodes, boxes]);
-    const focus = this.focused();
-    const known = new Map(nodes.map((node) => [node.id, node]));
-    this.nodes.clear();
-    const parts = boxes.flatMap((box, at) => [box.after && make("div", { class: "ab-branch" }, box.after), stage([this.box(box, known)], at)]);
-    this.body.replaceChildren(make("div", { class: "ab-flow" }, ...parts));
-    this.mark();
-    if (focus) this.reveal([...this.body.querySelectorAll("[data-node]")].find(({ dataset }) => dataset.node === focus))?.focus();
+  choose(name) {
+    this.chosen = name;
+    this.draw();
   }
 
-  box({ title, calls, incident, stages }, known) {
-    const inside = stages.map((ids, at) => stage(ids.map((id) => this.node(known.get(id))), at));
-    if (!title) return inside[0];
-    const box = make("details", { class: `ab-chip ab-${incident ?? "ran"}`, open: this.toggled.get(title) ?? Boolean(incident) });
-    const onclick = () => this.toggled.set(title, !box.open);
-    box.append(make("summary", { "data-node": title, onclick }, make("b", {}, title), ` ${calls}`), make("div", { class: "ab-flow" }, ...inside));
-    return box;
+  draw() {
+    const form = this.forms.find(({ name }) => name === this.chosen) ?? this.forms[0];
+    this.notice.textContent = "";
+    for (const button of this.switches) button.setAttribute("aria-pressed", button.textContent === form.name);
+    if (form.svg === this.shown?.svg) return;
+    this.shown = form;
+
+    // Graphviz has written this markup, and has escaped the labels.
+    const svg = new window.DOMParser().parseFromString(form.svg, "image/svg+xml").documentElement;
+    svg.setAttribute("style", `min-width:${form.min_width}px`);
+    const focused = this.nodes.find((node) => node.matches(":focus"))?.dataset.position;
+    this.drawing.replaceChildren(svg);
+    const calls = form.nodes.filter(({ position }) => position && this.host.openCall);
+    this.nodes = calls.map((call) => this.activate(svg.querySelector(`.${call.id}`), call));
+    this.nodes.find((node) => node.dataset.position === focused)?.focus({ preventScroll: true });
   }
 
-  node(node) {
-    const attributes = { class: `ab-chip ab-${node.state}`, "data-node": node.id };
-    if (node.seqs.length === 0) return make("div", attributes, bdi(node.label));
-    const element = make("button", { ...attributes, type: "button", onclick: () => this.choose(node) }, bdi(node.label));
-    this.nodes.set(node.id, { node, element });
-    return element;
+  activate(node, { label, position }) {
+    node.setAttribute("role", "button");
+    node.setAttribute("aria-label", label);
+    node.setAttribute("tabindex", "-1");
+    node.dataset.position = position;
+    node.addEventListener("click", () => this.host.openCall(position));
+    return node;
   }
 
-  reveal(element) {
-    if (element?.matches("details button")) element.closest("details").open = true;
-    return element;
-  }
-
-  // The selection: one record for all views of the run.
-
-  choose(node) {
-    this.ask("select", { seq: node.seqs[0] });
-    this.select(node.seqs[0]);
-  }
-
-  select(seq) {
-    this.selected = seq;
-    this.mark();
-    this.reveal(this.body.querySelector(".ab-selected"));
-  }
-
-  mark() {
-    let said = "Open a turn and select a call to show it in the timeline.";
-    for (const { node, element } of this.nodes.values()) {
-      const chosen = this.selected !== undefined && node.seqs.includes(this.selected);
-      element.classList.toggle("ab-selected", chosen);
-      element.setAttribute("aria-pressed", String(chosen));
-      if (chosen) said = `selected: record ${this.selected} · ${node.label}`;
+  // The drawing is one tab stop. Inside it, the arrow keys move from call to call.
+  onKey(event) {
+    if (this.nodes.length === 0 || event.ctrlKey || event.metaKey || event.altKey) return;
+    const current = this.nodes.indexOf(event.target);
+    if (event.key in NODE_STEPS) {
+      const next = Math.min(current + NODE_STEPS[event.key], this.nodes.length - 1);
+      this.nodes[Math.max(next, 0)].focus();
+    } else if (current >= 0 && ["Enter", " "].includes(event.key)) {
+      this.host.openCall(event.target.dataset.position);
+    } else {
+      return;
     }
-    if (this.said.textContent !== said) this.said.replaceChildren(bdi(said));
+    event.preventDefault();
+    event.stopPropagation();
   }
 
-  // The arrow keys move through the nodes in journal order. Keystrokes are kept from the notebook.
-
-  key(event) {
-    if (!event.ctrlKey && !event.metaKey && !event.altKey) event.stopPropagation();
-    const here = this.nodes.get(this.focused());
-    if (!here) return;
-    const step = { ArrowUp: -1, ArrowLeft: -1, ArrowDown: 1, ArrowRight: 1 }[event.key];
-    if (step === undefined) return;
-    const all = [...this.nodes.values()].sort((one, other) => one.node.seqs[0] - other.node.seqs[0]);
-    const next = all[all.indexOf(here) + step];
-    if (next) event.preventDefault();
-    this.reveal(next?.element)?.focus();
+  async copy(text, filename) {
+    try {
+      await window.navigator.clipboard.writeText(text);
+      this.notice.textContent = "Copied.";
+    } catch {
+      // A page without HTTPS has no clipboard, and a notebook's frame may be denied it.
+      this.save(text, filename);
+      this.notice.textContent = `The clipboard is unavailable. Saved as ${filename}.`;
+    }
   }
 
-  focused() {
-    const at = document.activeElement;
-    return this.root.contains(at) ? at.getAttribute("data-node") : undefined;
+  save(text, filename) {
+    const href = `data:application/octet-stream,${encodeURIComponent(text)}`;
+    make("a", { href, download: filename }).click();
   }
 }
-
-export default { render: rendering(Graph) };

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from agentbook.views.chat_types import Ask, InputStatus
     from agentbook.views.costs import Costs
     from agentbook.views.gantt import Gantt
-    from agentbook.views.graph import RunGraph
+    from agentbook.views.graph_formats import Direction, Graph
     from agentbook.views.run_facts import RunFacts
     from agentbook.views.timeline import Timeline
 
@@ -109,10 +109,20 @@ class Readable(ABC):
 
         return views.call_list.CallList(self.id, call_tree(History(self._to_show()[0]), history_of))
 
-    def graph(self) -> RunGraph:
-        """Return the graph of the calls that the run and its sub-agents made."""
-        timeline = self.timeline
-        return views.graph.with_children(views.graph.draw(timeline), timeline, self._graph_of)
+    def graph(self, *, folded: bool | None = None, direction: Direction = "TB") -> Graph:
+        """Return the graph of the calls that the run and its sub-agents made.
+
+        Args:
+            folded: Draw one node for each tool or step name, instead of each call. None folds above 40 nodes.
+            direction: ``TB`` (top to bottom), ``LR``, ``BT`` or ``RL``.
+
+        Raises:
+            ConfigError: The direction is invalid.
+
+        Example:
+            >>> print(run.graph(direction="LR").to_mermaid())  # doctest: +SKIP
+        """
+        return views.graph.of_run(self.timeline, self._timeline_of, folded, direction)
 
     def gantt(self) -> Gantt:
         """Return a Gantt chart of the calls, waits and holders of the run and its sub-agents.
@@ -155,9 +165,6 @@ class Readable(ABC):
             runs = dict.fromkeys(call.child for call in timeline.history.calls)
             parts += filter(None, map(self._timeline_of, filter(None, runs)))
         return frame(parts)
-
-    def _graph_of(self, run: str) -> RunGraph | None:
-        return child.graph() if (child := self._child(run)) else None
 
     def _timeline_of(self, run: str) -> Timeline | None:
         return child.timeline if (child := self._child(run)) else None

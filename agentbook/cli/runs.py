@@ -34,6 +34,7 @@ from agentbook.cli.output import (
     with_book,
 )
 from agentbook.cli.worker import one_definition
+from agentbook.views.graph_formats import Direction, Format
 from agentbook.errors import (
     ConfigError,
     Failure,
@@ -58,7 +59,7 @@ Force = Annotated[bool, typer.Option("--force", help="Take the run over from a l
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 _MIN_CAUSE_WIDTH = 24
 """The minimum width of the cause column. With less room, the cause gets its own line."""
-GraphFormat = Literal["mermaid", "dot", "svg"]
+
 
 SealKey = Annotated[list[str] | None, typer.Option("--key", help="Require a seal that is signed by this public key.")]
 Text = Annotated[str, typer.Argument(metavar="TEXT", help="The message.", show_default=False)]
@@ -258,13 +259,14 @@ def resolve(run: Run, call: Call, *, options: TypedOutcome) -> None:
 
 def graph(
     run: Run,
-    format: Annotated[GraphFormat, typer.Option(help="The output format.")] = "mermaid",  # noqa: A002 - the option's name
+    form: Annotated[Format, typer.Option("--format", help="The output format. graphviz is SVG.")] = "mermaid",
+    direction: Annotated[Direction, typer.Option(help="TB is top to bottom, and LR left to right.")] = "TB",
+    folded: Annotated[
+        bool | None, typer.Option("--folded/--calls", help="One node for each name, or for each call.")
+    ] = None,
 ) -> None:
-    """Print the graph of a run's recorded calls."""
-    found = run.graph()
-    if (drawn := {"mermaid": found.to_mermaid, "dot": found.to_dot, "svg": found.to_svg}[format]()) is None:
-        raise MissingExtra("drawing a graph", "notebook")
-    say_lines(drawn)
+    """Print the graph of a run's recorded calls. A graph of more than 40 nodes is folded by default."""
+    say_lines(run.graph(folded=folded, direction=direction).to_format(form))
 
 
 def compare(

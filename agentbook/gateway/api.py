@@ -14,6 +14,7 @@ from agentbook.book import Run, metrics, operations
 from agentbook.book.export import exported
 from agentbook.book.options import ResumeFilters
 from agentbook.book.typed_answers import TypedText
+from agentbook.views.graph_formats import Direction, Format
 from agentbook.errors import MissingExtra, RunEnded
 from agentbook.gateway import bodies, resources, tokens
 from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, MayTalk, TheBook, one_per_app, require
@@ -250,15 +251,15 @@ async def read_journal(
     "/runs/{run}/graph", tags=["journal"], response_class=PlainTextResponse,
     responses={200: {"content": {"image/svg+xml": _TEXT}}, **refusals({409: "`missing_extra`: no Graphviz here."})},
 )  # fmt: skip
-async def get_graph(
-    run: ReadableRun, form: Annotated[Literal["mermaid", "dot", "svg", "text"], Query(alias="format")] = "mermaid"
+def get_graph(
+    run: ReadableRun,
+    form: Annotated[Format, Query(alias="format")] = "mermaid",
+    direction: Direction = "TB",
+    folded: bool | None = None,
 ) -> Response:
     """Render the call graph of a run and its sub-agents."""
-    graph = await run_in_threadpool(run.graph)
-    draw = {"mermaid": graph.to_mermaid, "dot": graph.to_dot, "svg": graph.to_svg, "text": graph.__str__}[form]
-    if (drawn := await run_in_threadpool(draw)) is None:
-        raise MissingExtra("drawing a graph", "serve")
-    return Response(drawn, media_type="image/svg+xml" if form == "svg" else "text/plain")
+    drawn = run.graph(folded=folded, direction=direction).to_format(form)
+    return Response(drawn, media_type="image/svg+xml" if form in ("graphviz", "svg") else "text/plain")
 
 
 @router.get("/runs/{run}/check", tags=["journal"])

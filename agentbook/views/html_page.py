@@ -8,14 +8,14 @@ from html import escape
 
 from agentbook.errors import MissingExtra
 from agentbook.views import html
-from agentbook.views.graph import RunGraph
+from agentbook.views.graph_formats import Graph
 from agentbook.views.timeline import Timeline
 
 
 def page(
     title: str,
     timeline: Timeline,
-    graph: RunGraph,
+    graph: Graph,
     *,
     paragraphs: Sequence[str] = (),
     claims: Sequence[tuple[bool, str]] = (),
@@ -35,14 +35,7 @@ def page(
         *(f"<p>{escape(text)}</p>" for text in paragraphs),
         f"<h2>Guarantees</h2><ul>{held}</ul>" if claims else "",
         f"<h2>Timeline</h2>{html.render(timeline, fold=False)}",
-        f"<h2>Graph</h2>{_picture(graph)}",
+        f"<h2>Graph</h2>{html.figure('Graph', graph.to_html(), 'graph')}",
         f"<h2>Counted outside the journal</h2><pre>{escape(chr(10).join(ledger))}</pre>" if ledger else "",
     ]
     return "".join(parts) + "</body></html>"
-
-
-def _picture(graph: RunGraph) -> str:
-    with suppress(MissingExtra):
-        if (svg := graph.to_svg()) is not None:
-            return f'<div class="graph">{svg}</div>'
-    return f"<pre>{escape(str(graph))}</pre>"
