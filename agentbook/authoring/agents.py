@@ -7,12 +7,12 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
 from pydantic.errors import PydanticUserError
 
-from agentbook import codec
+from agentbook import codec, views
 from agentbook.authoring.tools import Tool, decoded, faults
 from agentbook.authoring.workflows import check_timeout, check_version
 from agentbook.codec.annotations import output_type_error
@@ -31,6 +31,10 @@ from agentbook.runs.budgets import Budget
 from agentbook.runs.limits import LoopBounds
 from agentbook.runs.retries import RetryPolicy
 from agentbook.wrappers import ForeignAgent, wrap_foreign
+
+if TYPE_CHECKING:
+    from agentbook.views.agent_outline import AgentOutline, ToolOutline
+    from agentbook.views.graph_formats import Direction, Graph
 
 _DESCRIPTION = "Submit the final answer. Call this tool on its own, once you have all the information you need."
 
@@ -93,6 +97,35 @@ class BaseAgent(Declared):
     @property
     def reconcilers(self) -> dict[str, Reconcile]:
         return {entry.name: entry.reconciled for entry in self.tools if entry.reconcile is not None}
+
+    def graph(self, *, direction: Direction = "LR") -> Graph:
+        """Return the graph of the agent's model, tools and sub-agents.
+
+        Args:
+            direction: ``LR`` (left to right, which has room for any number of tools), ``TB``, ``BT`` or ``RL``.
+
+        Example:
+            >>> print(analyst.graph().to_mermaid())  # doctest: +SKIP
+        """
+        return views.agent_outline.draw(self._outline(), direction)
+
+    def _repr_html_(self) -> str:
+        return views.agent_outline.render(self._outline())
+
+    def _fixed_instructions(self) -> str:
+        return ""
+
+    def _outline(self) -> AgentOutline:
+        tools = [self._tool_outline(name, replay) for name, replay in self.replays.items()]
+        return views.agent_outline.AgentOutline(self.name, self.model_name, self._fixed_instructions(), tools)
+
+    def _tool_outline(self, name: str, replay: Replay) -> ToolOutline:
+        entry = self.toolbox.get(name)
+        if entry is None:  # a tool of another library
+            return views.agent_outline.ToolOutline(name, replay)
+        key = f"{function_name(entry.once)}(…)" if callable(entry.once) else entry.once
+        below = entry.agent._outline() if isinstance(entry, SubAgent) else None
+        return views.agent_outline.ToolOutline(name, replay, key or "", entry.description, below)
 
 
 class WrappedAgent(BaseAgent):
@@ -269,6 +302,9 @@ class Agent(BaseAgent):
     @property
     def model_name(self) -> str:
         return self.model.name
+
+    def _fixed_instructions(self) -> str:
+        return self.instructions
 
     def models(self, settings: dict[str, Any]) -> Sequence[Model]:
         return self.model, *getattr(self.model, "fallback", ())

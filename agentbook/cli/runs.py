@@ -34,7 +34,6 @@ from agentbook.cli.output import (
     with_book,
 )
 from agentbook.cli.worker import one_definition
-from agentbook.views.graph_formats import Direction, Format
 from agentbook.errors import (
     ConfigError,
     Failure,
@@ -42,7 +41,6 @@ from agentbook.errors import (
     JournalError,
     JournalTruncated,
     JournalUnavailable,
-    MissingExtra,
     RunCancelledError,
     RunHalted,
     UsageError,
@@ -51,6 +49,7 @@ from agentbook.history import calls as history
 from agentbook.journal.records import Commit, Pause, Record
 from agentbook.notices import one_message, printable
 from agentbook.runs import storage
+from agentbook.views.graph_formats import Direction, Format
 from agentbook.views.text import legend, render
 from agentbook.views.untrusted_text import prose, visible, whole
 from agentbook.views.words import FOR_CALLER, LEFT_TO_CALLER, still_waits

@@ -30,10 +30,10 @@ from agentbook.gateway.streams import Chunks, EventStream, encode_event
 from agentbook.gateway.tokens import Right
 from agentbook.live.chat_actions import act, act_on_book, edit_or_fork, sample
 from agentbook.live.followers import LiveRuns
+from agentbook.live.graph_presenter import GraphPresenter
 from agentbook.live.presenters import (
     CardPresenter,
     DashboardPresenter,
-    GraphPresenter,
     RunViews,
     Selection,
     Send,
@@ -148,7 +148,7 @@ class Pages:
         with (
             self._runs.use(run) as views,
             closing(_card(to_card, views)) as card,
-            closing(GraphPresenter(to_graph, views.graph, Selection())) as graph,
+            closing(GraphPresenter(to_graph, views)) as graph,
         ):
             await read_now(views.timeline, views.chat)
             await card.open()

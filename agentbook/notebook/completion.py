@@ -30,8 +30,11 @@ _TIMEOUT_SECONDS = 0.5
 _MAX_RUNS = 200
 _PENDING_KINDS = {"answer": ("question",), "approve": ("approval",), "deny": ("approval",), "resolve": ("halt",)}
 _VALUES: dict[str, tuple[str, ...]] = {
-    "--format": ("auto", "mermaid", "svg"), "--durability": ("disk", "process"), "--status": STATUSES,
-}  # fmt: skip
+    "--direction": ("TB", "LR", "BT", "RL"),
+    "--format": ("mermaid", "graphviz", "dot", "svg"),
+    "--durability": ("disk", "process"),
+    "--status": STATUSES,
+}
 _LINE = re.compile(r"^\s*(%%?)(\w+)\s+(.*)$")
 _OPTION = re.compile(r"(?<![\w-])--?[a-z][a-z-]*")
 

@@ -41,7 +41,7 @@ from agentbook.notebook.widgets import LivePending, RunCard, settle, show_graph,
 from agentbook.notices import echo
 from agentbook.recordings.recording import Models
 from agentbook.runs import storage
-from agentbook.runs.snapshots import TERMINAL, Origin
+from agentbook.runs.snapshots import Origin
 from agentbook.worker.who_executes_a_run import ask_owner
 
 _SHOWN_SECONDS = 5.0
@@ -527,19 +527,39 @@ class ViewMagics(AgentbookMagics):
         """
         RunCard(self.handle(args.run)).show()
 
-    @magic("[RUN] [-o NAME] [--format auto|mermaid|svg] [--live]")
+    @magic("[RUN] [-o NAME] [--format mermaid|graphviz|dot|svg] [--direction TB|LR|BT|RL] [--folded] [--calls]")
     def graph(self, args: Namespace) -> object:
-        """Show a run's call graph: ``%graph [RUN] [--live] [--format auto|mermaid|svg] [-o NAME]``, ``run.graph()``.
+        """Draw a run or an agent: ``%graph [RUN|AGENT] [--format FORMAT] [-o NAME]``, ``run.graph()``.
 
-        For a run in flight, or with --live, the graph is updated live, and a click on a node selects its record in the
-        timeline.
+        Without options, this opens the run's card on its Graph tab. With any option, the result is a static picture.
+
+        --format mermaid is drawn by the front end, graphviz or svg by Graphviz, and dot shows the Graphviz source.
+        --direction is TB (top to bottom), LR, BT or RL. --folded draws a node for each name, and --calls for each call.
         """
-        run = self.handle(args.run)
-        drawn = run.graph().shown_as(args.format or "auto")
-        assign = self.assign(drawn, args.o)
-        if args.live or (args.format in (None, "auto") and args.o is None and run.status not in TERMINAL):
-            return show_graph(run, drawn)
-        return assign
+        if args.folded and args.calls:
+            raise UsageError("Use either --folded or --calls, not both.")
+        folded = args.folded if args.folded or args.calls else None
+        subject = self._run_or_agent(args.run)
+        if isinstance(subject, BaseAgent):
+            drawn = subject.graph(direction=args.direction or "LR")
+        elif args.format or args.direction or args.o or folded is not None:
+            drawn = subject.graph(folded=folded, direction=args.direction or "TB")
+        else:
+            return show_graph(subject, subject.graph())
+        drawn.shown_as = args.format
+        return self.assign(drawn, args.o)
+
+    def _run_or_agent(self, text: str | None) -> Run | BaseAgent:
+        """Look a name up as a variable, then as a run's id, and then as an agent's name."""
+        named = declared_in(self.user_namespace).get(text or "")
+        if isinstance(named, BaseAgent):
+            return named
+        try:
+            return self.handle(text)
+        except RunNotFound:
+            if text is None or text not in self.agents():
+                raise
+            return self.agent_of(text)
 
     @magic("[RUN] [-o NAME]")
     def gantt(self, args: Namespace) -> object:

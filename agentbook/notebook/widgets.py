@@ -28,11 +28,11 @@ from agentbook.experiments.compare import compare_named
 from agentbook.journal.records import timestamp
 from agentbook.live.chat_actions import act, act_on_book, edit_or_fork, sample
 from agentbook.live.followers import LiveRuns, report
+from agentbook.live.graph_presenter import GraphPresenter
 from agentbook.live.presenters import (
     LINES,
     CardPresenter,
     DashboardPresenter,
-    GraphPresenter,
     RunViews,
     TimelinePresenter,
     read_now,
@@ -42,7 +42,7 @@ from agentbook.views import timeline as views_timeline
 from agentbook.views.card import Found, Frame, for_execution
 from agentbook.views.cell_changes import CellFacts
 from agentbook.views.dashboard import RunQuery
-from agentbook.views.graph import RunGraph
+from agentbook.views.graph_formats import Graph
 from agentbook.views.html import stylesheet
 from agentbook.views.widget_sources import module
 
@@ -295,13 +295,13 @@ def _views_of(run: Run) -> RunViews:
 class GraphWidget(LiveWidget):
     def __init__(self, handle: Run) -> None:
         super().__init__(handle, "graph", ["graph"])
-        self._presenter = GraphPresenter(self.send, _views_of(handle).graph, _views_of(handle).selection)
+        self._presenter = GraphPresenter(self.send, _views_of(handle))
 
     def __repr__(self) -> str:
         return f"<graph of {self._handle.id}>"
 
 
-def show_graph(run: Run, drawn: RunGraph) -> None:
+def show_graph(run: Run, drawn: Graph) -> None:
     """Display a run's live graph, with `drawn` as the static copy."""
     GraphWidget(run).display(drawn.shown_as("auto")._repr_mimebundle_())
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from agentbook.views import (
+        agent_outline,
         call_list,
         chat,
         chat_types,
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     )
 
 __all__ = [
+    "agent_outline",
     "call_list",
     "chat",
     "chat_types",

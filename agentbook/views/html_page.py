@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from html import escape
 
-from agentbook.errors import MissingExtra
 from agentbook.views import html
 from agentbook.views.graph_formats import Graph
 from agentbook.views.timeline import Timeline

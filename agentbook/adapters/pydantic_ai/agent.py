@@ -109,6 +109,9 @@ class PydanticAgent(SessionAgent):
         tools = function_tools(self.agent.toolsets)
         return {tool.name: policy.for_tool(tool.name, tool.metadata).replay for tool in tools}
 
+    def _fixed_instructions(self) -> str:
+        return "\n\n".join(part for part in _instructions(self.agent) if isinstance(part, str))
+
     @property
     def read_only(self) -> bool:
         toolsets = [*self.agent.toolsets, *self._options.get("toolsets", ())]

@@ -1,0 +1,95 @@
+"""Real runs whose graphs have each kind of structure. Each function takes a book, and returns an ended run."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from agentbook import Agent, RunFailed, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
+
+VERBS = ["search", "summarize", "validate", "download", "reconcile"]
+NOUNS = ["orders", "invoices", "customers", "shipments", "returns", "vendors", "stock", "prices", "taxes", "contracts"]
+NAMES = [f"{verb}_{noun}" for noun in NOUNS for verb in VERBS]
+
+
+def ended(book, declared, title):
+    run = book.start(declared, title)
+    with suppress(RunFailed):
+        run.wait()
+    return run
+
+
+def tool_named(name):
+    @tool(name=name, read_only=True)
+    async def look() -> str:
+        return "nothing"
+
+    return look
+
+
+def agent_calling(name, *turns):
+    """An agent that calls the named tools in each turn, and then answers."""
+    script = [[ToolCall(each, {}) for each in turn] for turn in turns]
+    tools = [tool_named(each) for each in sorted({each for turn in turns for each in turn})]
+    return Agent(name, model=ScriptedModel([*script, "Done."]), tools=tools, max_iterations=200)
+
+
+def turns(book, count):
+    calls = [NAMES[turn * turn % 7 :][: 1 + turn % 3] for turn in range(count - 1)]
+    return ended(book, agent_calling("analyst", *calls), "Find my order")
+
+
+def fan_of_tools(book):
+    return ended(book, agent_calling("auditor", NAMES), "Check everything")
+
+
+def fan_of_steps(book):
+    def fetch(page):
+        return 1 / (page - 7)
+
+    @workflow()
+    async def crawl(run, _):
+        await run.step("list", str, replay="safe")
+        tasks = [Task(f"fetch-{page}", fetch, page, replay="safe") for page in range(50)]
+        await run.parallel(*tasks, return_exceptions=True)
+        await run.step("report", str, replay="safe")
+
+    return ended(book, crawl, "Crawl")
+
+
+def two_gathers(book):
+    @workflow()
+    async def prepare(run, _):
+        async def steps(*names):
+            for name in names:
+                await run.step(name, str, replay="safe")
+
+        await asyncio.gather(steps("fetch", "parse"), steps("weather"))
+        await asyncio.gather(steps("mail"), steps("print"))
+
+    return ended(book, prepare, "Prepare")
+
+
+def rollback(book):
+    def reserve(what):
+        if what == "car":
+            raise ValueError("sold out")
+
+    @workflow()
+    async def trip(run, _):
+        async with run.saga("trip") as saga:
+            for what in ("flight", "hotel", "car"):
+                await saga.step(what, reserve, what, undo=lambda: None)
+
+    return ended(book, trip, "Book a trip")
+
+
+def delegating(name, *agents):
+    tools = [sub_agent(f"ask_{agent.name}", "Delegate a question.", agent) for agent in agents]
+    calls = [ToolCall(each.name, {"input": "Go."}) for each in tools]
+    return Agent(name, model=ScriptedModel([calls, "Done."]), tools=tools)
+
+
+def nested_sub_agents(book):
+    researcher = delegating("researcher", agent_calling("clerk", NAMES[:2]))
+    return ended(book, delegating("editor", researcher, agent_calling("checker", NAMES[:3])), "Write a report")
