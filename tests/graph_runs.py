@@ -1,11 +1,15 @@
-"""Real runs whose graphs have each kind of structure. Each function takes a book, and returns an ended run."""
+"""Runs whose graphs have each kind of structure."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
 
+from views_stories import Story
+
 from agentbook import Agent, RunFailed, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
+from agentbook.views.graph import forms_of
+from agentbook.views.timeline import build
 
 VERBS = ["search", "summarize", "validate", "download", "reconcile"]
 NOUNS = ["orders", "invoices", "customers", "shipments", "returns", "vendors", "stock", "prices", "taxes", "contracts"]
@@ -93,3 +97,39 @@ def delegating(name, *agents):
 def nested_sub_agents(book):
     researcher = delegating("researcher", agent_calling("clerk", NAMES[:2]))
     return ended(book, delegating("editor", researcher, agent_calling("checker", NAMES[:3])), "Write a report")
+
+
+def forms(story):
+    return forms_of(build(story.records), lambda _: None)
+
+
+def steered_and_recovered():
+    story = Story()
+    story.claim("kernel 1", "aaaa")
+    story.model(0)
+    for intent in [story.intent(1, "find_order"), story.intent(2, "read_policy")]:
+        story.result(intent)
+    story.commit()
+    story.turn(1).claim("kernel 1", "bbbb")
+    story.placed(0, "steer", "only half")
+    story.model(0)
+    refund = story.intent(1, "refund", "unsafe")
+    receipt = story.intent(2, "write_receipt")
+    story.result(refund)
+    story.claim("kernel 2", "cccc")
+    story.result(receipt)
+    story.commit()
+    story.turn(2).claim("kernel 2", "dddd")
+    story.model(0)
+    story.commit("complete")
+    return story
+
+
+def calling(names):
+    """A journal with one turn for each name, which may be one that no tool could have."""
+    story = Story()
+    for turn, name in enumerate(names):
+        story.turn(turn).claim("kernel 1", f"{turn:04x}")
+        story.tool(1, name)
+        story.commit()
+    return story

@@ -135,7 +135,7 @@ class _Reader:
         return self._placed[call].item
 
     def _with_sub_agent(self, call: Call) -> Item:
-        item = _call_item(call)
+        item = _call_item(call, no_holder=self._timeline.facts.no_holder)
         if call.child is None or call.child in self._sub_agents:
             return item
         self._sub_agents.add(call.child)
@@ -229,7 +229,7 @@ def _arrange(placed: Sequence[_Placed], depth: int) -> Flow:
     return flow
 
 
-def _call_item(call: Call) -> Item:
+def _call_item(call: Call, *, no_holder: bool = False) -> Item:
     if call.kind == "input":
         name = visible(call.own_position if call.name == PROMPT else call.name.replace("_", "-"), LABEL_LENGTH)
         title = sentence(f"{name}: {_message(call)}", LABEL_LENGTH)
@@ -243,6 +243,8 @@ def _call_item(call: Call) -> Item:
         without_turn = re.sub(r"^(.*/)?\d+\.\d+(·\d+)?/|·\d+$", "", call.own_position)
         name = visible(without_turn, LABEL_LENGTH)
     origin = call.origin
+    if no_holder and origin == "started" and call.kind not in ("question", "sleep"):
+        origin = "interrupted"
     word = words.ORIGINS[origin]
     item = Item(call.kind, name, title, tone=word.tone, unsafe=call.replay == "unsafe", position=call.position)
     if call.kind in ("question", "sleep"):

@@ -1,6 +1,6 @@
 """`Graph`: nodes and edges, written as Mermaid, DOT or text, and drawn by Graphviz.
 
-Names come from models and users. They appear only in escaped labels and never in ids, so a tool called ``end`` is inert.
+Names come from models and users. They appear only in escaped labels, never in ids, so a tool called ``end`` is inert.
 """
 
 from __future__ import annotations

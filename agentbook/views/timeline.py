@@ -54,6 +54,7 @@ class Timeline(TimelineData):
     """A run's journal laid out for display: one grid of holders and calls per turn, and the `history` behind it."""
 
     history: History = field(default_factory=History, compare=False)
+    facts: RunFacts = field(default_factory=RunFacts, compare=False)
 
     def chips(self) -> Iterator[Chip]:
         return (chip for block in self.blocks for row in block.rows for chip in row.chips)
@@ -122,7 +123,7 @@ class TimelineBuilder:
         blocks = [self._finished.get(turn) or self._block(turn, facts) for turn in sorted(self._turns)]
         if not blocks and not self._work.purged and (facts.step.unjournaled or facts.step.status == "failed"):
             blocks = [_summary(facts)]
-        return Timeline(_head(history, blocks, self._work, facts), tuple(blocks), history)
+        return Timeline(_head(history, blocks, self._work, facts), tuple(blocks), history, facts)
 
     def _add(self, event: Event) -> None:
         self._work.add(event, self._history.records[event.seq].at)
