@@ -23,6 +23,9 @@ OTHER_RUN = "start of another run"
 AGENT_STEP = "agent"
 """The ``{step}`` in the subjects, keys and URLs of an agent's run."""
 
+CELL_CODE = "cell"
+"""The `Claim.code` of a run that a cell or a script executes."""
+
 SEAL_OBJECT = "seal"
 """The name under which a run's seal (its signed Merkle tree) is kept in the object store."""
 

@@ -145,6 +145,13 @@ def decide_tool_call(
         return _decide_unrecorded(past, attempt, position, name, value, batch)
     if isinstance(recorded, ModelResponse) or not _matches(past.intent_of(recorded), name, value):
         raise ReplayMismatch(position, _describe(recorded), _rendered(name, value), _run_id(past))
+    return decide_recorded_call(past, recorded, declared, on_unknown)
+
+
+def decide_recorded_call(
+    past: Fold, recorded: PastCall, declared: Replay | None, on_unknown: OnUnknown
+) -> ToolDecision:
+    """Decide about a tool call that the code makes again as it is recorded."""
     if recorded.result is not None:
         return Recorded(recorded.result)
     assert recorded.intent is not None, "a call without an intent has a result"
@@ -206,9 +213,7 @@ def siblings_by_id(past: Fold, attempt: int, position: int, call_id: str | None)
 def _decide_unrecorded(
     past: Fold, attempt: int, position: int, name: str, value: JsonValue, batch: Sequence[ToolDecision]
 ) -> ToolDecision:
-    earlier = [
-        call for call in past.earlier_calls(attempt) if call.intent is not None and call.intent.replay == "unsafe"
-    ]
+    earlier = [call for call in past.earlier_calls(attempt) if call.is_reusable]
     if earlier:
         reused = {
             call.result.reused
@@ -217,8 +222,6 @@ def _decide_unrecorded(
         } | {decision.result.seq for decision in batch if isinstance(decision, Reuse)}
         for call in earlier:
             assert call.intent is not None, "filtered above"
-            if call.resolution is not None and call.resolution.outcome == "did_not_happen":
-                continue
             if call.result is not None and call.result.seq not in reused and _matches(call.intent, name, value):
                 return Reuse(call.result)
     key = _key(past, attempt, position, name, value, batch)
