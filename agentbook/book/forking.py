@@ -13,18 +13,19 @@ from agentbook import codec, views
 from agentbook.authoring import Handler, Runnable
 from agentbook.book import operations
 from agentbook.book.export import LoadedRun, load
-from agentbook.book.notebook_origin import here
+from agentbook.book.notebook_origin import here, whose
 from agentbook.book.run import Run
 from agentbook.book.starting import Starting, _variables, check_startable
 from agentbook.durable.provenance import provenance_of
 from agentbook.errors import UsageError
 from agentbook.experiments import originals
-from agentbook.experiments.forks import NO_VALUE, ForkChange, fork_of_nothing
+from agentbook.experiments.forks import NO_VALUE, ForkChange, fork_id, fork_of_nothing
+from agentbook.history.calls import Call
 from agentbook.history.run_history import History, call_tree
 from agentbook.ids import check_run_id, new_run_id, root_of
 from agentbook.journal.payloads import store_value
 from agentbook.runs import control, idempotent_start, storage
-from agentbook.runs.snapshots import Fork, RunSnapshot, StepSnapshot
+from agentbook.runs.snapshots import Fork, Origin, RunSnapshot, StepSnapshot
 from agentbook.runs.timers import now_of
 
 
@@ -52,18 +53,21 @@ class Forking(Starting):
             original = Run(self, original)._loaded()
         was: RunSnapshot = original.snapshot
         _check_forkable(was, change)
-        run_id = new_run_id() if change.run_id is None else check_run_id(change.run_id)
+        origin = _origin_of_try(was)
+        generated = new_run_id() if origin is None else fork_id(was.run, new_run_id())
+        run_id = generated if change.run_id is None else check_run_id(change.run_id)
         what = None if was.driver == "cell" else self._code_of_fork(was, change, elsewhere)
         fork, frozen = self._frozen(original, change)
         labels, budget = {"fork": was.run}, change.budget or was.budget
         if what is None:
             first = self._first_without_code(was, run_id, change).model_copy(update={"budget": budget})
-            first = first.model_copy(update={"labels": first.labels | labels})
+            first = first.model_copy(update={"labels": first.labels | labels, "origin": origin or first.origin})
             return run_id, self.service.call(self._create, first, fork, frozen, None)
         run_input = codec.Encoded(was.input) if change.input is NO_VALUE else change.input
         modes: dict[str, Any] = {"conversation": was.conversation, "saga": was.saga, "budget": budget}
         check_startable(what, **modes)
-        with self._first(what, run_input, run_id, labels, None, {**modes, "fork": fork}) as first:
+        with self._first(what, run_input, run_id, labels, None, {**modes, "fork": fork}) as snapshot:
+            first = snapshot.model_copy(update={"origin": origin})
             return run_id, self.service.call(self._create, first, fork, frozen, self._as_started(what))
 
     def _frozen(self, original: LoadedRun, change: ForkChange) -> tuple[Fork, bytes]:
@@ -80,8 +84,17 @@ class Forking(Starting):
             value = [self.redactor.value(originals.stored_value(point, v, of_agent=of_agent)) for v in given]
             where = {"at": point.number, "place": originals.place_of_call(point), "change": codec.digest(value)}
             fork = fork.model_copy(update=where)
-        frozen = originals.original_of(list(histories.values()), point, value)
+        fork = fork.model_copy(update={"instructions": self._instructions(original.snapshot, point, change)})
+        frozen = originals.original_of(list(histories.values()), point, value, change.outdated)
         return fork, frozen.model_dump_json(exclude_defaults=True).encode()
+
+    def _instructions(self, was: RunSnapshot, point: Call | None, change: ForkChange) -> dict[str, str]:
+        """Return a fork's edited instructions. It keeps those of its original, unless it has other code."""
+        edited = dict(was.fork.instructions) if was.fork and change.code is None else {}
+        if change.instructions is not None:
+            journal = originals.journal_of(point.run if point else was.run)
+            edited[journal] = self.redactor.text(str(change.instructions))
+        return edited
 
     def _code_of_fork(self, was: RunSnapshot, change: ForkChange, elsewhere: bool) -> Runnable | None:
         """Return the code that was passed, or else this process's definition of the original's code."""
@@ -130,6 +143,19 @@ class Forking(Starting):
         else:
             idempotent_start.attachable(existing.snapshot, first)
         return existing is None
+
+
+def _origin_of_try(was: RunSnapshot) -> Origin | None:
+    """Return the origin of a fork of a ``%%turn`` run, which finishes like that run. Return None for any other run.
+
+    The fork is a try of the same cell, unless another notebook starts it.
+    """
+    if was.origin is None or was.origin.turn is None:
+        return None
+    now = here()
+    if now is None or whose(was.origin, now) == "own":
+        return was.origin
+    return now.model_copy(update={"finishes": was.finishes})
 
 
 def _check_forkable(was: RunSnapshot, change: ForkChange) -> None:

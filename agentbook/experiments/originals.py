@@ -6,7 +6,7 @@ The list is stored once, as a large value of the fork, so the original may be pu
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from functools import cached_property
 from typing import Any, Literal, cast
 
@@ -143,11 +143,14 @@ def wait_signature(run: str, kind: CallKind, name: str, prompt: object) -> Signa
     return kind, name.removeprefix(f"{run}.").partition("·")[0], codec.digest(str(prompt))
 
 
-def original_of(histories: Sequence[History], point: Call | None, value: list[JsonValue]) -> Original:
+def original_of(
+    histories: Sequence[History], point: Call | None, value: list[JsonValue], outdated: Container[str] = ()
+) -> Original:
     """Freeze the calls of a run (first) and of its sub-agents, after `call_tree` has numbered them.
 
     Args:
         value: the serialized value that replaces the point's outcome, or an empty list to make that call again.
+        outdated: the names of the calls after the point that are made again.
     """
     events = [event for history in histories for event in history.events]
     calls = list(dict.fromkeys(event.call for event in sorted(events, key=lambda event: event.seq) if event.call))
@@ -160,6 +163,9 @@ def original_of(histories: Sequence[History], point: Call | None, value: list[Js
         if _refusal(call) is None and (not _is_positional(call) or attempts[call.run, call.iteration] == call.attempt)
     ]
     frozen = [_frozen(call, calls) for call in usable]
+    for index in range(0 if point is None else usable.index(point), len(usable)):
+        if usable[index].name in outdated:
+            frozen[index].state = "open"
     if point is not None:
         fields = {"source": EDITED, "value": value[0], "state": "known"} if value else {"state": "open"}
         frozen[usable.index(point)] = frozen[usable.index(point)].model_copy(

@@ -28,8 +28,9 @@ from agentbook.gateway.problems import Refused, problem_of
 from agentbook.gateway.resources import handle
 from agentbook.gateway.streams import Chunks, EventStream, encode_event
 from agentbook.gateway.tokens import Right
-from agentbook.live.chat_actions import act, act_on_book, edit_or_fork, sample
+from agentbook.live.chat_actions import act, act_on_book, sample
 from agentbook.live.followers import LiveRuns
+from agentbook.live.fork_actions import edit_or_fork
 from agentbook.live.graph_presenter import GraphPresenter
 from agentbook.live.presenters import (
     CardPresenter,

@@ -2,33 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import cast
 
-from pydantic import JsonValue
-
-from agentbook import codec
 from agentbook.book import Book, Run, operations
 from agentbook.book.options import ResumeFilters
 from agentbook.book.typed_answers import current_user, json_or_text
 from agentbook.codec import schemas
 from agentbook.durable.step_functions import in_thread
 from agentbook.errors import OperationRejected, UsageError
-from agentbook.experiments.forks import ForkChange
-from agentbook.experiments.originals import check_point
-from agentbook.history.calls import Call
-from agentbook.ids import text_token
-from agentbook.journal.payloads import unspilled
 from agentbook.runs import storage
 from agentbook.runs.pending import Waiting, waiting_in
-from agentbook.views import forms
 from agentbook.views.timeline import Message
-from agentbook.views.timeline_types import to_json
 
 _SAMPLES = 20
-_EDITED = {None: "Input", "model": "Reply", "input": "Message", "question": "Answer"}
 
 
 async def act(run: Run, message: Mapping[str, object], by: str | None = None) -> bool:
@@ -60,7 +48,7 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None) ->
         case "edit_arguments":
             changes = message.get("changes")
             texts = cast("dict[str, object]", changes if isinstance(changes, dict) else {})
-            arguments = {name: _json(name, str(text)) for name, text in texts.items()}
+            arguments = {name: parse_json(name, str(text)) for name, text in texts.items()}
             await operations.decide(book, run.id, subject, True, by=by, arguments=arguments)
         case "pretend":
             await operations.decide(book, run.id, subject, True, by=by, value=json_or_text(text))
@@ -87,36 +75,12 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None) ->
     return True
 
 
-async def edit_or_fork(run: Run, message: Mapping[str, object], by: str | None = None) -> Message:
-    """Handle "Edit and fork" for an entry of the chat: ``edit`` returns its value, and ``fork`` starts the fork."""
-    done: Message = {"type": "done", "id": str(message.get("id"))}
-    snapshot = (await storage.require(run.book.connection, run.id)).snapshot
-    if snapshot.driver == "cell":
-        raise UsageError(f"A cell executes this run. Call book.get({run.id!r}).fork(…), and run the cell with that id.")
-    point = await asyncio.to_thread(_call_of_entry, run, _text(message, "entry"))
-    if point is not None:
-        check_point(point)
-    if message.get("type") == "edit":
-        stored = None if point else await unspilled(run.book.connection, run.id, snapshot.input)
-        label = _EDITED.get(point and point.kind, "Result")
-        field = forms.field_of("value", _outcome(point) if point else codec.plain(stored), label)
-        if len(field.text) > forms.LONGEST:
-            raise UsageError("This value is too large to edit here. Use run.fork(at=…, value=…).")
-        return {**done, "field": to_json(field)}
-    edit: dict[str, Any] = {}
-    if "value" in message:
-        edit["value" if point else "input"] = _json("the value", _text(message, "value"))
-    fork = f"{run.id[:46]}-fork-{text_token(_nonempty(_text(message, 'request')))[:8]}"  # so a repeat starts no other
-    await operations.fork(run.book, run.id, ForkChange(fork, point, **edit), elsewhere=by is not None)
-    return {**done, "run": fork}
-
-
 async def sample(run: Run, message: Mapping[str, object]) -> Message:
     """Handle "Sample 20×" for a model call: ``estimate`` returns the cost, and ``sample`` the counted decisions."""
     from agentbook.experiments import sample_counts, sampling  # lazy, as in `Run.sample`
 
     def describe() -> str:
-        call = _call_of_entry(run, _text(message, "entry")) or 0
+        call = _text(message, "position")
         sampler = run._sampler(call, None, "", True, quiet=True)  # pyright: ignore[reportPrivateUsage] - hidden from users
         if message.get("type") == "sample":
             return repr(sample_counts.sample(sampler, _SAMPLES))
@@ -125,26 +89,6 @@ async def sample(run: Run, message: Mapping[str, object]) -> Message:
         )
 
     return {"type": "done", "id": str(message.get("id")), "text": str(await in_thread(describe, [], {}))}
-
-
-def _call_of_entry(run: Run, entry: str) -> Call | None:
-    """Return the call that an entry shows; None for the run's input. The id is its record, and its place in a group."""
-    if entry == "0":
-        return None
-    seq, index, *_ = [*entry.split("."), "0"]
-    calls = [call for call in run.calls() if call.run == run.id and seq in map(str, call.seqs)]
-    if (point := {str(at): call for at, call in enumerate(calls)}.get(index)) is None:
-        raise UsageError("This entry is not a call of the run, so it cannot be forked or sampled.")
-    return point
-
-
-def _outcome(call: Call) -> JsonValue:
-    """Return a call's outcome as `Run.fork` takes it. Of a model's reply, that is the text and the tool calls."""
-    reply: Any = call.output
-    if call.kind != "model" or not isinstance(call.output, dict) or not call.output.keys() >= {"text", "tool_calls"}:
-        return call.output
-    calls: JsonValue = [{"name": each["name"], "input": each["input"]} for each in reply["tool_calls"]]
-    return {"tool_calls": calls} if calls else reply["text"]
 
 
 async def act_on_book(book: Book, message: Mapping[str, object], by: str | None = None) -> Message | None:
@@ -194,7 +138,7 @@ async def _pending(run: Run, subject: str) -> list[Waiting]:
     ]
 
 
-def _json(name: str, text: str) -> object:
+def parse_json(name: str, text: str) -> object:
     try:
         return json.loads(text)
     except (ValueError, RecursionError):

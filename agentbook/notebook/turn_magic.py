@@ -5,20 +5,25 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 from agentbook.authoring import Agent, BaseAgent
+from agentbook.authoring.agents import SubAgent
 from agentbook.book import Book, Run, operations
 from agentbook.book.notebook_origin import acting_for, here, name_now, whose
 from agentbook.crashlab import Fault
 from agentbook.durable.provenance import provenance_of
 from agentbook.errors import OperationRejected, RunEnded, UsageError
+from agentbook.experiments.forks import fork_id, fork_prefix
+from agentbook.history.calls import PROMPT, Call
 from agentbook.history.model_requests import Request
 from agentbook.ids import check_run_id, text_token
 from agentbook.journal.model_requests import without_credentials
 from agentbook.notebook.laboratory import laboratory
 from agentbook.notices import echo
-from agentbook.runs import idempotent_start, storage
+from agentbook.runs import control, idempotent_start, storage
 from agentbook.runs.retention import made_unsafe_call
 from agentbook.runs.snapshots import Origin, RunSnapshot
 from agentbook.views.card import Found
@@ -67,6 +72,8 @@ class TurnCell:
     text: str
     origin: Origin
     fault: Fault | None = None
+    _name: str | None = None
+    """The run that the cell names with ``--run``."""
     _made_by: dict[str, str | None] = field(default_factory=dict[str, str | None])
     """The provenance of each run when this cell found it. Resuming a run replaces it with that of the new code."""
 
@@ -149,6 +156,30 @@ class TurnCell:
                 raise
             return self.new_run()  # a copy of the notebook took the id first
 
+    def fork(self, shown: Run, agent: BaseAgent) -> Run:
+        """Fork a try with the agent's latest definition. If that fork exists and has not failed, return it."""
+        self.agent = agent
+        calls = shown.calls()
+        point = _last_answer(calls)
+        outdated = _outdated(agent, self._changed_parts(shown), calls)
+        request = f"{agent.code} {provenance_of(agent).stored} {point and point.key}"
+        name = fork_id(shown.id, request)
+        while (existing := self._load(name)) and existing.ended and not existing.finished:
+            name = fork_id(name, request)
+        with acting_for(self.origin):
+            return self.book.fork(shown, name, at=point, code=agent, outdated=outdated)
+
+    def resume_forks(self) -> None:
+        """Take over the cell's unfinished forks from an earlier kernel, if this kernel has their code."""
+        book = self.book
+        for run in self._shown_tries():
+            is_unfinished = run.shown.status in ("running", "waiting")
+            if run.fork is None or not is_unfinished or run.book == book.id:
+                continue
+            book.renew(run.run, resumed=True, begin=True)
+            if run.status == "running":
+                book.service.call(control.resume, book.connection, run.run)
+
     def named_run(self, name: str, *, again: bool = False) -> tuple[Run, Found | None]:
         """Start the named run with the cell's text, or send the text as a follow-up. Only `again` resends a text.
 
@@ -159,7 +190,8 @@ class TurnCell:
             OperationRejected: The run belongs to another notebook or agent (``run_conflict``).
             RunEnded: The run was purged, or has ended and this text is new.
         """
-        run = self._load(check_run_id(name))
+        self._name = check_run_id(name)
+        run = self._load(name)
         if run is None:
             return self._start(name, self.text), "new"
         self._check_own(run)
@@ -203,7 +235,7 @@ class TurnCell:
 
     def facts(self, shown: Run) -> CellFacts:
         """Return the cell's tries, and the changes to the agent, for the card that shows one of the tries."""
-        runs = [run for run in self._tries() if run.status != "purged"] if self.origin.turn == "unnamed" else []
+        runs = self._shown_tries()
         tries = tuple(run.run for run in runs)
         unfinished = tuple(
             (run.run, f"Try {number} of this cell, “{visible(run.shown_title)}”, has not ended: {line_of(run).word}.")
@@ -211,37 +243,61 @@ class TurnCell:
             if run.run != shown.id and not run.shown.ended
         )
         number = tries.index(shown.id) + 1 if shown.id in tries else 0
-        return CellFacts(tries if number else (), number, unfinished, self._changes(shown))
+        called = [call.name for call in shown.calls() if call.replay == "unsafe"]  # including steps inside tools
+        unsafe = counted(map(visible, dict.fromkeys([*called, *_unsafe_tools(self.agent)])))
+        return CellFacts(tries if number else (), number, unfinished, self._changes(shown), unsafe)
+
+    def _shown_tries(self) -> list[RunSnapshot]:
+        """Return the runs between which the card switches. For a named run, those are the run and its forks."""
+        runs = self._tries() if self._name is None else self._with_forks(lambda name: name == self._name)
+        return [run for run in runs if run.status != "purged"]
 
     def _tries(self, *, everywhere: bool = False) -> list[RunSnapshot]:
-        """Return this cell's runs, oldest first.
+        """Return this cell's runs and their forks, oldest first.
 
         Without cell ids, only those of this agent, text and trail are known. `everywhere` adds the notebook's others.
         """
-        connection, cell = self.book.connection, self.origin.cell
+        cell = self.origin.cell
+        stem = "" if cell or everywhere else self._stem
+        runs = self._with_forks(lambda name: name.startswith(stem) and bool(_CELL_RUN_ID.fullmatch(name)))
+        of_cell = [run for run in runs if run.origin and run.origin.cell == cell]
+        return [run for run in of_cell if whose(run.origin, self.origin) != "other"]
+
+    def _with_forks(self, is_wanted: Callable[[str], bool]) -> list[RunSnapshot]:
+        """Load the runs with the wanted ids and their forks, oldest first."""
+        connection = self.book.connection
 
         async def load() -> list[RunSnapshot]:
-            names = filter(_CELL_RUN_ID.fullmatch, await storage.ids(connection))
-            stem = "" if cell or everywhere else self._stem
-            loading = (storage.load(connection, name) for name in names if name.startswith(stem))
+            names = await storage.ids(connection)
+            prefixes = tuple(fork_prefix(name) for name in names if is_wanted(name))
+            loading = (storage.load(connection, name) for name in names if is_wanted(name) or name.startswith(prefixes))
             found = await asyncio.gather(*loading, return_exceptions=True)  # an unreadable run is left out
             return [current.snapshot for current in found if isinstance(current, storage.Versioned)]
 
-        runs = [run for run in self.book.service.call(load) if run.origin and run.origin.cell == cell]
-        own = (run for run in runs if whose(run.origin, self.origin) != "other")
-        return sorted(own, key=lambda run: (run.created, run.run))
+        runs: dict[str, RunSnapshot] = {}
+        for run in sorted(self.book.service.call(load), key=lambda run: (run.created, run.run)):
+            if is_wanted(run.run) or (run.fork and run.fork.of in runs):
+                runs[run.run] = run
+        return list(runs.values())
+
+    def _changed_parts(self, shown: Run) -> list[str]:
+        self._load(shown.id)
+        parts = provenance_of(self.agent).changes(self._made_by.get(shown.id))
+        return parts.split(", ") if parts else []
 
     def _changes(self, shown: Run) -> tuple[Change, ...]:
-        self._load(shown.id)
-        if not (parts := provenance_of(self.agent).changes(self._made_by.get(shown.id))):
+        parts = self._changed_parts(shown)
+        if not parts:
             return ()
         agent, recorded = self.agent, next(filter(None, (call.request for call in shown.calls())), None)
         if recorded is None or not isinstance(agent, Agent):  # another library builds its request only as it runs
-            return changes_between(parts.split(", "), {}, {})
+            return changes_between(parts, {}, {})
         settings = without_credentials(getattr(agent.model, "settings", None) or {})
         now = Request(model=agent.model_name, system=agent.instructions, tools=agent.specs(), settings=settings)
         after = {label: self.book.redactor.text(text) for label, text in now.sections()}
-        return changes_between(parts.split(", "), dict(recorded.sections()), after)
+        # The provider received the schemas in its own dialect, which differs from every declaration.
+        declared = recorded.model_copy(update={"tools": recorded.declared_tools})
+        return changes_between(parts, dict(declared.sections()), after)
 
     def _resume(self, run: RunSnapshot) -> tuple[Run, Found]:
         if not self._is_over(run):
@@ -287,6 +343,35 @@ class TurnCell:
 
     def _is_over(self, run: RunSnapshot) -> bool:
         return Run(self.book, run.run).info.ended is not None
+
+
+def _last_answer(calls: Sequence[Call]) -> Call | None:
+    """Return the model call that read the user's last message; None if the run has only its first message.
+
+    A fork from the start would end after the first answer, which cannot be compared with the original's last.
+    """
+    own = [call for call in calls if call.parent is None and call.kind in ("input", "model") and call.name != PROMPT]
+    readers = [call for before, call in pairwise(own) if (before.kind, call.kind) == ("input", "model")]
+    return readers[-1] if readers else None
+
+
+def _outdated(agent: BaseAgent, parts: Sequence[str], calls: Sequence[Call]) -> frozenset[str]:
+    """Return the names of the tools and models whose recorded outcomes would hide a change in these parts."""
+    names = {part.removeprefix("tool ") for part in parts if part.startswith("tool ")}
+    if len(names) < len(parts):
+        names |= {call.name for call in calls if call.kind == "model"}
+    if any(part.startswith("variable ") for part in parts):  # any tool may read it
+        names |= {tool.name for tool in agent.tools if tool.read_only}
+    return frozenset(names)
+
+
+def _unsafe_tools(agent: BaseAgent) -> list[str]:
+    """Return the names of the unsafe tools of an agent and of its sub-agents."""
+    names = [name for name, replay in agent.replays.items() if replay == "unsafe"]
+    for tool in agent.tools:
+        if isinstance(tool, SubAgent):
+            names += _unsafe_tools(tool.agent)
+    return names
 
 
 def _was_read(run: Run, request: str) -> bool:

@@ -26,8 +26,9 @@ from agentbook.book.book import WaitingList
 from agentbook.errors import RunNotFound, UsageError
 from agentbook.experiments.compare import compare_named
 from agentbook.journal.records import timestamp
-from agentbook.live.chat_actions import act, act_on_book, edit_or_fork, sample
+from agentbook.live.chat_actions import act, act_on_book, sample
 from agentbook.live.followers import LiveRuns, report
+from agentbook.live.fork_actions import edit_or_fork
 from agentbook.live.graph_presenter import GraphPresenter
 from agentbook.live.presenters import (
     LINES,

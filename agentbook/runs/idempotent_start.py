@@ -64,7 +64,8 @@ async def start(
 def attachable(run: RunSnapshot, requested: RunSnapshot) -> None:
     """Raise `OperationRejected` if an existing run differs from the requested one, or `RunEnded` if it was purged."""
     refuse_purged(run)
-    if requested.origin is not None and requested.origin.turn == "unnamed" and run.origin != requested.origin:
+    is_named_by_cell = requested.origin is not None and requested.origin.turn == "unnamed" and requested.fork is None
+    if is_named_by_cell and run.origin != requested.origin:
         raise OperationRejected(
             f"A copy of this notebook has just taken the run id {run.run}. Run the cell again.", "run_conflict"
         )

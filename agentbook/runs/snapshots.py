@@ -102,6 +102,7 @@ class Fork(_SnapshotPart):
         change: a digest of the value at that point.
         live: the names of the tools and steps that run for real.
         pretend: the serialized values that new calls return instead of running, by the name of a tool or step.
+        instructions: the instructions that the user has edited, by `journal_of` the agent or sub-agent.
         calls: the reference to the original's calls in the object store (`experiments.originals.Original`).
     """
 
@@ -111,6 +112,7 @@ class Fork(_SnapshotPart):
     change: str | None = None
     live: list[str] = []
     pretend: dict[str, JsonValue] = {}
+    instructions: dict[str, str] = {}
     calls: JsonValue = None
 
 

@@ -31,12 +31,14 @@ class CellFacts:
         number: the position of this run among them, from 1.
         unfinished: the other runs that have not ended, each as its id and a sentence.
         changes: how the notebook's agent differs from the one that executed this run.
+        unsafe: lists the unsafe tools that a new run may call.
     """
 
     tries: tuple[str, ...] = ()
     number: int = 0
     unfinished: tuple[tuple[str, str], ...] = ()
     changes: tuple[Change, ...] = ()
+    unsafe: str = ""
 
     @property
     def position(self) -> str:

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from difflib import SequenceMatcher
 from html import escape
 from itertools import groupby, starmap
 
+from agentbook.views import markdown
 from agentbook.views.html import figure
 from agentbook.views.untrusted_text import prose, visible
 from agentbook.views.words import plural
@@ -23,6 +24,7 @@ _MAX_CHANGE = 600
 _MAX_PIECES = 80
 _MORE = " … (more differences)"
 _MAX_ROWS = 60
+_MAX_ANSWER = 5_000
 _MAX_MATCHED = 2_000
 """`difflib` takes quadratic time. Above this many items, it may ignore frequent ones when it looks for matches."""
 
@@ -105,29 +107,54 @@ class SideBySide:
     totals: tuple[str, str]
 
     def text(self) -> str:
-        lines = [self.summary, *map("{} {}: {}".format, "-+", map(visible, self.names), self.totals), ""]
+        lines = [*map("{} {}: {}".format, "-+", map(visible, self.names), self.totals)]
+        lines += [*_lines(self.result), "", self._caption()]
         lines += [f"{visible(pair.label)}: {_marked(pair, in_text, removed=True, added=True)}" for pair in self.setup]
         for folded, pairs in self._groups():
             lines += [f"  {folded}"] if folded else [line for pair in pairs for line in _lines(pair)]
-        return "\n".join(line.replace("\n", "\n    ") for line in [*lines, *_lines(self.result)])
+        return "\n".join(line.replace("\n", "\n    ") for line in lines)
 
     def html(self) -> str:
         """Render a self-contained fragment without scripts. All text from the runs is escaped."""
-        shown = f'<div class="ab-head"><b>{escape(self.summary)}</b></div>'
+        shown = self._answers() + f'<div class="ab-setup"><b>{escape(self._caption())}</b></div>'
         for pair in self.setup:
             change = _marked(pair, in_html, removed=True, added=True)
-            shown += f'<div class="ab-setup"><span class="ab-dim">{escape(visible(pair.label))}</span>{change}</div>'
-        shown += _row(*(f"<b>{escape(visible(name))}</b>" for name in self.names))
+            shown += f'<div class="ab-setup"><div class="ab-dim">{escape(visible(pair.label))}</div>{change}</div>'
         for folded, pairs in self._groups():
             rows = "".join(map(_cells, pairs))
             shown += f'<details class="ab-same"><summary>{folded}</summary>{rows}</details>' if folded else rows
-        shown += _cells(self.result) + _row(*(f'<span class="ab-dim">{escape(total)}</span>' for total in self.totals))
-        return figure("Comparison", shown, "comparison")
+        return figure("Comparison", shown, "chat", "comparison")
+
+    def _answers(self) -> str:
+        left = _answer(self.result.left or "")
+        right = '<div class="ab-dim">The same result.</div>' if self.result.same else _answer(self.result.right or "")
+        sides = (
+            f'<b>{escape(visible(name))}</b> <small class="ab-dim">{escape(totals)}</small>{answer}'
+            for name, totals, answer in zip(self.names, self.totals, (left, right), strict=True)
+        )
+        return _row(*sides)
+
+    def _before_answers(self) -> list[Pair]:
+        """Return the calls without the final replies, which `result` shows."""
+        pairs = list(self.calls)
+        for side in ("left", "right"):
+            last = max((at for at, pair in enumerate(pairs) if getattr(pair, side) is not None), default=None)
+            if last is None or pairs[last].label != "model":
+                continue
+            if getattr(pairs[last], side) == getattr(self.result, side):
+                pairs[last] = replace(pairs[last], **{side: None})
+        return [pair for pair in pairs if (pair.left, pair.right) != (None, None)]
+
+    def _caption(self) -> str:
+        """Return the summary, unless it would only quote the answers again."""
+        if not self.result.same and all(pair.same for pair in self._before_answers()):
+            return "The runs make the same calls, but their results differ."
+        return self.summary
 
     def _groups(self) -> Iterator[tuple[str, Sequence[Pair]]]:
         """Yield stretches of rows. A stretch that is collapsed has a caption."""
         room = _MAX_ROWS
-        for same, group in groupby(self.calls, lambda pair: pair.same):
+        for same, group in groupby(self._before_answers(), lambda pair: pair.same):
             pairs = list(group)
             if same:
                 yield f"… {plural(len(pairs), 'identical call')}", pairs[-_MAX_ROWS:]
@@ -136,6 +163,10 @@ class SideBySide:
             if (room := room - len(pairs)) < 0:
                 yield f"… only the first {_MAX_ROWS} differences are shown", ()
                 return
+
+
+def _answer(text: str) -> str:
+    return f'<div class="ab-md">{markdown.render(prose(text, _MAX_ANSWER))}</div>'
 
 
 def in_text(text: str, change: str) -> str:

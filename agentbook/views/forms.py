@@ -42,7 +42,11 @@ def field_of(name: str, value: JsonValue, label: str) -> FormField:
     if isinstance(value, str) and value.replace("\n", "").isprintable():
         return FormField(name, label, value, False)
     text = json.dumps(value, ensure_ascii=False)
-    return FormField(name, label, text if text.isprintable() else json.dumps(value), True)
+    escapes = not text.isprintable()
+    if isinstance(value, list) and len(value) > 1 and isinstance(value[0], dict):  # a table has one line for each row
+        rows = ",\n ".join(json.dumps(row, ensure_ascii=escapes) for row in value)
+        return FormField(name, label, f"[{rows}]", True)
+    return FormField(name, label, json.dumps(value, ensure_ascii=escapes), True)
 
 
 def argument_fields(arguments: JsonValue, schema: JsonValue) -> Iterator[FormField]:

@@ -38,13 +38,13 @@ def test_the_first_difference_of_two_long_runs_is_named_and_the_rest_is_folded(b
     text = str(comparison)
     assert "instructions: Be {+very +}exact." in text
     assert "18 identical calls" in text
-    assert "11 identical calls" in text
+    assert "10 identical calls" in text
     assert '+ tool #19: look(order={+90+}) → "order {+90+}"' in text
 
 
 def test_an_inserted_call_does_not_shift_the_later_ones(book):
     text = str(agentbook.compare(ended(book, clerk(1, 2, "Done.")), ended(book, clerk(1, 7, 2, "Done."))))
-    assert "3 identical calls" in text
+    assert text.count("2 identical calls") == 2
     assert not [line for line in text.splitlines()[3:] if line.startswith("-")]
 
 
@@ -134,7 +134,7 @@ def test_the_command_compares_a_run_with_a_file(book, agentbook_settings, tmp_pa
     first, second = ended(book, clerk("Yes.")), ended(book, clerk("No."))
     command = [sys.executable, "-m", "agentbook", "compare", first.id, str(second.export(tmp_path / "run.jsonl"))]
     done = subprocess.run(command, env=environment(agentbook_settings), capture_output=True, text=True, check=True)
-    assert "+ model #0: {+No+}." in done.stdout
+    assert "+ result: {+No+}." in done.stdout
 
 
 @pytest.mark.parametrize("kind", [pd.DataFrame, lambda columns: pd.Series(columns["revenue"], name="revenue")])
