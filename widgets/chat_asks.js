@@ -178,7 +178,7 @@ export class Asks {
       answers.replaceChildren(field, make("button", { type: "button", onclick: act }, "Answer"));
     }
     // An unknown outcome or a refused call has no default action.
-    if (!["halt", "mismatch"].includes(ask.kind)) answers.querySelector("button").classList.add("ab-main");
+    if (!["halt", "mismatch"].includes(ask.kind)) answers.querySelector("button").classList.add("ab-primary");
     settle(answers);
   }
 
@@ -207,7 +207,7 @@ export class Asks {
       if (event.key === "Escape") back();
     });
     for (const { control } of fields) control.addEventListener("keydown", (event) => event.key === "Escape" && back());
-    const button = make("button", { type: "button", class: "ab-main", onclick: act }, go);
+    const button = make("button", { type: "button", class: "ab-primary", onclick: act }, go);
     const lead = field ?? (said ? make("span", { class: "ab-dim" }, said) : "");
     answers.replaceChildren(...fields.map(({ row }) => row), lead, button, make("button", { type: "button", onclick: back }, "Back"));
     settle(answers);

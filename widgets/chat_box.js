@@ -5,15 +5,20 @@ import { bdi, make, unsent } from "./dom.js";
 const newRequest = () => `chat-${Date.now().toString(36)}-${Math.random().toString(36).slice(2, 12)}`;
 
 export class Box {
-  constructor(send) {
+  // `stop` is the Stop button, and `onSay` is called when the user sends a message.
+  constructor(send, stop, onSay) {
+    this.stop = stop;
+    this.onSay = onSay;
+    this.box = {};
     this.send = send;
     this.field = make("textarea", { class: "ab-field", rows: 1, "aria-label": "message to the run" });
     this.first = make("button", { type: "button", onclick: () => this.say(this.box.mode) });
-    this.later = make("button", { type: "button", onclick: () => this.say("follow_up") }, "Send as follow-up");
-    this.line = make("div", { class: "ab-say" }, this.field, this.first, this.later);
+    this.later = make("button", { type: "button", onclick: () => this.say("follow_up") }, "Follow up");
+    this.later.title = "The agent reads this after it has finished its answer.";
+    this.line = make("div", { class: "ab-say" }, this.field, this.first, this.later, stop);
     this.over = make("div", { class: "ab-delivery" });
     this.error = make("div", { class: "ab-wrong", role: "alert", hidden: true });
-    this.root = make("div", { class: "ab-box", hidden: true }, this.line, this.over, this.error);
+    this.root = make("div", { class: "ab-bar ab-box", hidden: true }, this.line, this.over, this.error);
     this.field.addEventListener("keydown", (event) => this.key(event));
     this.field.addEventListener("input", () => {
       // Edited text is a new message, with a new request id.
@@ -33,13 +38,21 @@ export class Box {
     this.box = box;
     const steers = box.mode === "steer";
     this.field.placeholder = box.hint;
-    this.first.textContent = steers ? "Send now" : "Send";
-    this.first.classList.toggle("ab-main", steers && !box.second);
-    this.first.hidden = !box.mode;
-    this.later.hidden = !steers;
-    this.line.hidden = (!box.mode || box.only_if_typed) && !this.field.value;
+    this.first.textContent = steers ? "Steer" : "Send";
+    this.first.title = steers ? "The agent reads this at its next turn. The tool calls of this turn still run." : "";
+    this.first.classList.toggle("ab-primary", !box.second);
+    this.field.hidden = (!box.mode || box.only_if_typed) && !this.field.value;
+    this.first.hidden = this.field.hidden || !box.mode;
+    this.later.hidden = this.field.hidden || !steers;
+    this.line.hidden = this.field.hidden && this.stop.hidden;
     this.over.textContent = box.mode ? "" : box.hint;
-    this.root.hidden = this.line.hidden && !this.over.textContent;
+    this.over.hidden = !this.over.textContent;
+    this.root.hidden = this.line.hidden && this.over.hidden;
+  }
+
+  offerStop(offered) {
+    this.stop.hidden = !offered;
+    this.show(this.box);
   }
 
   key(event) {
@@ -56,6 +69,7 @@ export class Box {
     this.typed.request ??= newRequest();
     this.saying = true;
     this.fail();
+    this.onSay();
     this.send({ type: "say", mode, text, request: this.typed.request }, (error) => {
       this.saying = false;
       if (error) return this.fail(error);
@@ -90,7 +104,8 @@ export class Queue {
   message(input) {
     const by = make("div", { class: input.by ? "ab-by" : "ab-spoken" }, bdi(input.by ?? "you"), ":");
     const delivery = make("div", { class: "ab-delivery" }, `${input.delivery} `, input.open ? this.withdraw(input) : "");
-    return make("div", { class: "ab-entry ab-person ab-said" }, by, make("div", { class: "ab-text" }, input.text), delivery);
+    const text = make("div", { class: "ab-text" }, input.text);
+    return make("div", { class: `ab-entry ab-person ab-said ab-${input.mode}` }, by, text, delivery);
   }
 
   withdraw(input) {

@@ -1,12 +1,10 @@
-// The transcript of the chat: one node for each entry, rebuilt only when the entry changes.
+// The transcript of the chat: one node for each entry, which `agentbook/views/chat_display.py` renders.
 
-import { Forker, Sampler } from "./chat_forms.js";
-import { Panel, inert } from "./chat_panel.js";
-import { bdi, make, plural } from "./dom.js";
+import { Forker } from "./chat_forms.js";
+import { Panel } from "./chat_panel.js";
+import { inert, make, plural } from "./dom.js";
 
 const STUCK = 24; // within this many pixels of the end, the transcript scrolls automatically
-
-const MARKDOWN = new Set("a blockquote br code div em hr li ol p pre s strong table tbody td th thead tr ul".split(" "));
 
 export function copyButton(what, text) {
   const onclick = async () => {
@@ -21,54 +19,77 @@ export function copyButton(what, text) {
   return button;
 }
 
-// The kernel has already escaped the text and rendered its Markdown. As a second defence, copy only allowed elements.
-const formatted = (html) => [...new DOMParser().parseFromString(html, "text/html").body.childNodes].map(harmless);
-
-function harmless(node) {
-  const tag = node.localName;
-  if (!MARKDOWN.has(tag)) return node.textContent;
-  const copy = make(tag, { class: node.className.match(/^ab-md-\w+$/)?.[0] }, ...[...node.childNodes].map(harmless));
-  const href = node.getAttribute("href");
-  if (tag === "a" && /^(https?:|mailto:)/i.test(href)) Object.assign(copy, { href, title: href, target: "_blank", rel: "noopener noreferrer" });
-  if (tag === "ol") copy.start = node.start;
-  if (tag === "div") copy.tabIndex = 0; // around a table, which may be too wide
-  return tag === "pre" ? make("div", { class: "ab-code" }, copyButton("the code", () => copy.textContent), copy) : copy;
+// Build the nodes of a message, with a button on each code block.
+function formatted(html) {
+  const holder = make("div", {}, ...inert(html));
+  for (const code of holder.querySelectorAll(".ab-md pre")) {
+    const block = make("div", { class: "ab-code" }, copyButton("the code", () => code.textContent));
+    code.replaceWith(block);
+    block.append(code);
+  }
+  return holder.firstChild;
 }
 
-// A model request precedes the message in the same record.
-const order = (entry) => entry.seq - (entry.kind === "model" ? 0.5 : 0);
-
 export class Transcript {
-  constructor(askEarlier, askPanel, send) {
+  // `pending` has the elements that follow the newest message.
+  constructor(send, ...pending) {
     this.send = send;
-    this.askPanel = askPanel;
-    this.entries = new Map(); // id -> { entry, node }
-    this.drafts = new Map(); // id -> { node, text, html }
-    this.opened = new Map(); // id -> whether the reader opened or closed that call
-    this.panels = new Map(); // id -> panel, which outlives the updates of its entry
-    this.words = { states: {}, terms: {}, kinds: {} };
-    this.more = make("button", { type: "button", class: "ab-earlier", hidden: true, onclick: () => askEarlier(this.oldest()) });
+    this.entries = new Map(); // id -> { entry, node, panel }
+    this.drafts = new Map(); // id -> { node, html }
+    this.more = make("button", { type: "button", class: "ab-earlier", hidden: true, onclick: () => this.earlier() });
     this.list = make("div", { class: "ab-entries", role: "log" });
     this.live = make("div", { class: "ab-drafts" });
-    const attributes = { class: "ab-log", tabindex: 0, role: "group", "aria-label": "conversation" };
-    this.root = make("div", attributes, this.more, this.list, this.live);
+    const content = make("div", { class: "ab-talk" }, this.more, this.list, this.live, ...pending);
+    this.root = make("div", { class: "ab-log", tabindex: 0, role: "group", "aria-label": "conversation" }, content);
+    this.follows = true;
+    this.top = 0;
+    this.root.addEventListener("scroll", () => this.scrolled());
+    // A row that the user opens must stay in sight.
+    this.list.addEventListener("click", ({ target }) => {
+      if (target.closest("summary, button")) this.follows = false;
+    });
+    // Observe sizes and not messages, because a picture gets its height later.
+    this.sizes = new window.ResizeObserver(() => this.resized());
+    this.sizes.observe(content);
+    this.sizes.observe(this.root);
   }
 
-  open(entries, hidden, drafts, words) {
-    this.words = words;
-    this.entries.clear();
-    this.panels.clear();
-    this.drafts.clear();
-    this.list.replaceChildren();
-    this.live.replaceChildren();
+  close() {
+    this.sizes.disconnect();
+  }
+
+  isAtEnd() {
+    const { scrollHeight, scrollTop, clientHeight } = this.root;
+    return scrollHeight - scrollTop - clientHeight < STUCK;
+  }
+
+  scrolled() {
+    const { scrollTop, clientHeight } = this.root;
+    if (clientHeight === 0) return;
+    if (this.isAtEnd()) this.follows = true;
+    else if (scrollTop < this.top) this.follows = false;
+    this.top = scrollTop;
+  }
+
+  resized() {
+    if (this.follows) this.toEnd();
+    else if (this.root.clientHeight > 0) this.follows = this.isAtEnd() && !this.list.querySelector("[open]");
+  }
+
+  toEnd() {
+    this.follows = true;
+    this.root.scrollTop = this.root.scrollHeight;
+    this.top = this.root.scrollTop;
+  }
+
+  // Entries that are already shown keep their nodes, so that a reconnection closes no panel.
+  open(entries, hidden, drafts) {
+    const ids = new Set(entries.map(({ id }) => id));
+    keepOnly(this.entries, ids);
     entries.forEach((entry) => this.put(entry));
+    this.keepDrafts([]);
     drafts.forEach((draft) => this.draft(draft, 0));
     this.hide(hidden);
-    this.root.scrollTop = this.root.scrollHeight;
-  }
-
-  oldest() {
-    return this.list.firstChild?.dataset.entry ?? "";
   }
 
   hide(hidden) {
@@ -76,108 +97,91 @@ export class Transcript {
     this.more.textContent = `Show ${plural(hidden, "earlier message")}`;
   }
 
-  earlier(entries, hidden) {
-    const before = this.root.scrollHeight;
-    entries.forEach((entry) => this.put(entry));
-    this.hide(hidden);
-    this.root.scrollTop += this.root.scrollHeight - before;
+  earlier() {
+    const oldest = this.list.firstChild;
+    this.send({ type: "earlier", before: oldest.dataset.entry }, (error, reply) => {
+      if (error || oldest.dataset.entry !== this.list.firstChild?.dataset.entry) return;
+      const height = this.root.scrollHeight;
+      this.list.prepend(...reply.entries.map((entry) => this.node(entry)));
+      this.hide(reply.hidden);
+      this.root.scrollTop += this.root.scrollHeight - height;
+    });
   }
 
-  // Apply a change, and stay scrolled to the end if the user was there.
-  follow(change) {
-    const { scrollHeight, scrollTop, clientHeight } = this.root;
-    const follows = scrollHeight - scrollTop - clientHeight < STUCK;
-    change();
-    if (follows) this.root.scrollTop = this.root.scrollHeight;
+  seqOf(node) {
+    return this.entries.get(node.dataset.entry).entry.seq;
+  }
+
+  update(entry) {
+    const isNew = !this.entries.has(entry.id);
+    if (isNew && !this.more.hidden && entry.seq <= this.seqOf(this.list.firstChild)) return;
+    this.put(entry);
+    if (isNew && entry.kind === "model") this.entries.forEach(({ panel }) => panel?.unread && panel.load());
   }
 
   put(entry) {
-    const held = this.entries.get(entry.id);
-    const node = this.node(entry);
-    node.dataset.entry = entry.id;
-    node.hidden = Boolean(entry.asked);
-    const focused = held?.node.contains(document.activeElement);
-    if (held) held.node.replaceWith(node);
-    else {
-      let after = this.list.lastChild;
-      while (after && order(this.entries.get(after.dataset.entry).entry) > order(entry)) after = after.previousSibling;
-      if (after) after.after(node);
+    const old = this.entries.get(entry.id);
+    const stays = old?.entry.seq === entry.seq;
+    if (stays && old.entry.html === entry.html) return;
+    const focused = old?.node.contains(document.activeElement);
+    const node = this.node(entry, old);
+    if (stays) {
+      old.node.replaceWith(node);
+    } else {
+      old?.node.remove();
+      let previous = this.list.lastChild;
+      while (previous && this.seqOf(previous) > entry.seq) previous = previous.previousSibling;
+      if (previous) previous.after(node);
       else this.list.prepend(node);
     }
-    this.entries.set(entry.id, { entry, node });
-    if (entry.kind === "model" && !held) this.panels.forEach((panel) => panel.unread && panel.open(panel.entry, true));
     if (focused) node.querySelector("summary")?.focus();
   }
 
-  node(entry) {
-    if (entry.kind === "call" || entry.kind === "model") return this.call(entry);
-    const kind = `ab-entry ab-${entry.kind}${entry.past ? " ab-past" : ""}`;
-    if (entry.kind === "note") return make("div", { class: `${kind} ab-is-${entry.state}` }, this.sign(entry), entry.text);
-    const text = entry.html ? make("div", { class: "ab-md" }, ...formatted(entry.html)) : make("div", { class: "ab-text" }, entry.text);
-    const { button, form } = entry.forks ? new Forker(entry.id, this.send) : {};
-    return make("div", { class: kind }, this.by(entry.by ?? entry.who, entry.by), text, ...(entry.attachments ? inert(entry.attachments) : []), button, form);
-  }
-
-  // The layout shows the speaker, so the label is visible only if it adds something. Screen readers always get it.
-  by(who, seen) {
-    return make("div", { class: seen ? "ab-by" : "ab-spoken" }, bdi(who), ":");
-  }
-
-  call(entry) {
-    const meaning = this.words.states[entry.state]?.meaning;
-    const how = make("span", { class: `ab-how ab-is-${entry.state}`, title: meaning }, entry.how);
-    const error = entry.error && make("span", { class: "ab-raised" }, entry.error);
-    const line = make("summary", {}, make("bdi", { class: "ab-called" }, entry.call), " ", how, error);
-    const details = make("details", { class: `ab-entry ab-opens ab-${entry.kind}${entry.past ? " ab-past" : ""}` }, line);
-    const fill = () => {
-      if (!details.open) return;
-      if (!this.panels.has(entry.id)) {
-        const actions = (entry.kind === "model" ? [Sampler, Forker] : [Forker]).map((Action) => new Action(entry.id, this.send));
-        this.panels.set(entry.id, new Panel((done) => this.askPanel(entry.id, done), actions));
-      }
-      const panel = this.panels.get(entry.id);
-      if (panel.root.parentNode !== details) details.append(panel.root);
-      panel.open(entry);
-    };
-    details.open = this.opened.get(entry.id) ?? Boolean(entry.opens);
-    details.addEventListener("toggle", () => {
-      if (!details.isConnected) return; // a newer node has the panel
-      this.opened.set(entry.id, details.open);
-      fill();
-    });
-    fill();
-    return details;
-  }
-
-  sign(entry) {
-    const sign = this.words.states[entry.state]?.sign;
-    return sign ? `${sign} ` : "";
-  }
-
-  // A draft is streamed text. The recorded entry replaces it.
-
-  draft(draft, at) {
-    let held = this.drafts.get(draft.id);
-    if (held?.where !== draft.where) {
-      held?.node.remove();
-      const text = make("div", { class: "ab-md" });
-      const node = make("div", { class: "ab-entry ab-agent ab-draft" }, this.by(this.agent ?? "agent"), text);
-      held = { node, text, html: "", where: draft.where };
-      this.drafts.set(draft.id, held);
-      this.live.append(node);
+  node(entry, old) {
+    const node = formatted(entry.html) ?? make("div", { hidden: true });
+    node.dataset.entry = entry.id;
+    const held = { entry, node, panel: old?.panel };
+    this.entries.set(entry.id, held);
+    const row = node.querySelector(".ab-opens");
+    if (row) {
+      row.addEventListener("toggle", () => this.fill(row, held));
+      row.open = Boolean(old?.node.querySelector(".ab-opens")?.open);
+    } else if (entry.kind === "person" && entry.position !== null) {
+      const { button, form } = new Forker(entry.position, this.send);
+      node.append(button, form);
     }
-    // Keep the text before `at`, and mark a missing chunk with an ellipsis.
-    held.html = `${held.html.slice(0, at)}${at > held.html.length ? "…" : ""}${draft.text}`;
-    held.text.replaceChildren(...formatted(held.html));
-    const end = [...held.text.querySelectorAll("p, li, td, pre")].at(-1) ?? held.text;
-    end.append(make("span", { class: "ab-caret", "aria-hidden": "true" }, "▍"));
+    return node;
+  }
+
+  fill(row, held) {
+    if (!row.open || !row.isConnected) return;
+    const [, ...preview] = row.children;
+    preview.forEach((node) => node.remove());
+    held.panel ??= new Panel(held.entry, this.send, preview);
+    row.append(held.panel.root);
+    held.panel.load();
+  }
+
+  // Show streamed text, until the recorded entry replaces it.
+  draft({ id, text }, at) {
+    if (!this.drafts.has(id)) this.drafts.set(id, { node: this.live.appendChild(make("div")), html: "" });
+    const held = this.drafts.get(id);
+    const gap = at > held.html.length ? "…" : "";
+    held.html = held.html.slice(0, at) + gap + text;
+    held.node.replaceChildren(formatted(held.html));
+    const end = [...held.node.querySelectorAll(".ab-md, p, li, td, pre")].at(-1);
+    end?.append(make("span", { class: "ab-caret", "aria-hidden": "true" }, "▍"));
   }
 
   keepDrafts(ids) {
-    for (const [id, held] of this.drafts) {
-      if (ids.includes(id)) continue;
-      held.node.remove();
-      this.drafts.delete(id);
-    }
+    keepOnly(this.drafts, new Set(ids));
+  }
+}
+
+function keepOnly(shown, ids) {
+  for (const [id, { node }] of shown) {
+    if (ids.has(id)) continue;
+    node.remove();
+    shown.delete(id);
   }
 }

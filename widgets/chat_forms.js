@@ -52,7 +52,7 @@ export class Forker {
         if (error) this.form.append(wrong(error));
       });
     };
-    const buttons = [make("button", { type: "button", class: "ab-main", onclick: fork }, "Fork"), make("button", { type: "button", onclick: () => this.close() }, "Cancel")];
+    const buttons = [make("button", { type: "button", class: "ab-primary", onclick: fork }, "Fork"), make("button", { type: "button", onclick: () => this.close() }, "Cancel")];
     const note = "A fork repeats the run with this change. It asks the model, and holds new calls that have effects. If you change nothing, this call is made again.";
     this.form.replaceChildren(row, ...buttons, make("span", { class: "ab-dim" }, note));
     control.focus();
@@ -74,7 +74,7 @@ export class Sampler {
     this.button.setAttribute("aria-expanded", !this.form.hidden);
     if (this.form.hidden) return;
     this.form.replaceChildren(dim("Loading…"));
-    this.ask("estimate", (cost) => [make("button", { type: "button", class: "ab-main", onclick: () => this.sample() }, "Send the requests"), dim(`${cost}. No tool runs, and earlier samples are reused.`)]);
+    this.ask("estimate", (cost) => [make("button", { type: "button", class: "ab-primary", onclick: () => this.sample() }, "Send the requests"), dim(`${cost}. No tool runs, and earlier samples are reused.`)]);
   }
 
   sample() {

@@ -13,6 +13,37 @@ export function make(tag, attributes = {}, ...children) {
 
 export const bdi = (text) => make("bdi", {}, text);
 
+const INERT_TAGS = new Set(
+  `a b bdi blockquote br code del details div em hr i img ins li ol p pre s small span strong summary table tbody td
+  th thead tr ul annotation math mfrac mi mn mo mover mroot mrow mspace msqrt msub msubsup msup mtable mtd mtext mtr
+  munder munderover semantics`.split(/\s+/),
+);
+const INERT_ATTRIBUTES = new Map([
+  ["class", /^((ab|agentbook)-[\w-]+ ?)+$/],
+  ["href", /^(https?:|mailto:)/i],
+  ["src", /^data:image\/(png|jpeg|gif|webp);base64,[A-Za-z0-9+/=]*$/],
+  ["tabindex", /^0$/],
+  ..."accent alt colspan display linethickness open start stretchy title".split(" ").map((name) => [name, /^/]),
+]);
+
+// The server has already escaped all text in its HTML. As a second defence, copy only allowed elements and attributes.
+export function inert(html) {
+  const { body } = new DOMParser().parseFromString(html, "text/html");
+  return [...body.childNodes].map(inertNode);
+}
+
+function inertNode(node) {
+  if (node.localName === "style") return "";
+  if (!INERT_TAGS.has(node.localName)) return node.textContent;
+  const copy = document.createElementNS(node.namespaceURI, node.localName);
+  for (const { name, value } of node.attributes) {
+    if (INERT_ATTRIBUTES.get(name)?.test(value)) copy.setAttribute(name, value);
+  }
+  if (copy.href) Object.assign(copy, { title: copy.href, target: "_blank", rel: "noopener noreferrer" });
+  copy.append(...[...node.childNodes].map(inertNode));
+  return copy;
+}
+
 // A button for an action that cannot be undone. The first click asks, and a second one acts, unless it is a double click.
 export function confirming(label, act) {
   const reset = () => {

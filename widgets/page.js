@@ -1,10 +1,9 @@
 // The gateway's page. It reuses the notebook's views, each with a substitute for its widget model: updates arrive on
 // one stream, and each outgoing message is an HTTP request (agentbook/gateway/page.py).
 
-import card from "./chat.js";
+import card from "./card.js";
 import dashboard from "./dashboard.js";
 import { bdi, make } from "./dom.js";
-import graph from "./graph.js";
 import { Problem, events, pause, request, token } from "./page_client.js";
 import { proofForm } from "./page_proofs.js";
 import { StartForm } from "./page_start.js";
@@ -55,31 +54,32 @@ class Model {
   }
 }
 
-// A screen has its `models`, the `query` of its stream, and `tell`, which receives the stream's messages.
+// A screen has its `model`, the `query` of its stream, and `tell`, which receives the stream's messages.
 
 function runScreen(run) {
-  const record = (message) => {
-    models.graph.tell({ type: "select", seq: message.seq });
-    models.card.post(message);
+  const query = { run, tabs: "" };
+  // The stream carries a tab only once the user has opened it.
+  const snapshot = ({ id, part }) => {
+    if (!part) return queueMicrotask(() => model.tell({ type: "done", id }));
+    query.tabs += ` ${part}`;
+    return connect();
   };
-  const select = ({ seq }) => models.card.tell({ type: "select", part: "timeline", seq });
   const cancel = (message) => {
-    if (window.confirm("Cancel this run permanently? It cannot be resumed, and completed calls are not undone.")) models.card.post(message);
-    else models.card.tell({ type: "done", id: message.id });
+    if (window.confirm("Cancel this run permanently? It cannot be resumed, and completed calls are not undone.")) model.post(message);
+    else model.tell({ type: "done", id: message.id });
   };
   let original;
-  const models = { card: new Model(card, { record, cancel, show_original: () => openRun(original) }, run), graph: new Model(graph, { select }) };
+  const model = new Model(card, { snapshot, cancel, show_original: () => openRun(original) }, run);
   main.append(proofForm(run));
-  const tell = (view, message) => {
+  const tell = (_, message) => {
     const { frame } = message.chat ?? message;
     if (frame) {
       entitle(frame.title);
       original = frame.original;
-      frame.unfolded &&= caller.may.includes("run"); // a caller who cannot fix a run needs only its chat
     }
-    models[view].tell(message);
+    model.tell(message);
   };
-  return { models, query: { run }, tell };
+  return { model, query, tell };
 }
 
 function runsScreen(pending, mayStart) {
@@ -102,7 +102,7 @@ function runsScreen(pending, mayStart) {
     model.tell(message);
   };
   entitle(pending ? "Needs you" : "Runs");
-  return { models: { model }, query, tell, form };
+  return { model, query, tell, form };
 }
 
 let caller; // the token's owner, once the gateway has identified it
@@ -111,7 +111,7 @@ let connection;
 
 function clear() {
   connection?.abort();
-  Object.values(screen?.models ?? {}).forEach((model) => model.close());
+  screen?.model.close();
   screen = undefined;
   offline.textContent = "";
   main.replaceChildren();

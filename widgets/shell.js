@@ -83,12 +83,12 @@ async function reconnect(model) {
 // Remove the signs of activity, and disable the buttons that need the kernel. Typed text is kept.
 function freeze(root) {
   root.querySelectorAll(".ab-counting, .ab-caret").forEach((node) => node.remove());
-  root.querySelectorAll("button:not([aria-expanded], .ab-copy)").forEach((button) => (button.disabled = true));
+  root.querySelectorAll("button:not([aria-expanded], [role=tab], .ab-copy, .ab-close)").forEach((button) => (button.disabled = true));
   const say = (node, text) => node.textContent !== text && node.replaceChildren(text);
   // A running run has another tone while its holder is not responding.
   const isRunning = (node) => node.matches(".ab-tone-busy") || node.textContent.startsWith("● running");
   [...root.querySelectorAll(".ab-state, .ab-tone-busy")].filter(isRunning).forEach((node) => say(node, "○ was running"));
-  root.querySelectorAll(".ab-running small, .ab-how.ab-is-running").forEach((node) => say(node, "was running"));
+  root.querySelectorAll(".ab-how.ab-running").forEach((node) => say(node, "was running"));
 }
 
 // Make a widget's `render` function. A view has `root` and `close()`, and optionally `lose(why)`, which returns advice.

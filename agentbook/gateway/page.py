@@ -10,7 +10,6 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager
-from dataclasses import replace
 from functools import partial
 from typing import Annotated, Generic, Literal, TypeVar
 
@@ -31,12 +30,10 @@ from agentbook.gateway.tokens import Right
 from agentbook.live.chat_actions import act, act_on_book, sample
 from agentbook.live.followers import LiveRuns
 from agentbook.live.fork_actions import edit_or_fork
-from agentbook.live.graph_presenter import GraphPresenter
 from agentbook.live.presenters import (
     CardPresenter,
     DashboardPresenter,
     RunViews,
-    Selection,
     Send,
     read_now,
 )
@@ -54,20 +51,21 @@ _BEHIND_SECONDS = 30.0
 _MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}  # Windows may guess others
 
 _RIGHTS: dict[str, Right] = {
-    "earlier": "read", "panel": "read", "record": "read",
+    "earlier": "read", "panel": "read",
     "say": "talk", "withdraw": "talk", "answer": "talk", "approve": "talk", "deny": "talk", "stop": "talk",
     "resolve": "run", "rule": "run", "raise": "run", "resume": "run", "retry": "run", "cancel": "run",
     "edit_arguments": "run", "pretend": "run", "edit": "run", "fork": "run", "estimate": "run", "sample": "run",
 }  # fmt: skip
 
 Follower = TypeVar("Follower", RunViews, LiveRuns)
-ViewName = Literal["card", "graph", "dashboard"]
+ViewName = Literal["card", "dashboard"]
 
 
 class Watched(BaseModel):
-    """The content of a page: one run, or else the dashboard with the user's filter, order and length."""
+    """The content of a page: a run with the tabs that the user has opened, or the dashboard with its filter."""
 
     run: str | None = None
+    tabs: str = ""
     pending: bool = False
     text: str = ""
     by: str = ""
@@ -80,6 +78,7 @@ class ViewMessage(BaseModel, extra="allow"):
 
     type: str
     id: str
+    part: Literal["timeline", "graph"] | None = None
 
 
 class _Shared(Generic[Follower]):
@@ -120,10 +119,12 @@ class Pages:
         if watched.run is None:
             await self._show_dashboard(watched, partial(send, "dashboard"))
         else:
-            await self._show_run(watched.run, partial(send, "card"), partial(send, "graph"))
+            await self._show_run(watched.run, watched.tabs.split(), partial(send, "card"))
 
     async def answer(self, run: str, message: ViewMessage, by: str) -> Message:
         """Execute a view's action or query, and return the reply."""
+        if message.part:
+            return await self._query(run, message)
         if message.type in ("estimate", "sample"):
             return await sample(await handle(self._book, run), message.model_dump())
         if message.type in ("edit", "fork"):
@@ -132,11 +133,15 @@ class Pages:
             for runs in self._dashboards.open.values():
                 runs.settled(run)
             return chat_display.done(message.id)
+        return await self._query(run, message)
+
+    async def _query(self, run: str, message: ViewMessage) -> Message:
+        await handle(self._book, run)
         replies: list[Message] = []
-        with self._runs.use(run) as views:
+        with self._runs.use(run) as views, closing(CardPresenter(replies.append, views)) as card:
             await read_now(views.timeline, views.chat)
-            await _card(replies.append, views).answer({**message.model_dump(), "part": message.type == "record"})
-        return replies[0]
+            await card.answer(message.model_dump())
+        return replies[0] if replies else chat_display.done(message.id)
 
     async def _show_dashboard(self, watched: Watched, send: Send) -> None:
         query = RunQuery(watched.text, watched.by, watched.descending, watched.pending, empty="no runs yet")
@@ -144,23 +149,14 @@ class Pages:
             await dashboard.answer({"type": "snapshot"})
             await asyncio.Event().wait()
 
-    async def _show_run(self, run: str, to_card: Send, to_graph: Send) -> None:
+    async def _show_run(self, run: str, tabs: list[str], send: Send) -> None:
         await handle(self._book, run)
-        with (
-            self._runs.use(run) as views,
-            closing(_card(to_card, views)) as card,
-            closing(GraphPresenter(to_graph, views)) as graph,
-        ):
+        with self._runs.use(run) as views, closing(CardPresenter(send, views)) as card:
             await read_now(views.timeline, views.chat)
             await card.open()
-            await card.answer({"type": "snapshot", "part": "timeline"})
-            await graph.answer({"type": "snapshot"})
+            for tab in dict.fromkeys(tabs):
+                await card.answer({"type": "snapshot", "part": tab})
             await asyncio.Event().wait()
-
-
-def _card(send: Send, views: RunViews) -> CardPresenter:
-    """Return a card with an open timeline and its own selection, which users do not share."""
-    return CardPresenter(send, views, Selection(), lambda: replace(views.chat.chat.frame, unfolded=True))
 
 
 def _without_hint(error: AgentbookError) -> Refused:
@@ -243,11 +239,12 @@ async def _page_events(book: Book, pages: Pages, watched: Watched) -> Chunks:
 
 @router.post("/page/runs/{run}/messages")
 async def page_message(run: str, message: ViewMessage, book: TheBook, pages: ThePages, caller: MayRead) -> Response:
-    if message.type not in _RIGHTS:
+    right = "read" if message.part else _RIGHTS.get(message.type)
+    if right is None:
         raise Refused(
             422, "invalid_request", f"Invalid message type: expected one of {', '.join(_RIGHTS)}.", "Reload the page."
         )
-    require(caller, _RIGHTS[message.type])
+    require(caller, right)
     if message.type == "fork":
         require(caller, "run", "*")
     if message.type in ("answer", "resolve", "edit_arguments", "pretend", "fork"):  # these fields may be parsed as JSON

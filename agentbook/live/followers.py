@@ -38,7 +38,7 @@ from agentbook.journal.payloads import filled_to_show, references
 from agentbook.journal.records import Record, decode, timestamp
 from agentbook.runs import storage
 from agentbook.runs.snapshots import RunSnapshot
-from agentbook.views import chat_display, markdown
+from agentbook.views import chat_display
 from agentbook.views import timeline as views_timeline
 from agentbook.views.chat import Drafts, Transcript, chat_of
 from agentbook.views.chat_display import Chat
@@ -468,7 +468,7 @@ class LiveChat(LiveView):
     def _update(self, chat: Chat) -> list[ViewMessage]:
         if trouble := self.live.trouble:
             chat = replace(chat, frame=replace(chat.frame, state=trouble, tone="bad", since=None))
-        changed = chat_display.changes(self.chat, chat) if self._listeners else []
+        changed = chat_display.changes(self.chat, chat, self._shown) if self._listeners else []
         self.chat = chat
         return changed
 
@@ -500,7 +500,7 @@ class LiveChat(LiveView):
         self.publish(self._drafted((*shown, *(draft for draft in self._shown if draft.id not in there))))
 
     def _rendered(self) -> tuple[Draft, ...]:
-        return tuple(replace(draft, text=markdown.render(draft.text)) for draft in self._drafts.shown())
+        return tuple(replace(draft, text=chat_display.render_draft(draft)) for draft in self._drafts.shown())
 
     def _drafted(self, shown: tuple[Draft, ...]) -> list[ViewMessage]:
         changed = chat_display.drafted(self._shown, shown)

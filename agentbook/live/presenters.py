@@ -11,13 +11,15 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any
 
+from agentbook.book import Run
 from agentbook.book.base import BookBase
 from agentbook.errors import JournalUnavailable
 from agentbook.live.followers import LiveChat, LiveRun, LiveRuns, LiveTimeline, LiveView
+from agentbook.live.graph_presenter import GraphPresenter
 from agentbook.views import chat_display, dashboard
 from agentbook.views import timeline as views_timeline
+from agentbook.views.call_panel import Panel
 from agentbook.views.card import Frame
 from agentbook.views.chat import call_in
 from agentbook.views.dashboard import Dashboard, RunQuery
@@ -116,45 +118,66 @@ class TimelinePresenter:
 
 
 class CardPresenter:
-    """The server side of the chat view (`chat.js`) and of its embedded timeline.
+    """The server side of the card (`card.js`). It presents the chat, and passes on the messages of the other tabs.
 
     Args:
         frame: returns the chat's frame as this card shows it.
     """
 
-    def __init__(self, send: Send, views: RunViews, selection: Selection, frame: Callable[[], Frame]) -> None:
+    def __init__(self, send: Send, views: RunViews, frame: Callable[[], Frame] | None = None) -> None:
         self._send = send
         self._chat = views.chat
-        self._frame = frame
-        self._timeline = TimelinePresenter(
-            lambda message: send({**message, "part": "timeline"}), views.timeline, selection
-        )
+        self._frame = frame or (lambda: views.chat.chat.frame)
+        self._tabs = {
+            "timeline": TimelinePresenter(
+                lambda message: send({**message, "part": "timeline"}), views.timeline, views.selection
+            ),
+            "graph": GraphPresenter(lambda message: send({**message, "part": "graph"}), views),
+        }
 
     async def open(self, request: str | None = None) -> None:
         """Send a snapshot to the view that sent `request`, or to all views, and then every change."""
-        opened: dict[str, Any] = await self._chat.snapshot(request)
+        snapshot = await self._chat.snapshot(request)
         self._chat.listen(id(self), self._send_all)
-        opened["chat"]["frame"] = to_json(self._frame())
-        self._send(opened)
+        self._send_all([snapshot])
 
     async def answer(self, message: Mapping[str, object]) -> None:
         request = str(message.get("id"))
-        if message.get("part"):
-            await self._timeline.answer(message)
+        part = str(message.get("part"))
+        if part in self._tabs:
+            await self._tabs[part].answer(message)
         elif message.get("type") == "snapshot":
             await self.open(request)
         elif message.get("type") == "earlier":
-            self._send(chat_display.earlier(self._chat.chat, str(message.get("before")), request))
+            before = str(message.get("before"))
+            self._send(await asyncio.to_thread(chat_display.earlier, self._chat.chat, before, request))
         elif message.get("type") == "panel":
-            self._send(await asyncio.to_thread(chat_display.panel, self._chat.chat, str(message.get("entry")), request))
+            self._send(await asyncio.to_thread(self._panel, str(message.get("position")), request))
 
     def close(self) -> None:
         self._chat.forget(id(self))
-        self._timeline.close()
+        for tab in self._tabs.values():
+            tab.close()
+
+    def _panel(self, position: str, request: str) -> Message:
+        live = self._chat.live
+        call = live.history.call_at(position)
+        if call is not None:
+            return chat_display.panel(Panel(call, live.history.calls), request)
+        for call in Run(live.book, live.run).calls():
+            if call.position == position and call.parent:
+                return chat_display.panel(Panel(call, call.parent.children), request)
+        return {"type": "error", "id": request, "message": "This call is not recorded yet."}
 
     def _send_all(self, changes: list[Message]) -> None:
         for change in changes:
-            self._send({**change, "frame": to_json(self._frame())} if "frame" in change else change)
+            chat = change.get("chat")
+            if isinstance(chat, dict):
+                self._send({**change, "chat": {**chat, "frame": to_json(self._frame())}})
+            elif "frame" in change:
+                self._send({**change, "frame": to_json(self._frame())})
+            else:
+                self._send(change)
 
 
 class DashboardPresenter:

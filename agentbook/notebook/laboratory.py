@@ -22,7 +22,7 @@ from agentbook.crashlab.processes import begin, temporary_file
 from agentbook.errors import AgentbookError, RunNotFound, UsageError
 from agentbook.ids import new_run_id
 from agentbook.notebook.example_agent import DECLARATIONS, ClerkExperiment, Goals, clerk, example_clerk
-from agentbook.notebook.widgets import LiveWidget, TimelineWidget
+from agentbook.notebook.widgets import CardWidget, LiveWidget, RunCard
 from agentbook.notices import echo
 from agentbook.runs import storage
 from agentbook.runs.snapshots import TERMINAL
@@ -253,7 +253,7 @@ class LaboratoryWidget(LiveWidget):
             found = await storage.load(self._book.connection, pair.run.id)
             ended = found is not None and found.snapshot.status in TERMINAL
             if found is not None and not self._timeline:
-                self._timeline = TimelineWidget(Run(self._book, pair.run.id)).model_id
+                self._timeline = CardWidget(RunCard(Run(self._book, pair.run.id))).model_id
             if ended:
                 self._judge(pair)
             shown = replace(self._experiment(pair, ended), goal=self._goals.current, verdict=self._verdict)

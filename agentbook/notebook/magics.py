@@ -37,7 +37,7 @@ from agentbook.notebook.laboratory import LaboratoryWidget, laboratory
 from agentbook.notebook.magic_lines import Arguments, usage_of
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turn_magic import TurnCell, last_run, trail
-from agentbook.notebook.widgets import LivePending, RunCard, settle, show_graph, show_timeline
+from agentbook.notebook.widgets import LivePending, RunCard, settle
 from agentbook.notices import echo
 from agentbook.recordings.recording import Models
 from agentbook.runs import storage
@@ -216,7 +216,7 @@ class TurnMagics(AgentbookMagics):
         run, found = turn.named_run(args.run, again=args.again) if args.run else turn.own_run(again=args.again)
         self.assign(run, args.o)
         new_run = None if args.run else lambda: self.assign(turn.new_run(self.agent_of(args.agent)), args.o)
-        card = RunCard(run, found=found, timeline=args.timeline, new_run=new_run, cell=turn.facts)
+        card = RunCard(run, found=found, tab="timeline" if args.timeline else "chat", new_run=new_run, cell=turn.facts)
         return shown_until_it_ends(run, card, waits=found is not None) if args.wait else _ShownRun(card)
 
     @magic(expands=False)
@@ -517,7 +517,7 @@ class ViewMagics(AgentbookMagics):
     @magic("[RUN]")
     def timeline(self, args: Namespace) -> None:
         """Show a run's live timeline: ``%timeline [RUN]``. ``run.timeline`` is a static copy."""
-        show_timeline(self.handle(args.run))
+        RunCard(self.handle(args.run), tab="timeline").show()
 
     @magic("[RUN]")
     def chat(self, args: Namespace) -> None:
@@ -545,7 +545,7 @@ class ViewMagics(AgentbookMagics):
         elif args.format or args.direction or args.o or folded is not None:
             drawn = subject.graph(folded=folded, direction=args.direction or "TB")
         else:
-            return show_graph(subject, subject.graph())
+            return RunCard(run, tab="graph")
         drawn.shown_as = args.format
         return self.assign(drawn, args.o)
 

@@ -29,21 +29,18 @@ from agentbook.journal.records import timestamp
 from agentbook.live.chat_actions import act, act_on_book, sample
 from agentbook.live.followers import LiveRuns, report
 from agentbook.live.fork_actions import edit_or_fork
-from agentbook.live.graph_presenter import GraphPresenter
 from agentbook.live.presenters import (
     LINES,
     CardPresenter,
     DashboardPresenter,
     RunViews,
-    TimelinePresenter,
     read_now,
 )
-from agentbook.views import chat_display
+from agentbook.views import chat_display, html
 from agentbook.views import timeline as views_timeline
-from agentbook.views.card import Found, Frame, for_execution
+from agentbook.views.card import Found, Frame, TabName, for_execution
 from agentbook.views.cell_changes import CellFacts
 from agentbook.views.dashboard import RunQuery
-from agentbook.views.graph_formats import Graph
 from agentbook.views.html import stylesheet
 from agentbook.views.widget_sources import module
 
@@ -73,7 +70,7 @@ class LiveWidget(anywidget.AnyWidget):
     _presenter: Any
 
     def __init__(self, handle: Run | Book, name: str, style: Sequence[str] = (), beside: Sequence[str] = ()) -> None:
-        css = stylesheet(*style) + "".join(map(module, ["shell.css", *beside, f"{name}.css"]))
+        css = stylesheet(*style) + "".join(map(module, dict.fromkeys(["shell.css", *beside, f"{name}.css"])))
         key = uuid.uuid4().hex  # also the model's id, by which `reconnect` in shell.js finds the model
         super().__init__(_esm=module(f"{name}.js"), _css=css, run=handle.id, key=key, model_id=key)
         self._handle = handle
@@ -119,20 +116,14 @@ class LiveWidget(anywidget.AnyWidget):
             self.send({**views_timeline.error(str(message.get("id")), f"{type(error).__name__}: {error}"), **part})
 
 
-class TimelineWidget(LiveWidget):
-    def __init__(self, handle: Run) -> None:
-        super().__init__(handle, "timeline")
-        self._presenter = TimelinePresenter(self.send, _views_of(handle).timeline, _views_of(handle).selection)
-
-
 class CardWidget(LiveWidget):
     """The live card of a run.
 
     It pushes state without waiting for a request, because front-end messages queue behind a running cell.
     """
 
-    def __init__(self, card: RunCard) -> None:
-        super().__init__(card.run, "chat", ["chat", "comparison"], beside=["timeline.css"])
+    def __init__(self, card: RunCard, name: str = "card") -> None:
+        super().__init__(card.run, name, ["chat", "comparison", "graph"], ["timeline.css", "chat.css", "card.css"])
         self._present(card, card.facts())
         self._made = timestamp(card.run.book.connection.clock.now())
         self._displayed = False
@@ -153,23 +144,26 @@ class CardWidget(LiveWidget):
 
     def _static(self) -> dict[str, object]:
         chat, timeline = replace(self._views.chat.chat, frame=self._frame()), self._views.timeline.timeline
-        text = f"{chat}\n\n{timeline}" if chat.frame.unfolded or chat.frame.eventful else str(chat)
-        return {"text/html": chat_display.render_html(chat, timeline), "text/plain": text}
+        text = f"{chat}\n\n{timeline}" if chat.frame.tab == "timeline" or chat.frame.eventful else str(chat)
+        tabs = {"timeline": html.render(timeline, head=False)}
+        return {"text/html": chat_display.render_html(chat, tabs), "text/plain": text}
 
     def _frame(self) -> Frame:
         card, frame = self._card, replace(self._views.chat.chat.frame, cell=self._facts)
-        return for_execution(frame, card.found, self._made, timeline=card.timeline, new_run=card.new_run is not None)
+        return for_execution(frame, card.found, self._made, tab=card.tab, new_run=card.new_run is not None)
 
     def _present(self, card: RunCard, facts: CellFacts | None) -> None:
         run = card.run
         self._card, self._facts, self._views = card, facts, _views_of(run)
-        self._presenter = CardPresenter(self.send, self._views, self._views.selection, self._frame)
+        self._presenter = CardPresenter(self.send, self._views, self._frame)
 
     async def _answer(self, message: dict[str, object]) -> None:
         kind, request = message.get("type"), str(message.get("id"))
-        if "part" not in message:
-            # Without this acknowledgement, the front end reports that the kernel is busy.
-            self.send({"type": "heard", "id": request})
+        # Without this acknowledgement, the front end reports that the kernel is busy.
+        self.send({"type": "heard", "id": request})
+        if "part" in message:
+            await self._presenter.answer(message)
+            return
         reply = chat_display.done(request)
         if kind == "new_run":
             await self._start_new_run()
@@ -234,11 +228,11 @@ _views: WeakKeyDictionary[BookBase, dict[str, RunViews]] = WeakKeyDictionary()
 
 @dataclass(frozen=True)
 class RunCard:
-    """A run as displayed below a cell: the conversation, followed by the timeline.
+    """A run as displayed below a cell: its chat, timeline and graph.
 
     Attributes:
         found: The state in which the cell found the run, or None if the cell only displays it.
-        timeline: Whether the timeline is initially open.
+        tab: The tab that is initially open.
         new_run: Starts a new run for the card. The "New run" button calls it in a thread.
         cell: Returns what the card shows about the cell of a run. It blocks.
     """
@@ -246,7 +240,7 @@ class RunCard:
     run: Run
     _: KW_ONLY
     found: Found | None = None
-    timeline: bool = False
+    tab: TabName = "chat"
     new_run: Callable[[], Run] | None = None
     cell: Callable[[Run], CellFacts] | None = None
 
@@ -263,15 +257,6 @@ class RunCard:
     def _display_(self) -> CardWidget:
         """Return the card as an anywidget, without a copy for saved notebooks."""
         return CardWidget(self)
-
-
-def show_timeline(run: Run) -> Future[None]:
-    """Display a run's live timeline. The future completes once the run is idle and the static copy is up to date."""
-    view = _views_of(run).timeline
-    widget = TimelineWidget(run)
-    run.book.service.call(read_now, view)
-    widget.display(view.timeline._repr_mimebundle_())
-    return _submit(run, view.on_idle(lambda: widget.save(view.timeline._repr_mimebundle_())))
 
 
 def settle(run: Run) -> Future[None]:
@@ -291,20 +276,6 @@ def _views_of(run: Run) -> RunViews:
     if run.id not in known:
         known[run.id] = RunViews(run.book, run.id)
     return known[run.id]
-
-
-class GraphWidget(LiveWidget):
-    def __init__(self, handle: Run) -> None:
-        super().__init__(handle, "graph", ["graph"])
-        self._presenter = GraphPresenter(self.send, _views_of(handle))
-
-    def __repr__(self) -> str:
-        return f"<graph of {self._handle.id}>"
-
-
-def show_graph(run: Run, drawn: Graph) -> None:
-    """Display a run's live graph, with `drawn` as the static copy."""
-    GraphWidget(run).display(drawn.shown_as("auto")._repr_mimebundle_())
 
 
 class DashboardWidget(LiveWidget):
@@ -333,7 +304,7 @@ class DashboardWidget(LiveWidget):
         if run not in self._opened:
             if not await self._live.knows(run):
                 raise RunNotFound(f"Run {run!r} not found in this book.")
-            self._opened[run] = TimelineWidget(Run(self._book, run)).model_id
+            self._opened[run] = CardWidget(RunCard(Run(self._book, run))).model_id
         return self._opened[run]
 
 

@@ -35,7 +35,7 @@ CELL_TYPE = "cell"
 OTHER_CODE = "it was started with another definition of"
 """Prefix of the halt reason when no running process has the code that the run was started with."""
 
-_TITLE = 40
+_TITLE = 120
 
 Driver = Literal["worker", "cell", "parent"]
 WhatKind = Literal["agent", "workflow", "handler"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from html import escape
 from itertools import islice
 from pathlib import Path
@@ -14,7 +15,6 @@ from pydantic_core import from_json, to_json
 from agentbook import codec
 from agentbook.history.calls import Call, Event
 from agentbook.history.model_requests import Request
-from agentbook.history.run_history import History
 from agentbook.models.messages import UNKNOWN_CALL, AssistantMessage, Message, ToolMessage, UserMessage
 from agentbook.models.plain_values import as_text
 from agentbook.views import values, words
@@ -37,16 +37,26 @@ class Tab(NamedTuple):
 
 
 class Panel:
-    """The details of one execution of a call. They are rendered on demand, because they can be large.
+    """The details of a call. They are rendered on demand, because they can be large.
 
-    Attributes:
-        start: the event that the chat lists.
-        end: the event that holds the outcome, if there is one.
+    Args:
+        calls: the calls of the same run, in order.
     """
 
-    def __init__(self, history: History, start: Event, end: Event | None) -> None:
-        self._history, self.start, self.end = history, start, end
+    def __init__(self, call: Call, calls: Sequence[Call]) -> None:
+        self.call = call
+        self._calls = calls
+        self.start = call.start or call.events[-1]
+        self.end = call.end
         self._saved: tuple[Call | None, list[Tab]] | None = None
+
+    @cached_property
+    def inline(self) -> str:
+        """The tables and charts that the call returned or displayed, which the chat shows below its row."""
+        if self.end is None or self.call.kind == "model":
+            return ""
+        displayed = "".join(values.render(value, SAVED) for value in self.end.shown)
+        return values.render_parts(self.end.value, SAVED) + displayed
 
     def saved(self) -> list[Tab]:
         """Return the shorter tabs of a static copy. They are cached, because a copy is rendered at every wait."""
@@ -68,22 +78,23 @@ class Panel:
             request = start.call and start.call.request
             shown = _request(request, limits) if request else note("This call's request is not in the journal.")
             yield Tab("request", "Request", shown)
-            yield Tab("response", "Response", _outcome(start, limits))
+            yield Tab("response", "Response", _outcome(end or start, limits))
             return
         if end is not None:
-            yield Tab("result", "Result", _outcome(end, limits))
+            if limits is LIVE or end.error or not self.inline:  # a saved notebook stores each picture once
+                yield Tab("result", "Result", _outcome(end, limits))
             yield from self._as_read(limits)
         if end is not None and end.printed:
             lines = plural(len(end.printed.splitlines()), "line")
             yield Tab("printed", f"Printed ({lines})", text(prose(end.printed, LIVE.text)))
-        if start.of == "tool":
+        if start.of in ("tool", "question", "sleep"):
             yield Tab("arguments", "Arguments", text(values.written(start.value, limits.text)))
 
     def _reader(self) -> Call | None:
         """Return the first model call after this tool call has ended."""
         if (call := self.start.call) is None or self.end is None or call.kind != "tool":
             return None
-        later = islice(self._history.calls, max(call.number, 0), None)
+        later = islice(self._calls, call.order, None)
         return next((each for each in later if each.kind == "model" and each.events[-1].seq > self.end.seq), None)
 
     def _as_read(self, limits: DisplayLimits) -> Iterator[Tab]:

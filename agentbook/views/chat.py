@@ -7,6 +7,7 @@ arrives. Each chunk carries its offset, so late, lost and duplicate chunks are h
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, takewhile
@@ -17,8 +18,10 @@ from pydantic_core import from_json
 
 from agentbook.history.calls import PROMPT, Call, Event
 from agentbook.history.previews import Listener, Preview
+from agentbook.history.processes import Handover, Origin
 from agentbook.history.run_history import History, outcome_in
 from agentbook.journal.approval_requests import key_of_approval
+from agentbook.journal.error_locations import place_in_user_code
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import (
     Answer,
@@ -35,7 +38,6 @@ from agentbook.journal.records import (
     SagaFailed,
     StepRuling,
     Stopped,
-    Timer,
 )
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.runs.snapshots import TERMINAL
@@ -44,19 +46,15 @@ from agentbook.views import values, words
 from agentbook.views.call_panel import Panel
 from agentbook.views.card import frame_of
 from agentbook.views.chat_display import Chat
-from agentbook.views.chat_types import YOU, Ask, Box, Draft, Entry, EntryKind, InputStatus
+from agentbook.views.chat_types import YOU, Ask, Box, Draft, Entry, EntryKind, EntryTone, InputStatus
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline import Timeline
 from agentbook.views.timeline import build as timeline_of
-from agentbook.views.timeline_types import Block, Chip, kept
 from agentbook.views.untrusted_text import prose, sentence, visible
-from agentbook.views.values import has_picture, written
-from agentbook.views.words import State
+from agentbook.views.values import written
 
 _DETAILS = 4_000
-
-_ChipId = tuple[int, int, int]
-"""Identifies a call in the timeline: its iteration, its attempt, and the sequence of its record."""
+_ROWS = ("model", "tool", "step", "sleep")
 
 LONGEST = 20_000
 """The maximum number of characters that are kept of a streaming response. Older text is dropped."""
@@ -93,7 +91,7 @@ def chat_of(
     entries = transcript.entries(timeline, facts)
     history = timeline.history
     facts = replace(facts, listens=True) if history.agents else facts
-    explained = bool(entries) and (entries[-1].kind, entries[-1].state) == ("note", "error")
+    explained = bool(entries) and _is_error(entries[-1])
     last = history.events[-1].at if history.events else ""
     frame = frame_of(timeline, asks=[ask.kind for ask in asks], explained=explained, last=last)
     frame = replace(frame, stop=_can_stop(facts, asks))
@@ -106,17 +104,20 @@ def chat_of(
     return Chat(timeline.head, entries, tuple(inputs), tuple(asks), _box(facts, asks), frame)
 
 
+def _is_error(entry: Entry) -> bool:
+    return entry.kind == "note" and entry.tone == "bad"
+
+
 def _failed_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry, ...]:
     """Show equal errors in a row as one entry with a count, and not at all if the run's halt quotes them."""
     marked, count, last = list(entries), 0, None
     for at, entry in enumerate(entries):
         if entry.kind not in ("note", "model"):
             last = None
-        elif entry.kind == "note" and entry.state == "error":
+        elif _is_error(entry):
             count = count + 1 if last is not None and entries[last].text == entry.text else 1
             if last is not None and count > 1:
-                for earlier in (last - 1, last) if last and entries[last - 1].kind == "model" else (last,):
-                    marked[earlier] = replace(entries[earlier], asked=True)  # the error, and its request
+                marked[last] = replace(entries[last], asked=True)
                 marked[at] = replace(entry, text=f"{entry.text} ({count} times)")
             last = at
     if last is not None and any(entries[last].text.removesuffix("…") in ask.detail for ask in asks):
@@ -140,7 +141,7 @@ def _asked_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry,
         if entry.kind == "question" and entry.text in titles:
             titles.remove(entry.text)
             marked[at] = replace(entry, asked=True)
-        elif halts and entry is entries[-1] and entry.kind == "note" and entry.state in ("waiting", "unknown"):
+        elif halts and entry is entries[-1] and entry.kind == "note" and entry.tone == "again":
             marked[at] = replace(entry, asked=True)
     return tuple(marked)
 
@@ -186,12 +187,13 @@ class Transcript:
         self._entries_at: dict[int, tuple[Entry, ...]] = {}
         self._dirty: set[int] = set()
         self._input: tuple[JsonValue, Entry] | None = None
-        self._agent, self._status = "agent", ""
-        self._blocks: dict[str, Block] = {}
-        self._chips: dict[_ChipId, Chip] = {}
-        self._takeovers: dict[int, Entry] = {}
+        self._agent = "agent"
+        self._status = ""
+        self._no_holder = False
+        self._origins: dict[int, dict[Call, Origin]] = defaultdict(dict)  # as last shown, by iteration
+        self._open: set[Call] = set()
+        self._handovers: dict[int, Handover] = {}
         self._failed: dict[tuple[int, int], int] = {}
-        self._model_calls: dict[Call, int] = {}
         self._agent_texts: list[tuple[int, str]] = []
 
     def fill(self, record: Record) -> None:
@@ -202,30 +204,46 @@ class Transcript:
 
     def _changed(self, event: Event) -> None:
         self._dirty.add(event.seq)
-        if event.call and event.of in ("tool", "step") and event.kind != "emitted":
+        if event.call and event.of in _ROWS and event.kind != "emitted":
             self._dirty.update(event.call.seqs)
         elif isinstance(event.record, Commit) and event.record.action == "fail":
             self._failed[event.turn] = event.seq
             earlier = takewhile(lambda other: other.turn[0] >= event.turn[0], reversed(self._history.events))
             self._dirty.update(other.seq for other in earlier if other.turn == event.turn)
 
-    def entries(self, timeline: Timeline, facts: RunFacts) -> tuple[Entry, ...]:
-        for event in self._history.events[self._read :]:
+    def _read_events(self) -> None:
+        events = self._history.events
+        iterations: set[int] = set()
+        for index in range(self._read, len(events)):
+            event = events[index]
             self._changed(event)
-        self._read = len(self._history.events)
-        if (agent := visible(facts.agent or "agent")) != self._agent:
+            # A claim, its first record and its end can change the origin of every call in their turn.
+            if event.call is None or event.resolution or events[index - 1].call is None:
+                iterations.add(event.record.iteration)
+        self._read = len(events)
+        for handover in self._history.handovers[len(self._handovers) :]:
+            self._handovers[handover.claim.seq] = handover
+        self._dirty.update(seq for seq, handover in self._handovers.items() if handover.claim.iteration in iterations)
+        for iteration in iterations:
+            for call, origin in self._origins[iteration].items():
+                if call.origin != origin:
+                    self._dirty.update(call.seqs)
+
+    def entries(self, timeline: Timeline, facts: RunFacts) -> tuple[Entry, ...]:
+        self._read_events()
+        agent = visible(facts.agent or "agent")
+        if agent != self._agent:
             self._agent = agent
-            self._blocks.clear()
-            self._chips.clear()
-            self._takeovers.clear()
             self._dirty.update(self._history.records)
-        if self._status != timeline.head.status:
+        has_changed = (self._status, self._no_holder) != (timeline.head.status, facts.no_holder)
+        if has_changed:
             self._status = timeline.head.status
+            self._no_holder = facts.no_holder
             self._dirty.update(self._failed.values())
-        for block in timeline.blocks:
-            if (before := self._blocks.get(block.id)) is not block:
-                self._blocks[block.id] = block
-                self._update_chips(block, before)
+        for call in list(self._open):
+            if has_changed or call.status != "open":
+                self._open.remove(call)
+                self._dirty.update(call.seqs)
         first = self._first(facts.input)
         for seq in sorted(self._dirty):
             self._entries_at[seq] = tuple(self._entries(seq))
@@ -236,37 +254,25 @@ class Transcript:
         if value is None:
             return ()
         if self._input is None or self._input[0] != value:
-            self._input = value, Entry("0", 0, "person", YOU, "", written(value), attachments=_attachments(value))
+            entry = Entry("0", 0, "person", YOU, "", written(value), position="", attachments=_attachments(value))
+            self._input = value, entry
         return (self._input[1],)
 
-    def _update_chips(self, block: Block, before: Block | None) -> None:
-        """Cache the call states and takeovers of a turn's timeline, and mark the affected chat entries as stale."""
-        same = 0
-        if before is not None and len(before.rows) == len(block.rows) == 1:
-            # Skip the unchanged chips, of which a long turn has thousands.
-            same = kept(before.rows[0].chips, block.rows[0].chips)
-        chips = _chips(block, same)
-        for at, chip in chips.items():
-            if self._chips.get(at) != chip:
-                self._chips[at] = chip
-                self._dirty.add(at[2])
-        for at in (_chips(before, same).keys() if before is not None else set[_ChipId]()) - chips.keys():
-            del self._chips[at]
-            self._dirty.add(at[2])
-        for row in block.rows:
-            if fence := row.takeover:
-                seq, took = fence.seq, words.taken_over([row.holder])
-                entry = Entry(f"{seq}.fence", seq, "note", row.holder, block.title, took, None, fence.text)
-                if self._takeovers.get(seq) != entry:
-                    self._takeovers[seq] = entry
-                    self._dirty.add(seq)
+    def _handover(self, handover: Handover) -> Iterator[Entry]:
+        """Yield the line between two processes, unless the run merely changed workers between two turns."""
+        claim = handover.claim
+        is_within_turn = any(call.events[0].seq < claim.seq for call in self._origins[claim.iteration])
+        if is_within_turn or handover.is_takeover:
+            text = words.handover(handover, len(self._history.replayed_at(handover)))
+            tone = "bad" if handover.is_takeover else "quiet"
+            yield Entry(f"{claim.seq}.fence", claim.seq, "handover", "", "", text, tone)
 
     def _entries(self, seq: int) -> Iterator[Entry]:
-        if (taken := self._takeovers.get(seq)) is not None:
-            yield taken
+        if seq in self._handovers:
+            yield from self._handover(self._handovers[seq])
         for number, event in enumerate(self._history.events_at(seq)):
-            if event.of == "model" and event.is_outcome and not (event.hidden or event.resolution):
-                yield replace(self._request(event), id=f"{seq}.{number}.model", past=event.turn in self._failed)
+            if event.call and event.of in _ROWS and not event.hidden and event.kind != "emitted":
+                yield from self._row(event, event.call)
             if event.of == "model" and event.kind == "failed" and (cut := _spoken(event.value)):
                 yield replace(self._entry(event, "agent", self._agent, cut, how="truncated"), id=f"{seq}.cut")
             if isinstance(event.record, Stopped) and event.record.text:
@@ -282,14 +288,12 @@ class Transcript:
             case Call(kind="input"):
                 return self._message(event)
             case Call(kind="model") if event.error:
-                return self._note(event, "error", sentence(event.error.message, 400))
+                return self._note(event, "bad", sentence(event.error.message, 400))
             case Call(kind="model") if spoken := _spoken(event.value):
                 self._swap_text(event, spoken)
                 return self._entry(event, "agent", self._speaker(event), spoken)
-            case Call(kind="tool") as call if event.kind == "started" or event.reuses:
-                return self._tool(event, call)
-            case Call(kind="step") as call if event.kind == "started" or call.start is None:
-                return self._step(event, call)
+            case Call(kind="tool") if event.name == FINAL_ANSWER and event.kind == "returned" and not event.reuses:
+                return self._answered(event, event.value)
             case _:
                 return self._other(event)
 
@@ -303,55 +307,37 @@ class Transcript:
             case Answer():
                 text = words.decision(record)
                 text += f": {prose(record.reason)}" if record.reason else ""
-                return self._entry(event, "person", _sender(record.by), text, how="approval")
-            case Timer() if (chip := self._chip(event)) is not None and chip.kind == "timer":
-                name = words.KINDS[chip.kind] + chip.name
-                return self._note(event, "recorded", f"{name} · {words.overtaken(record.wake_at)}")
-            case Timer():
-                return self._note(event, "waiting", words.sleeps_until(record.wake_at))
+                return replace(self._entry(event, "person", _sender(record.by), text, how="approval"), position=None)
             case QuestionClosed():
-                asked = f"{chip.name} · " if (chip := self._chip(event)) else ""
-                return self._note(event, "unanswered", asked + words.unanswered(record.at))
+                return self._note(event, "quiet", f"{visible(event.name)} · {words.unanswered(record.at)}")
             case Resolution() if event.resolution:
                 text = f"{visible(self._history.name_at(record.of))}: {words.resolved(record, 'says')}"
                 evidence = f" · {sentence(record.evidence, 200)}" if record.evidence else ""
-                return self._note(event, "recorded", text + evidence)
+                return self._note(event, "quiet", text + evidence)
             case StepRuling():
-                return self._note(event, "recorded", f"{visible(record.name)}: {words.override(record)}")
+                return self._note(event, "quiet", f"{visible(record.name)}: {words.override(record)}")
             case Stopped():
-                return self._note(event, "recorded", words.stopped(record.by))
+                return self._note(event, "quiet", words.stopped(record.by))
             case HistoryEdited():
-                return self._note(event, "recorded", "the conversation was edited for the model by its history hook")
+                return self._note(event, "quiet", "the conversation was edited for the model by its history hook")
             case SagaFailed():
                 text = f"{words.rollback(record.saga)} started after {words.in_short(record.cause)}"
-                return self._note(event, "error", text)
+                return self._note(event, "bad", text)
             case SagaCompensated(error=error, skipped=None):
                 text = f"compensation of {visible(self._history.name_at(record.of))}"
                 text += f" failed: {words.in_short(error)}" if error else ""
-                return self._note(event, "error" if error else "ran", text)
+                return self._note(event, "bad" if error else "ok", text)
             case Pause(reason="halt"):
-                return self._note(event, "unknown", "halted: resolve the unknown outcome of a call")
+                return self._note(event, "again", "halted: resolve the unknown outcome of a call")
             case Pause(reason="parked"):
-                return self._note(event, "waiting", words.halted(record.cause, 200))
+                return self._note(event, "again", words.halted(record.cause, 200))
             case Commit(action="fail"):
                 over = record.retriable is False or self._status in ("failed", "cancelled", "aborted")
-                return self._note(event, "error", words.failure(record, 200) + ("" if over else " · may be retried"))
+                return self._note(event, "bad", words.failure(record, 200) + ("" if over else " · may be retried"))
             case Commit() if record.output is not None:
                 return self._answered(event, record.output)
             case _:
                 return None
-
-    def _request(self, event: Event) -> Entry:
-        usage = read_usage(event.usage)
-        counts = [usage.tokens] if None in (usage.input, usage.output) else [usage.input, usage.output]
-        tokens = " → ".join(f"{count:,.0f}" for count in counts if count is not None)
-        note = words.joined(words.spent(tokens, usage.cost), words.duration(event.ms) if event.ms else "")
-        note = words.source(event.call) or note
-        entry = self._entry(event, "model", visible(event.name), note=note)
-        where = entry.where
-        if event.call and event.call.step is not None:  # one turn holds all the requests that are steps
-            where = f"call {self._model_calls.setdefault(event.call, len(self._model_calls) + 1)}"
-        return replace(entry, call=f"model, {where}", panel=Panel(self._history, event, event))
 
     def _message(self, event: Event) -> Entry | None:
         placed = event.record
@@ -360,50 +346,55 @@ class Transcript:
             return None if is_run_input else self._entry(event, "person", YOU, written(event.value))
         if placed.mode == "follow_up":
             self._swap_text(event, "")  # the next answer is shown even if it equals the last one
-        read = "read" if placed.before else words.input_note(placed.mode, "placed", placed.iteration, event.position)
+        turn = event.call.turn if event.call else 1
+        if placed.position and not placed.before:
+            turn += 1  # it has joined after this turn's request
+        read = f"steer, read at turn {turn}" if placed.mode == "steer" else ""
         how = placed.mode.replace("_", "-")
         entry = self._entry(event, "person", _sender(placed.by), written(event.value), how=how, note=read)
         return replace(entry, attachments=_attachments(event.value))
 
-    def _tool(self, event: Event, call: Call) -> Entry | None:
-        start = event.start or event
-        ends = (other for other in reversed(call.events) if other.start is start and other.is_outcome)
-        end = event.reuses or next((other for other in ends if other.kind != "unknown" and not other.reuses), None)
-        returned = end is not None and end.kind == "returned"
-        if end and returned and event.name == FINAL_ANSWER and not event.reuses:
-            return self._answered(event, end.value)
-        error = end.error if end and end.kind != "interrupted" else None
-        entry = self._call_entry(event, visible(event.name), "unknown", error)
-        if entry.note == words.REPLAYED_NOT_RUN_AGAIN:  # a replay does not make the outcome known
-            entry = replace(entry, state="interrupted", note=words.NOT_RUN_AGAIN)
-        line = words.call(event.name, start.value)
-        line += f" → {words.brief(end.value)}" if end and returned else ""
-        ms = (end.ms or None) if end and entry.state == "replayed" else entry.ms
-        return self._with_panel(replace(entry, arguments=details(start.value), call=line, ms=ms), start, end)
+    def _row(self, event: Event, call: Call) -> Iterator[Entry]:
+        """Yield the row of a call, if `event` is its place in the conversation."""
+        if event is not _place_of(call):
+            return
+        origin = self._origins[call.iteration][call] = call.origin
+        if call.status == "open":
+            self._open.add(call)
+        tone, note = self._progress(call, origin) if call.status == "open" else _ending(call, origin)
+        end = None if call.kind == "model" else call.end
+        yield Entry(
+            id=f"call-{call.order}",
+            seq=event.seq,
+            kind="model" if call.kind == "model" else "call",
+            who=f"step {visible(call.name)}" if call.kind == "step" else visible(call.name),
+            where=_turn_title(event),
+            tone=tone,
+            note=note,
+            position=call.position,
+            origin=origin,
+            declared=None if call.child else call.replay,
+            arguments=details(call.start.value) if call.kind == "tool" and call.start else None,
+            result=end and _outcome(end),
+            child=call.child,
+            past=event.turn in self._failed,
+            call=_call_line(call),
+            error=end and _error_lines(end),
+            asked=call.name == FINAL_ANSWER and call.status in ("open", "completed"),
+            panel=Panel(call, self._history.calls),
+        )
 
-    def _step(self, event: Event, call: Call) -> Entry:
-        end = next((other for other in reversed(call.events) if other.is_outcome and not other.resolution), None)
-        name = visible(event.name)
-        entry = self._call_entry(event, f"step {name}", "recorded", end and end.error)
-        line = f"{name} → {words.brief(end.value)}" if end and not end.error else name
-        return self._with_panel(replace(entry, call=line), event, end)
-
-    def _call_entry(self, event: Event, who: str, state: State, error: ErrorInfo | None) -> Entry:
-        """Build the chat entry of a tool call or step. Its state comes from the timeline, or else from `state`."""
-        chip = self._chip(event)
-        lines = (error and sentence(f"{error.type}: {error.message}", 300), error and chip and chip.where)
-        entry = replace(self._entry(event, "call", who), state=state, error="\n".join(filter(None, lines)) or None)
-        if chip is None:
-            return entry
-        return replace(entry, state=chip.state, note=chip.note, declared=chip.declared, child=chip.child, ms=chip.ms)
-
-    def _with_panel(self, entry: Entry, start: Event, end: Event | None) -> Entry:
-        """Add a call's outcome and panel. The panel starts open if the call made something for the user to look at."""
-        entry = replace(entry, panel=Panel(self._history, start, end))
-        if end is None:
-            return entry
-        opens = bool(end.shown or has_picture(end.value))
-        return replace(entry, result=_outcome(end), printed=len(end.printed.splitlines()) or None, opens=opens)
+    def _progress(self, call: Call, origin: Origin) -> tuple[EntryTone, str]:
+        """Describe a call that has no outcome. Only the run's status says whether the call is still executing."""
+        if call.kind == "sleep":
+            return "quiet", "waiting" if self._status == "waiting" else ""
+        if origin not in ("started", "ran again", "continued"):
+            return _origin_words(origin)
+        if self._status in ("running", "rolling_back") and not self._no_holder:
+            return "running", "↻ running again" if origin == "ran again" else "⋯ running"
+        if self._status in ("waiting", "halted") and (call.replay == "safe" or call.child):
+            return "quiet", "waiting"
+        return _origin_words("outcome unknown" if call.replay == "unsafe" and not call.child else "interrupted")
 
     def _answered(self, event: Event, output: JsonValue) -> Entry | None:
         previous = self._swap_text(event, answer := written(output))
@@ -427,40 +418,87 @@ class Transcript:
             texts.insert(at, (event.seq, text))
         return texts[at - 1][1] if at else None
 
-    def _chip(self, event: Event) -> Chip | None:
-        return self._chips.get((*event.turn, event.seq))
-
-    def _note(self, event: Event, state: State, text: str) -> Entry:
-        return replace(self._entry(event, "note", "", text), state=state)
+    def _note(self, event: Event, tone: EntryTone, text: str) -> Entry:
+        return replace(self._entry(event, "note", "", text), tone=tone)
 
     def _entry(
         self, event: Event, kind: EntryKind, who: str, text: str = "", *, how: str = "", note: str = ""
     ) -> Entry:
-        where = words.joined(_turn_title(*event.turn), how)
-        return Entry(str(event.seq), event.seq, kind, who, where, text, note=note)
+        where = words.joined(_turn_title(event), how)
+        position = event.call and event.call.position
+        return Entry(str(event.seq), event.seq, kind, who, where, text, note=note, position=position)
 
 
 def _attachments(value: JsonValue) -> str | None:
     return values.render_parts(value, values.SAVED) or None
 
 
-def _turn_title(iteration: int, attempt: int) -> str:
-    return f"turn {iteration + 1}" + (f" · attempt {attempt}" if attempt > 1 else "")
+def _turn_title(event: Event) -> str:
+    iteration, attempt = event.turn
+    turn = event.call.turn if event.call else iteration + 1
+    return f"turn {turn}" + (f" · attempt {attempt}" if attempt > 1 else "")
 
 
 def _sender(by: str | None) -> str:
     return YOU if by is None else visible(by, 60)
 
 
-def _chips(block: Block, start: int) -> dict[_ChipId, Chip]:
-    """Index the chips (call boxes) of a turn by record, skipping the first `start` of each row. The newest row wins."""
-    return {
-        (block.iteration, block.attempt, seq): chip
-        for row in block.rows
-        for chip in row.chips[start:]
-        for seq in (chip.began, chip.seq)
-        if seq is not None
-    }
+def _place_of(call: Call) -> Event:
+    """Return the event at which a call is listed. A call that ran again follows the takeover."""
+    events = [event for event in call.events if not event.hidden and event.kind != "emitted"]
+    if events[0].claim == events[-1].claim or "ran again" not in call.origins.values():
+        return events[0]
+    return next(event for event in events if event.claim == events[-1].claim)
+
+
+def _call_line(call: Call) -> str:
+    if call.kind == "model":
+        return "model"
+    if call.kind == "sleep":
+        return f"{visible(call.position)}: timer for {words.instant(visible(str(call.input), 40))}"
+    line = words.call(call.name, call.start and call.start.value) if call.kind == "tool" else visible(call.position)
+    end = call.end
+    return f"{line} → {words.brief(end.value)}" if end and end.kind == "returned" else line
+
+
+def _origin_words(origin: Origin) -> tuple[EntryTone, str]:
+    word = words.ORIGINS[origin]
+    return word.tone, f"{word.sign} {origin}"
+
+
+def _ending(call: Call, origin: Origin) -> tuple[EntryTone, str]:
+    """Describe a call that has ended: by its origin, or by what it took if it simply ran."""
+    tone, note = _origin_words(origin)
+    if origin == "ran again" and call.replay == "safe":
+        return tone, f"{note} (safe)"
+    if origin == "outcome unknown":
+        return tone, f"{note}, not started again"
+    if origin == "already done":
+        return tone, f"{words.ORIGINS[origin].sign} {words.source(call)}"
+    if origin in ("supplied", "skipped"):
+        return tone, words.joined(note, words.source(call))
+    if origin != "ran":
+        return tone, note
+    if call.status == "failed":
+        return "bad", "✗ failed"
+    last = call.events[-1]
+    printed = last.printed and f"printed {words.plural(len(last.printed.splitlines()), 'line')}"
+    return "quiet", words.joined(printed, _spent(last), None if call.ms is None else words.duration(call.ms))
+
+
+def _spent(event: Event) -> str:
+    if not event.usage:
+        return ""
+    usage = read_usage(event.usage)
+    counts = [usage.tokens] if None in (usage.input, usage.output) else [usage.input, usage.output]
+    return words.spent(" → ".join(f"{count:,.0f}" for count in counts if count is not None), usage.cost)
+
+
+def _error_lines(end: Event) -> str | None:
+    if end.error is None or end.kind == "interrupted":
+        return None
+    lines = (f"{end.error.type}: {end.error.message}", place_in_user_code(end.error))
+    return "\n".join(sentence(line, 300) for line in lines if line)
 
 
 def _spoken(response: JsonValue) -> str:
@@ -539,9 +577,14 @@ class Drafts:
 
     def shown(self) -> tuple[Draft, ...]:
         return tuple(
-            Draft(step, _where(held.of), prose(held.text, LONGEST)) for step, held in sorted(self._texts.items())
+            Draft(step, _draft_position(held.of), prose(held.text, LONGEST))
+            for step, held in sorted(self._texts.items())
         )
 
 
-def _where(piece: Preview) -> str:
-    return f"{visible(piece.name) if piece.name else _turn_title(piece.iteration, piece.attempt)} · live"
+def _draft_position(piece: Preview) -> str:
+    """Return the position of a streaming request. One that is a step gets its position only with its record."""
+    if piece.name:
+        return ""
+    attempt = f"·{piece.attempt}" if piece.attempt > 1 else ""
+    return f"{piece.iteration + 1}.{piece.position}{attempt}"

@@ -4,9 +4,9 @@ The HTML has no scripts and loads nothing. All text from models, tools and users
 
 | from the widget | reply |
 |---|---|
-| ``{type: "snapshot", id}`` when a view opens | ``{type: "snapshot", id, chat, hidden, drafts, words}`` |
+| ``{type: "snapshot", id}`` when a view opens | ``{type: "snapshot", id, chat, hidden, drafts}`` |
 | ``{type: "earlier", id, before}``: the entries before that one | ``{type: "earlier", id, entries, hidden}`` |
-| ``{type: "panel", id, entry}`` when a call opens | ``{type: "panel", id, tabs}``: names, labels and HTML |
+| ``{type: "panel", id, position}`` when a call opens | ``{type: "panel", id, kind, title, tabs}`` |
 | a command | ``{type: "done", id}`` once it is stored |
 | any request, immediately | ``{type: "heard", id}``; until then, the kernel is busy with a cell |
 | any request that fails | ``{type: "error", id, message}`` |
@@ -25,34 +25,41 @@ Every view also receives an initial snapshot without an id, and idempotent updat
 - ``{type: "drafts", ids}`` lists the drafts that remain.
 - ``{type: "alive"}`` is a heartbeat, sent every few seconds while the run is running.
 
-Messages to and from the embedded timeline (`views/timeline.py`) have ``part: "timeline"``.
+Messages to and from the other tabs have ``part: "timeline"`` or ``part: "graph"``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from html import escape
 from os.path import commonprefix
 
+from pydantic import JsonValue
+
+from agentbook.history.calls import Call
 from agentbook.notices import printable
-from agentbook.views import html, markdown, words
+from agentbook.views import markdown, words
+from agentbook.views.call_panel import Panel
 from agentbook.views.card import Frame
 from agentbook.views.cell_changes import CellFacts
 from agentbook.views.chat_types import YOU, Ask, Box, Draft, Entry, InputStatus
 from agentbook.views.html import SCOPE, stylesheet
 from agentbook.views.tables import approval
-from agentbook.views.timeline import Message, Timeline, error
+from agentbook.views.timeline import Message
 from agentbook.views.timeline_types import Head, kept, to_json
-from agentbook.views.untrusted_text import clipped
-from agentbook.views.words import STATES, plural, vocabulary
+from agentbook.views.untrusted_text import clipped, visible
+from agentbook.views.words import plural
 
 _INLINE = 100
 _NOTHING = '<p class="ab-dim">No messages yet</p>'
-_NOT_SAVED = '<div class="ab-label">Display the run in a live notebook to see this.</div>'
+_UNSAFE = "After a crash, this call is not started again."
 
 _SAVED_PANELS = 30
-_SAVED_CHARACTERS = 3_000_000
+_PANEL_CHARACTERS = 300_000
+_TEXT_CHARACTERS = 1_000_000
+_PICTURE_CHARACTERS = 3_000_000
+_OMITTED = '<div class="ab-label">Its tables and images are omitted here.</div>'
 
 SHOWN = 200
 """The number of entries in a snapshot, and in each page of earlier entries."""
@@ -72,7 +79,9 @@ class Chat:
     @property
     def entries(self) -> tuple[Entry, ...]:
         """The messages, tool calls and steps."""
-        return tuple(entry for entry in self.rows if entry.kind != "model")
+        return tuple(
+            entry for entry in self.rows if entry.kind != "model" and not (entry.kind == "call" and entry.asked)
+        )
 
     def to_json(self) -> Message:
         return {"entries" if name == "rows" else name: part for name, part in to_json(self).items()}
@@ -88,46 +97,61 @@ class Chat:
         return {"text/html": render_html(self), "text/plain": str(self)}
 
 
-def render_html(chat: Chat, timeline: Timeline | None = None) -> str:
-    """Render a chat as a self-contained HTML fragment, with `timeline` collapsed below it.
+def render_html(chat: Chat, tabs: Mapping[str, str] | None = None) -> str:
+    """Render a chat as a self-contained HTML fragment of bounded size. A long chat omits its earlier calls first.
 
-    A long chat keeps all its messages, but only the newest calls.
+    Args:
+        tabs: the HTML of the card's other tabs, by name. Without scripts, each tab is a section that can be folded.
     """
     frame = chat.frame
-    entries = [entry for entry in chat.rows[:-SHOWN] if entry.kind not in ("call", "model", "note")]
-    entries += chat.rows[-SHOWN:]
+    entries = _saved_entries(chat)
     hidden = len(chat.rows) - len(entries)
-    panels = _saved_panels(entries)
     talk = [
-        f'<p class="ab-dim ab-earlier">… {plural(hidden, "earlier call")} omitted …</p>' if hidden else "",
-        *(_html_entry(entry, panels.get(entry.id)) for entry in entries if not entry.asked),
+        f'<p class="ab-dim ab-earlier">… {hidden:,} earlier calls and messages omitted …</p>' if hidden else "",
+        *_html_entries(entries, _saved_panels(entries)),
         *(_html_input(message) for message in chat.queue if message.unread),
         *map(_html_ask, chat.asks),
     ]
-    saved = words.SAVED_BEFORE_END if timeline is not None and frame.ended is None and frame.tone != "ok" else ""
+    saved = words.SAVED_BEFORE_END if tabs and frame.ended is None and frame.tone != "ok" else ""
     news = " ".join(filter(None, (frame.lead and f"<b>{escape(frame.lead)}</b>", escape(frame.news), saved)))
     cell = frame.cell or CellFacts()
     shown = (
-        f'<div class="ab-top"><b><bdi>{escape(frame.title)}</bdi></b> '
+        f'<div class="ab-top"><span class="ab-named"><b><bdi>{escape(frame.title)}</bdi></b> '
+        f'<bdi class="ab-dim">{escape(frame.agent)}</bdi></span> '
         + (cell.position and f'<span class="ab-tries">{cell.position}</span> ')
         + f'<span class="ab-state ab-tone-{frame.tone}">● {escape(frame.state)}</span></div>{cell.html()}'
         + (news and f'<div class="ab-news">{news}</div>')
-        + f'<div class="ab-talk">{"".join(talk) or _NOTHING}</div>'
     )
-    style = stylesheet("chat", of=f"{shown} ab-foot")
-    if timeline is not None:
-        below = f"<summary>{escape(frame.summary)}</summary>{html.render(timeline, head=False)}"
-        shown += f'<details class="ab-foot"{" open" if frame.unfolded else ""}>{below}</details>'
+    conversation = f'<div class="ab-talk">{"".join(talk) or _NOTHING}</div>'
+    for name, content in {"chat": conversation, **(tabs or {})}.items():
+        if name == "chat" == frame.tab:
+            shown += content
+            continue
+        state = " open" if name == frame.tab else ""
+        shown += f'<details class="ab-saved-tab"{state}><summary>{name.title()}</summary>{content}</details>'
+    style = stylesheet("chat", "graph", of=shown)
     # Stop MathJax from reading the text between two dollar amounts as a formula.
     kind = f"{SCOPE} agentbook-chat ab-card tex2jax_ignore mathjax_ignore"
     label = f"Run: {escape(frame.title)}"
     return f'<div class="{kind}" role="group" aria-label="{label}"><style>{style}</style>{shown}</div>'
 
 
+def _saved_entries(chat: Chat) -> list[Entry]:
+    messages = [entry for entry in chat.rows[:-SHOWN] if entry.kind not in ("call", "model", "note")]
+    entries: list[Entry] = []
+    room = _TEXT_CHARACTERS
+    for entry in reversed([*messages[-SHOWN:], *chat.rows[-SHOWN:]]):
+        room -= len(_html_entry(entry))
+        if room < 0:
+            break
+        entries.append(entry)
+    return entries[::-1]
+
+
 def _saved_panels(entries: Sequence[Entry]) -> dict[str, str]:
     """Render the panels of the newest calls, by entry. Without scripts, every tab but the first is a folded section."""
     panels: dict[str, str] = {}
-    room = _SAVED_CHARACTERS
+    room = _PANEL_CHARACTERS
     for id_, panel in [(entry.id, entry.panel) for entry in entries if entry.panel][: -_SAVED_PANELS - 1 : -1]:
         shown = "".join(
             f'<details class="ab-section"{" open" * (not at)}><summary>{escape(tab.label)}</summary>'
@@ -139,15 +163,43 @@ def _saved_panels(entries: Sequence[Entry]) -> dict[str, str]:
     return panels
 
 
-def _html_entry(entry: Entry, panel: str | None) -> str:
+def _html_entries(entries: Sequence[Entry], panels: Mapping[str, str]) -> list[str]:
+    """Render entries. If their tables and images exceed the limit, only the newest are included."""
+    rendered: list[str] = []
+    room = _PICTURE_CHARACTERS
+    for entry in reversed(entries):
+        inline = entry.panel.inline if entry.panel else entry.attachments or ""
+        room -= len(inline)
+        if inline and room < 0:
+            inline = _OMITTED
+        rendered.append(_html_entry(entry, inline, panels.get(entry.id, "")))
+    return rendered[::-1]
+
+
+def _html_entry(entry: Entry, inline: str = "", panel: str = "") -> str:
+    if entry.asked:
+        return ""
     kind = f"ab-entry ab-{entry.kind}{' ab-past' if entry.past else ''}"
-    if entry.kind in ("call", "model"):
-        inside = f"<summary>{_called(entry)}</summary>{panel or ''.join(_details(entry)) or _NOT_SAVED}"
-        return f'<details class="{kind} ab-opens"{" open" * entry.opens}>{inside}</details>'
-    if entry.kind == "note":
-        return f'<div class="{kind} ab-is-{entry.state}">{_sign(entry)}{escape(entry.text)}</div>'
+    if entry.panel:
+        summary = f'<summary class="ab-called-row">{_called(entry, entry.panel.call)}</summary>'
+        row = f'<details class="ab-opens">{summary}{panel or "".join(_details(entry))}</details>'
+        below = inline and f'<div class="ab-inline">{inline}</div>'
+        return f'<div class="{kind}">{row}{below}</div>'
+    if entry.kind in ("note", "handover"):
+        return f'<div class="{kind} ab-{entry.tone}">{escape(entry.text)}</div>'
     text = f'<div class="ab-md">{markdown.render(entry.text)}</div>' if entry.kind == "agent" else _lines(entry.text)
-    return f'<div class="{kind}">{_speaker(entry.who, _by(entry))}{text}{entry.attachments or ""}</div>'
+    if entry.note:
+        kind += " ab-steer"
+        text += f'<div class="ab-delivery">{escape(entry.note)}</div>'
+    return f'<div class="{kind}">{_speaker(entry.who, _by(entry))}{text}{inline}</div>'
+
+
+def render_draft(draft: Draft) -> str:
+    """Render a streaming response as its recorded entries will look."""
+    position = f'<span class="ab-position">{escape(draft.position)}</span>'
+    row = f'{position} <span class="ab-called">model</span> <span class="ab-how ab-running">streaming</span>'
+    text = f'<div class="ab-entry ab-agent ab-draft"><div class="ab-md">{markdown.render(draft.text)}</div></div>'
+    return f'<div><div class="ab-called-row">{row}</div>{text}</div>'
 
 
 def _lines(text: str) -> str:
@@ -164,36 +216,28 @@ def _by(entry: Entry) -> str | None:
     return " · ".join([entry.who, *more]) if more or (entry.kind == "person" and entry.who != YOU) else None
 
 
-def _how(entry: Entry) -> str:
-    if entry.state == "ran":
-        how = "ran" if entry.ms is None else words.duration(entry.ms)
-    elif entry.state == "replayed":
-        how = "not repeated" + ("" if entry.ms is None or entry.error else f" · {words.duration(entry.ms)}")
-    elif entry.state == "error" and entry.error and entry.note.startswith("failed"):
-        how = f"{_sign(entry)}failed"
-    else:
-        how = _sign(entry) + entry.note
-    how = f"printed {plural(entry.printed, 'line')} · {how}" if entry.printed else how
-    return f"{how} · {words.FROM_FAILED_ATTEMPT}" if entry.past else how
+def _label(call: Call) -> str:
+    """Return the start of a row. The position of a step is its name, which follows, so a step shows its order."""
+    return visible(call.position) if call.kind in ("model", "tool") else str(call.order)
 
 
-def _called(entry: Entry) -> str:
-    title = "" if entry.state is None else f' title="{escape(STATES[entry.state].meaning)}"'
+def _called(entry: Entry, call: Call) -> str:
+    unsafe = f' <span class="ab-unsafe" title="{_UNSAFE}">unsafe</span>' if entry.declared == "unsafe" else ""
+    meaning = words.ORIGINS[entry.origin or "ran"].meaning
+    how = words.joined(entry.note, words.FROM_FAILED_ATTEMPT if entry.past else "")
     raised = f' <span class="ab-raised">{escape(entry.error)}</span>' if entry.error else ""
     return (
-        f'<bdi class="ab-called">{escape(entry.call or entry.who)}</bdi><span class="ab-spoken"> · </span>'
-        f'<span class="ab-how ab-is-{entry.state}"{title}>{escape(_how(entry))}</span>{raised}'
+        f'<bdi class="ab-position">{escape(_label(call))}</bdi> '
+        f'<span class="ab-called"><bdi>{escape(entry.call or "")}</bdi>{unsafe}</span>'
+        '<span class="ab-spoken"> · </span>'
+        f'<span class="ab-how ab-{entry.tone}" title="{escape(meaning)}">{escape(how)}</span>{raised}'
     )
 
 
 def _details(entry: Entry) -> Iterator[str]:
     for label, text in (("Arguments", entry.arguments), ("Result", entry.result)):
         if text is not None:
-            yield f'<div class="ab-label">{label}</div><pre>{escape(text)}</pre>'
-
-
-def _sign(entry: Entry) -> str:
-    return f"{STATES[entry.state].sign} " if entry.state is not None else ""
+            yield f'<div class="ab-label">{label}</div><pre tabindex="0">{escape(text)}</pre>'
 
 
 def _html_ask(ask: Ask) -> str:
@@ -219,32 +263,29 @@ def render_text(chat: Chat) -> str:
     if hidden > 0:
         lines += ["", f"… {plural(hidden, 'earlier message')} …"]
     for entry in chat.entries[-SHOWN:]:
-        lines += [] if entry.asked and (entry.state == "error" or entry.kind == "model") else ["", *_text_entry(entry)]
+        lines += [] if entry.asked and entry.tone == "bad" else ["", *_text_entry(entry)]
     for ask in chat.asks:
         lines += ["", *_text_ask(ask)]
     waiting = [queued for queued in chat.queue if queued.open or queued.state == "refused"]
     if waiting:
         lines += ["", "not read yet:"]
-        lines += [
-            f"  {queued.mode.replace('_', '-')} “{_one_line(queued.text)}” {queued.sign} {queued.delivery}"
-            for queued in waiting
-        ]
+        lines += [f"  “{_one_line(queued.text)}” {queued.sign} {queued.delivery}" for queued in waiting]
     return printable("\n".join(line.rstrip() for line in lines))
 
 
 def _text_entry(entry: Entry) -> Iterator[str]:
-    sign = _sign(entry)
     past = f" · {words.FROM_FAILED_ATTEMPT}" if entry.past else ""
     match entry.kind:
         case "call":
             declared = f" {entry.declared}" if entry.declared else ""
-            yield f"  {entry.who}{declared} · {sign}{entry.note}{past}"
+            label = _label(entry.panel.call) if entry.panel else ""
+            yield words.joined(f"  {label} {entry.who}{declared}", entry.note) + past
             if entry.arguments not in (None, "null", "{}"):
                 yield f"      with {_one_line(entry.arguments or '')}"
             if entry.result is not None:
                 yield f"      → {_one_line(entry.result)}"
-        case "note":
-            yield f"── {sign}{entry.text}{past}".replace("\n", "\n    │ ")
+        case "note" | "handover":
+            yield f"── {entry.text}{past}".replace("\n", "\n    │ ")
         case _:
             yield words.joined(entry.who, entry.where) + past
             yield from (f"    {line}" for line in entry.text.split("\n"))
@@ -266,50 +307,51 @@ def _one_line(text: str) -> str:
 
 def snapshot(chat: Chat, drafts: Sequence[Draft], request: str | None = None) -> Message:
     """Return a snapshot with the newest entries, for the view that sent `request` or for all views."""
-    newest: Message = {**replace(chat, rows=()).to_json(), "entries": [*map(_sent, chat.rows[-SHOWN:])]}
+    newest: Message = {**replace(chat, rows=()).to_json(), "entries": _sent(chat.rows[-SHOWN:])}
     asked: Message = {} if request is None else {"id": request}
     return {
-        "type": "snapshot", **asked, "chat": newest, "hidden": max(0, len(chat.rows) - SHOWN),
-        "drafts": [to_json(draft) for draft in drafts], "words": vocabulary(),
-    }  # fmt: skip
-
-
-def _sent(entry: Entry) -> Message:
-    more = {
-        "html": entry.kind == "agent" and markdown.render(entry.text),
-        "how": entry.kind in ("call", "model") and _how(entry),
-        "by": _by(entry),
-        "forks": entry.kind == "person" and not entry.where.endswith("approval"),
+        "type": "snapshot",
+        **asked,
+        "chat": newest,
+        "hidden": max(0, len(chat.rows) - SHOWN),
+        "drafts": [to_json(draft) for draft in drafts],
     }
-    return to_json(entry) | {name: value for name, value in more.items() if value}
+
+
+def _sent(entries: Sequence[Entry]) -> list[JsonValue]:
+    return [
+        {"id": entry.id, "seq": entry.seq, "kind": entry.kind, "position": entry.position, "html": shown}
+        for entry, shown in zip(entries, _html_entries(entries, {}), strict=True)
+    ]
 
 
 def earlier(chat: Chat, before: str, request: str) -> Message:
     ids = [entry.id for entry in chat.rows]
     end = ids.index(before) if before in ids else 0
     hidden = max(0, end - SHOWN)
-    return {"type": "earlier", "id": request, "entries": [*map(_sent, chat.rows[hidden:end])], "hidden": hidden}
+    return {"type": "earlier", "id": request, "entries": _sent(chat.rows[hidden:end]), "hidden": hidden}
 
 
-def panel(chat: Chat, entry: str, request: str) -> Message:
+def panel(opened: Panel, request: str) -> Message:
     """Return the tabs of a call's panel. Rendering them may take a while, so call this in a thread."""
-    found = next((row.panel for row in reversed(chat.rows) if row.id == entry), None)
-    if found is None:
-        return error(request, "This call is not in the run.")
-    return {"type": "panel", "id": request, "tabs": [[*tab] for tab in found.live()]}
+    call = opened.call
+    title = visible(" ".join(dict.fromkeys([call.position, call.name])), 200)
+    tabs: JsonValue = [[*tab] for tab in opened.live()]
+    return {"type": "panel", "id": request, "kind": call.kind, "title": title, "tabs": tabs}
 
 
 def done(request: str) -> Message:
     return {"type": "done", "id": request}
 
 
-def changes(old: Chat, new: Chat) -> list[Message]:
+def changes(old: Chat, new: Chat, drafts: Sequence[Draft] = ()) -> list[Message]:
     """Return the update messages that turn `old` into `new`."""
     same = kept(old.rows, new.rows)
     known = {entry.id: entry for entry in old.rows[same:]}
-    found: list[Message] = [
-        {"type": "entry", "entry": _sent(entry)} for entry in new.rows[same:] if known.get(entry.id) != entry
-    ]
+    changed = [entry for entry in new.rows[same:] if known.get(entry.id) != entry]
+    if len(changed) > SHOWN:  # a takeover changes the origin of every step of a workflow
+        return [snapshot(new, drafts)]
+    found: list[Message] = [{"type": "entry", "entry": entry} for entry in _sent(changed)]
     for part in ("head", "frame", "queue", "asks", "box"):
         if getattr(old, part) != getattr(new, part):
             found.append({"type": part, part: to_json(getattr(new, part))})
@@ -323,7 +365,7 @@ def drafted(old: Sequence[Draft], new: Sequence[Draft]) -> list[Message]:
         before = known.get(draft.id)
         if before == draft:
             continue
-        shown = before.text if before is not None and before.where == draft.where else ""
+        shown = before.text if before is not None else ""
         kept = commonprefix([shown, draft.text])  # noqa: RUF071 - these are not paths
         # JavaScript counts UTF-16 code units.
         at = len(kept.encode("utf-16-le", "surrogatepass")) // 2

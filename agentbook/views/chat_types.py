@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal
 
+from agentbook.history.processes import Origin
 from agentbook.journal.records import Replay
 from agentbook.views.call_panel import Panel
 from agentbook.views.forms import FormField, Pieces
-from agentbook.views.words import State
 
-EntryKind = Literal["person", "agent", "call", "model", "question", "note"]
+EntryKind = Literal["person", "agent", "call", "model", "question", "note", "handover"]
+EntryTone = Literal["ok", "replayed", "again", "bad", "quiet", "running"]
 AskKind = Literal[
     "halt", "question", "approval", "budget", "limit", "error", "mismatch", "rerun", "unreadable", "suspended"
 ]
@@ -28,8 +29,9 @@ class Entry:
         seq: the entry's record, which determines the order; 0 for the run's input.
         who: the speaker, or the name of the call.
         where: the turn, and how the entry arrived.
-        state: how a call's result was obtained, or the kind of a note.
-        note: the state in words.
+        note: a call's origin or duration in words, or when a steer was read.
+        tone: the color of `note`, or of an entry that is a note.
+        position: the position of the entry's call; empty for the run's input.
         arguments: a call's arguments.
         result: a call's return value or error.
         child: the id of a sub-agent's run.
@@ -38,8 +40,6 @@ class Entry:
         error: a call's error, with the line of user code that raised it.
         asked: whether an `Ask` or a later entry already shows the same text.
         attachments: the HTML of the tables and images in a message or an answer.
-        printed: the number of lines that a call printed.
-        opens: whether a call's panel is initially open.
         panel: the details of a call or model request, which a live card loads on demand.
     """
 
@@ -49,7 +49,9 @@ class Entry:
     who: str
     where: str
     text: str = ""
-    state: State | None = None
+    tone: EntryTone = "quiet"
+    position: str | None = None
+    origin: Origin | None = None
     note: str = ""
     declared: Replay | None = None
     arguments: str | None = None
@@ -57,12 +59,9 @@ class Entry:
     child: str | None = None
     past: bool = False
     call: str | None = None
-    ms: float | None = None
     error: str | None = None
     asked: bool = False
     attachments: str | None = None
-    printed: int | None = None
-    opens: bool = False
     panel: Panel | None = field(default=None, compare=False, repr=False)
 
 
@@ -141,5 +140,5 @@ class Draft:
     """A model's response while it is streamed. A later draft with the same `id` replaces it."""
 
     id: str
-    where: str
+    position: str
     text: str

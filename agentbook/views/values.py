@@ -39,11 +39,6 @@ LIVE = DisplayLimits(rows=200, text=100_000, image=8_000_000)
 SAVED = DisplayLimits(rows=20, text=4_000, image=1_000_000)
 
 
-def has_picture(value: JsonValue) -> bool:
-    outline(value, parts := list[RichPart]())
-    return any(isinstance(part, str) and part.startswith("data:") for part in parts)
-
-
 def written(value: JsonValue, limit: int = PROSE) -> str:
     """Format a value as text: a string as it is, anything else as JSON."""
     if is_blob(value):

@@ -9,7 +9,7 @@ let dom;
 
 beforeEach(async () => {
   dom = newPage();
-  ({ default: chat } = await import("../chat.js"));
+  ({ default: chat } = await import("../card.js"));
 });
 
 afterEach(() => dom.window.close());
@@ -207,7 +207,7 @@ test("a question has a field of its own, and no box beside it", () => {
   assert.equal(el.querySelector(".ab-box").hidden, true);
   press(Object.assign(el.querySelector(".ab-ask input"), { value: "the second" }), "Enter");
   assert.deepEqual((({ type, subject, text }) => [type, subject, text])(model.last("answer")), ["answer", "q", "the second"]);
-  assert.equal(button(el, "Answer").className, "ab-main");
+  assert.equal(button(el, "Answer").className, "ab-primary");
 });
 
 test("a question with few answers has a button for each", () => {
@@ -239,7 +239,7 @@ test("an unknown outcome is settled in two steps: what happened, then the record
 test("a fork's held call is shown as text, and runs for real only after a second decision", () => {
   const { model, el } = open({ asks: [{ ...halt, kind: "approval", pretend: true, held: [[HOSTILE, "ins"], ["x", "img"]] }] });
   assert.deepEqual([el.querySelector(".ab-held ins").textContent, el.querySelector("img")], [HOSTILE, null]);
-  assert.equal(el.querySelector(".ab-ask .ab-main").textContent, "Pretend it returned…");
+  assert.equal(el.querySelector(".ab-ask .ab-primary").textContent, "Pretend it returned…");
   button(el, "Run it for real…").click();
   button(el, "Run it for real").click();
   assert.equal(model.last("approve").subject, halt.subject);

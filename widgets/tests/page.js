@@ -7,6 +7,11 @@ const GLOBALS = ["window", "document", "requestAnimationFrame", "cancelAnimation
 
 export function newPage() {
   const dom = new JSDOM("<!doctype html><body></body>", { pretendToBeVisual: true });
+  // jsdom has no layout.
+  dom.window.ResizeObserver = class {
+    observe() {}
+    disconnect() {}
+  };
   for (const name of GLOBALS) globalThis[name] = dom.window[name];
   return dom;
 }

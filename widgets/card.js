@@ -1,25 +1,30 @@
-// The live card of a run: its chat, with its timeline below. `agentbook/views/chat_display.py` describes the messages.
+// The live card of a run: its chat, timeline and graph. `agentbook/views/chat_display.py` describes the messages.
 // Text from models, tools and users is untrusted, and is never inserted as markup.
 
 import { age } from "./age.js";
 import { Asks } from "./chat_asks.js";
 import { Box, Queue } from "./chat_box.js";
 import { Transcript, copyButton } from "./chat_entries.js";
+import { Drawer } from "./chat_panel.js";
 import { Tries } from "./chat_tries.js";
 import { bdi, counting, make, viewName } from "./dom.js";
+import { GraphTab } from "./graph.js";
 import { rendering } from "./shell.js";
-import { View } from "./timeline.js";
+import { Tabs } from "./tabs.js";
+import { TimelineTab } from "./timeline.js";
 
 const BUSY = 500; // milliseconds without an acknowledgement after which the kernel counts as busy
 const SILENT = 10_000; // the kernel sends heartbeats more often than this while the run is running
 const AGES = 30_000;
+
+const CARD_TABS = [["chat", "Chat"], ["timeline", "Timeline"], ["graph", "Graph"]];
 
 const KEPT = 2000; // the maximum number of messages buffered for views that open later
 
 const kept = new Map(); // model key -> the updates since its newest snapshot
 
 // Buffer a model's updates from its creation, which precedes all its views.
-function keep(model) {
+export function keep(model) {
   const key = model.get("key");
   const messages = [];
   const hear = (message) => {
@@ -37,7 +42,7 @@ function keep(model) {
   return forget;
 }
 
-class Card {
+export class Card {
   constructor(model, el) {
     this.model = model;
     this.id = viewName();
@@ -46,6 +51,7 @@ class Card {
     this.waiting = []; // updates that arrived before the snapshot
     const send = (message, done, quiet) => this.send(message, done, quiet);
     this.title = make("b", {}, "Loading the run…");
+    this.agent = make("bdi", { class: "ab-dim" });
     this.state = make("span", { class: "ab-state", role: "status" });
     this.stop = this.action("Stop", "stop", "Stops this answer. You can continue the conversation.");
     this.cancel = this.action("Cancel run", "cancel", "Ends the run permanently. Completed calls are not undone.");
@@ -58,17 +64,19 @@ class Card {
     this.notice = make("span", { role: "status" });
     this.news = make("div", { class: "ab-news", hidden: true }, this.notice, " ", this.newRun);
     this.error = make("div", { class: "ab-wrong", role: "alert", hidden: true });
-    this.log = new Transcript((before) => send({ type: "earlier", before }), (entry, done) => this.send({ type: "panel", entry }, done, true), send);
-    this.asks = new Asks(send);
-    this.box = new Box(send);
-    this.queue = new Queue(send);
     this.busy = make("div", { class: "ab-busy", role: "status", hidden: true });
-    this.summary = make("summary");
-    this.below = make("div");
-    this.foot = make("details", { class: "ab-foot", hidden: true }, this.summary, this.below);
-    const top = make("div", { class: "ab-top" }, this.title, this.fork, this.tries.root, this.state, make("span", { class: "ab-controls" }, this.stop, this.cancel));
-    const talk = make("div", { class: "ab-talk" }, this.error, this.log.root, this.queue.root, this.asks.root, this.box.root, this.busy);
-    this.root = make("div", { class: "agentbook-run agentbook-chat ab-card", role: "group" }, top, this.tries.notices, this.news, this.banner, this.tries.comparison, talk, this.foot);
+    this.drawer = new Drawer(send, (error) => this.showError(error));
+    this.parts = new Map(); // name -> a tab or a bar that has its own presenter
+    this.panes = new Map(CARD_TABS.map(([name, label]) => [name, tabPane(label)]));
+    this.panes.get("chat").append(...this.makeChat(send));
+    this.tabs = new Tabs("Views of the run", (name) => this.showTab(name));
+    this.tabs.show(CARD_TABS);
+    this.tabs.select("chat");
+    const named = make("div", { class: "ab-named" }, this.title, this.agent);
+    const top = make("div", { class: "ab-top" }, named, this.fork, this.tries.root, this.state, this.tabs.root);
+    this.root = make("div", { class: "agentbook-run agentbook-chat ab-card ab-live-card", role: "group" }, top);
+    this.root.append(this.tries.notices, this.news, this.banner, this.tries.comparison, this.error);
+    this.root.append(...this.panes.values(), this.drawer.root, this.busy);
     for (const name of ["keydown", "keyup", "keypress"]) this.root.addEventListener(name, keepFromNotebook);
     el.append(this.root);
 
@@ -80,12 +88,52 @@ class Card {
     if (!this.ready) this.send({ type: "snapshot" });
   }
 
+  makeChat(send) {
+    this.asks = new Asks(send);
+    this.queue = new Queue(send);
+    this.log = new Transcript(send, this.queue.root, this.asks.root);
+    this.box = new Box(send, this.stop, () => this.log.toEnd());
+    this.summary = make("span");
+    this.runId = make("bdi", { class: "ab-id" });
+    const copy = copyButton("the run's id", () => this.run);
+    const foot = make("div", { class: "ab-bar ab-foot" }, this.summary, this.runId, copy, this.cancel);
+    return [this.log.root, this.box.root, foot];
+  }
+
+  showTab(name) {
+    this.drawer.close();
+    for (const [each, pane] of this.panes) pane.hidden = each !== name;
+    if (name === "chat" || !this.ready || this.parts.has(name)) return;
+    this.expect(`${this.id}.${name}`);
+    this.mount(name, name === "graph" ? GraphTab : TimelineTab, this.panes.get(name));
+  }
+
+  // Add a bar below all tabs. Like a tab, it is built as `new Bar(host, element)`, and has `receive` and `close`.
+  addBar(part, Bar) {
+    this.mount(part, Bar, this.root.appendChild(make("div")));
+  }
+
+  mount(part, View, element) {
+    const host = {
+      send: (message) => this.model.send({ id: `${this.id}.${part}`, ...message, part }),
+      openCall: (position) => this.drawer.open(position),
+      forkAt: (position) => this.drawer.open(position, (panel) => panel.forker.open()),
+    };
+    this.parts.set(part, new View(host, element));
+  }
+
+  toPart(message) {
+    this.settle(`${this.id}.${message.part}`);
+    this.parts.get(message.part)?.receive(message);
+  }
+
   close() {
     this.model.off("msg:custom", this.receive);
     for (const { timer } of this.pending.values()) clearTimeout(timer);
     window.clearInterval(this.ageing);
     window.clearTimeout(this.silence);
-    this.timeline?.close();
+    this.log.close();
+    this.parts.forEach((part) => part.close());
     this.root.remove();
   }
 
@@ -110,16 +158,21 @@ class Card {
     return make("button", { type: "button", class: `ab-${type}`, title, hidden: true, onclick }, label);
   }
 
-  // Send a request. Show a busy notice if the kernel does not acknowledge it promptly, unless it is `quiet`.
-  send(message, done = () => {}, quiet = false) {
-    const id = `${this.id}.${(this.requests += 1)}`;
+  send(message, done, quiet) {
+    this.requests += 1;
+    const id = `${this.id}.${this.requests}`;
+    this.expect(id, done, quiet);
+    this.model.send({ ...message, id });
+  }
+
+  // Show a busy notice if the kernel does not acknowledge a request promptly, unless it is `quiet`.
+  expect(id, done = () => {}, quiet = false) {
     const held = { done, late: false };
     held.timer = setTimeout(() => {
       held.late = !quiet;
       this.showBusy();
     }, BUSY);
     this.pending.set(id, held);
-    this.model.send({ ...message, id });
   }
 
   heard(id) {
@@ -161,18 +214,17 @@ class Card {
   }
 
   on(message) {
-    if (message.part) return this.toTimeline?.(message);
+    if (message.part) return this.toPart(message);
     if (message.id !== undefined && !String(message.id).startsWith(`${this.id}.`)) return undefined;
     const focused = this.root.getRootNode().activeElement;
     const here = this.root.contains(focused);
     if (message.type === "done" && message.comparison) this.tries.compared(message.comparison);
     if (message.type === "heard") this.heard(message.id);
     else if (message.type === "snapshot") this.open(message);
-    else if (message.type === "done") this.settle(message.id, undefined, message);
-    else if (message.type === "panel") this.showPanel(message);
+    else if (["done", "panel", "earlier"].includes(message.type)) this.settle(message.id, undefined, message);
     else if (message.type === "error") this.fail(message);
     else if (!this.ready) this.waiting.push(message);
-    else this.log.follow(() => this.change(message));
+    else this.change(message);
     if (here) this.keepFocus(focused);
     return this.listen();
   }
@@ -185,15 +237,15 @@ class Card {
     const ask = this.asks.root.firstChild;
     const next = [ask?.querySelector("input") ?? ask, this.box.field, this.log.root].find(shown);
     this.defaultFocus = ask ? undefined : next;
-    next.focus();
+    next?.focus();
   }
 
-  open({ id, chat, hidden, drafts, words }) {
+  open({ id, chat, hidden, drafts }) {
     this.ready = true;
     this.settle(id);
-    if (this.run !== chat.head.run) this.showRun(chat.head);
+    if (this.run !== chat.head.run) this.showRun(chat);
     this.showFrame(chat.frame);
-    this.log.open(chat.entries, hidden, drafts, words);
+    this.log.open(chat.entries, hidden, drafts);
     this.asks.show(chat.asks);
     this.queue.show(chat.queue);
     this.box.show(chat.box);
@@ -201,43 +253,29 @@ class Card {
   }
 
   change(message) {
-    if (message.type === "entry") this.log.put(message.entry);
+    if (message.type === "entry") this.log.update(message.entry);
     else if (message.type === "draft") this.log.draft(message.draft, message.at);
     else if (message.type === "drafts") this.log.keepDrafts(message.ids);
     else if (message.type === "asks") this.asks.show(message.asks);
     else if (message.type === "queue") this.queue.show(message.queue);
     else if (message.type === "box") this.box.show(message.box);
     else if (message.type === "frame") this.showFrame(message.frame);
-    else if (message.type === "earlier") {
-      this.log.earlier(message.entries, message.hidden);
-      this.settle(message.id);
-    }
   }
 
-  // A panel that opened by itself must not push the newest message out of sight.
-  showPanel(message) {
-    const show = () => this.settle(message.id, undefined, message);
-    if (this.log.root.contains(this.root.getRootNode().activeElement)) show();
-    else this.log.follow(show);
-  }
-
-  showRun({ run, agent }) {
+  showRun({ head: { run }, frame }) {
     this.run = run;
     this.frame = undefined;
-    this.log.agent = agent;
+    this.runId.textContent = run;
     this.asks.run = run;
     this.box.of(run);
-    this.timeline?.close();
-    this.foot.open = false;
-    this.foot.hidden = false;
-    this.below.replaceChildren();
-    const timeline = {
-      on: (_, listener) => (this.toTimeline = listener),
-      off: () => (this.toTimeline = undefined),
-      send: (message) => this.model.send({ ...message, part: "timeline" }),
-    };
-    this.timeline = new View(timeline, this.below);
-    this.below.append(make("div", { class: "ab-id" }, "run ", bdi(run), " ", copyButton("the run's id", () => run)));
+    this.log.open([], 0, []);
+    this.log.toEnd();
+    for (const name of ["timeline", "graph"]) {
+      this.parts.get(name)?.close();
+      this.parts.delete(name);
+      this.panes.get(name).replaceChildren();
+    }
+    this.tabs.select(frame.tab);
   }
 
   showFrame(frame) {
@@ -246,10 +284,12 @@ class Card {
     this.frame = frame;
     this.root.setAttribute("aria-label", `Run: ${frame.title}`);
     this.title.replaceChildren(bdi(frame.title));
+    this.title.title = frame.title;
+    this.agent.textContent = frame.agent;
     // Write only what has changed, because a screen reader announces every write.
     if (changed("state", "tone", "since", "recorded")) this.showState();
     if (changed("lead", "news")) this.notice.replaceChildren(make("b", {}, frame.lead), ` ${frame.news}`);
-    this.stop.hidden = !frame.stop;
+    this.box.offerStop(frame.stop);
     this.cancel.hidden = !frame.cancel;
     this.tries.show(frame.cell);
     this.fork.hidden = this.banner.hidden = !frame.fork;
@@ -259,7 +299,6 @@ class Card {
     this.newRun.hidden = !frame.new_run;
     this.news.hidden = !(frame.lead || frame.news || frame.new_run);
     this.summary.textContent = frame.summary;
-    if (frame.unfolded && changed("unfolded")) this.foot.open = true;
   }
 
   showState() {
@@ -275,6 +314,10 @@ class Card {
     this.settle(id, message);
     if (!this.ready) this.showError(message);
   }
+}
+
+function tabPane(label) {
+  return make("div", { class: "ab-tab", role: "tabpanel", "aria-label": label });
 }
 
 // Keep keystrokes from the notebook, whose shortcuts delete, run and insert cells.
