@@ -545,7 +545,7 @@ class ViewMagics(AgentbookMagics):
         elif args.format or args.direction or args.o or folded is not None:
             drawn = subject.graph(folded=folded, direction=args.direction or "TB")
         else:
-            return RunCard(run, tab="graph")
+            return RunCard(subject, tab="graph")
         drawn.shown_as = args.format
         return self.assign(drawn, args.o)
 
