@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from views_stories import Story
 
-from agentbook import Agent, RunFailed, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
+from agentbook import Agent, SagaAborted, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
 from agentbook.views.graph import forms_of
 from agentbook.views.timeline import build
 
@@ -18,7 +18,7 @@ NAMES = [f"{verb}_{noun}" for noun in NOUNS for verb in VERBS]
 
 def ended(book, declared, title):
     run = book.start(declared, title)
-    with suppress(RunFailed):
+    with suppress(SagaAborted):
         run.wait()
     return run
 
@@ -83,7 +83,7 @@ def rollback(book):
     async def trip(run, _):
         async with run.saga("trip") as saga:
             for what in ("flight", "hotel", "car"):
-                await saga.step(what, reserve, what, undo=lambda: None)
+                await saga.do(what, reserve, what, undo=lambda: None, failed_on=ValueError)
 
     return ended(book, trip, "Book a trip")
 

@@ -21,7 +21,8 @@ _FOLD_ABOVE = 40
 _COLUMNS = 4
 _MOST_NODES = 160  # Mermaid takes seconds for more, and refuses 500 edges
 _MOST_NAMES = 40
-_EXTRA_EDGES = 10
+_MOST_TANGLED_NAMES = 5
+_EXTRA_EDGES = 7
 _LISTED_NAMES = 3
 _TONES = ("bad", "again", "replayed", "quiet", "input", "ok")
 """From the most notable to the least."""
@@ -233,16 +234,21 @@ class _Folded:
 
         def importance(name: _Name) -> tuple[bool, int]:
             items = self._items[name]
-            return any(item.tone == "bad" for item in items), len(items)
+            return any(item.tone == "bad" or item.unsafe for item in items), len(items)
 
         calls = [name for name in self._items if name.kind not in ("start", "status")]
+        # A chain may be long, but each edge that skips a row or leads back takes width.
+        pairs = {(source, target) for sources, target in self._transitions for source in sources}
+        detours = sum(self._depths[target] - self._depths[source] != 1 for source, target in pairs)
+        is_tangled = detours > 2 * _EXTRA_EDGES and len(calls) > 2 * _COLUMNS
+        most = _MOST_TANGLED_NAMES if is_tangled else _MOST_NAMES
         rows = Counter[int]()
         shared: dict[_Name, int] = {}
         for name in sorted(calls, key=importance, reverse=True):
             depth = self._depths[name]
-            if rows[depth] == _COLUMNS - 1:
+            if rows[depth] == _COLUMNS - 1 and not is_tangled:
                 shared[name] = depth
-            elif rows.total() == _MOST_NAMES:
+            elif rows[depth] == _COLUMNS - 1 or rows.total() == most:
                 shared[name] = 0
             else:
                 rows[depth] += 1
@@ -261,7 +267,7 @@ class _Folded:
         for (source, target), count in counts.items():
             if (source, target) not in omitted:
                 width = round(1 + 1.5 * (count - 1) / counts[by_count[0]], 1)
-                self._graph.edges.append(Edge(source, target, f"{count:,}", width=width))
+                self._graph.edges.append(Edge(source, target, f"{count:,}" if count > 1 else "", width=width))
         if omitted:
             start = self._graph.nodes[0]
             self._graph.nodes[0] = replace(start, lines=(*start.lines, f"{plural(len(omitted), 'rare edge')} omitted"))

@@ -94,7 +94,6 @@ class _Reader:
         self._history = timeline.history
         self._child = child
         self._placed: dict[Call | Event, _Placed] = {}
-        self._joined: dict[object, int] = {}
         self._sub_agents: set[str] = set()
 
     def read(self) -> Flow:
@@ -183,21 +182,17 @@ class _Reader:
             return *outer, _Branch(reply if call.call_id or is_approval else position, position)
         if call.kind == "model" and position != call.step:
             return outer  # the tasks in which a library makes its requests are not the user's
-        return *outer, *self._tasks(call)
+        return *outer, *_task_branches(call)
 
-    def _tasks(self, call: Call) -> Iterator[_Branch]:
-        """Yield a lane for each asyncio task around a call, and one for its place in `run.parallel`."""
-        first = call.events[0]
-        # Tasks are numbered from 1 in each turn, and in each execution of a cell.
-        scope = first.claim if self._timeline.facts.in_cell else call.iteration
-        branch: tuple[int, ...] = tuple(getattr(first.record, "branch", ()))
-        self._joined.setdefault((scope, branch), getattr(first.record, "joined", 0))
-        for depth, task in enumerate(branch, 1):
-            joined = self._joined.setdefault((scope, branch[:depth]), 0)
-            yield _Branch((scope, joined), task)
-        group = getattr(first.record, "parallel", None)
-        if group is not None:
-            yield _Branch(group, call.own_position)
+
+def _task_branches(call: Call) -> Iterator[_Branch]:
+    """Yield a lane for each asyncio task around a call, and one for its place in `run.parallel`."""
+    record = call.events[0].record
+    fan_outs: Sequence[str] = getattr(record, "fan_outs", None) or ()
+    yield from map(_Branch, fan_outs, getattr(record, "branch", ()))
+    group = getattr(record, "parallel", None)
+    if group is not None:
+        yield _Branch(group, call.own_position)
 
 
 def _arrange(placed: Sequence[_Placed], depth: int) -> Flow:

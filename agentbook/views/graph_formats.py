@@ -6,6 +6,7 @@ Names come from models and users. They appear only in escaped labels, never in i
 from __future__ import annotations
 
 import base64
+import json
 import re
 import shutil
 import subprocess
@@ -231,18 +232,24 @@ def _wrapped(lines: Sequence[str]) -> Iterator[str]:
     """Break long lines, preferably between the words of a sentence or of a name."""
     for line in lines:
         row = ""
-        valid_xml = re.sub("[\ufffe\uffff]", "\ufffd", line)
-        for word in re.split(r"(?<=[ _/-])", valid_xml):
-            for piece in chop_cells(word, _LINE_WIDTH):
-                if cell_len(row + piece.rstrip()) > _LINE_WIDTH:
-                    yield row.strip()
-                    row = ""
-                row += piece
+        for piece in _pieces(line):
+            if cell_len(row + piece.rstrip()) > _LINE_WIDTH:
+                yield row.strip()
+                row = ""
+            row += piece
         yield row.strip()
 
 
+def _pieces(line: str) -> Iterator[str]:
+    valid_xml = re.sub("[\ufffe\uffff]", "\ufffd", line)
+    for word in re.split(r"(?<= )", valid_xml):
+        parts = re.split(r"(?<=[_/-])", word) if cell_len(word) > _LINE_WIDTH else [word]
+        for part in parts:
+            yield from chop_cells(part, _LINE_WIDTH)
+
+
 def _dot_statements(graph: Graph) -> Iterator[str]:
-    font = f'fontname="Helvetica,Arial,sans-serif" fontsize={_FONT_SIZE} fontcolor="{_INK}"'
+    font = f'fontname=Helvetica fontsize={_FONT_SIZE} fontcolor="{_INK}"'
     yield f"graph [rankdir={graph.direction} ranksep=0.3 nodesep=0.2 pad=0.15 {font}]"
     yield f'node [margin="0.18,0.07" height=0.38 {font}]'
     yield f"edge [arrowsize=0.7 {font}]"
@@ -276,7 +283,9 @@ def _dot_label(*lines: str) -> str:
 
 
 def _mermaid_statements(graph: Graph) -> Iterator[str]:
-    yield '%%{init: {"flowchart": {"nodeSpacing": 20, "rankSpacing": 28, "padding": 8, "wrappingWidth": 400}}}%%'
+    rank_spacing = 56 if graph.clusters else 28  # a frame's title is drawn into this space
+    layout = {"nodeSpacing": 20, "rankSpacing": rank_spacing, "padding": 8, "wrappingWidth": 400}
+    yield "%%{init: " + json.dumps({"flowchart": layout}) + "}%%"
     yield from _mermaid_members(graph, None)
     for number, edge in enumerate(graph.edges):
         arrow = "-.->" if edge.tone else "-->"

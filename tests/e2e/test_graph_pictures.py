@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import shutil
 import subprocess
 from functools import partial
@@ -91,7 +92,7 @@ def pictures(page, graph):
     yield "graphviz"
     if shutil.which("dot"):
         drawn = subprocess.run(["dot", "-Tsvg"], input=graph.to_dot().encode(), capture_output=True, check=True)
-        message["forms"][0]["svg"] = drawn.stdout.decode()
+        message["forms"][0]["svg"] = re.sub("<title>.*</title>", "", drawn.stdout.decode())
         page.evaluate(_MOUNT, message)
         yield "dot"
     page.evaluate(_MERMAID, graph.to_mermaid())

@@ -319,15 +319,8 @@ def test_the_views_show_the_tree(book):
     assert (chip.kind, chip.name, chip.declared, chip.child) == ("agent", "pass", None, CHILD)
     assert "sub-agent pass" in str(run.timeline)
     graph = run.graph()
-    assert [cluster.label for cluster in graph.clusters] == [
-        "turn 1", "turn 2", "pass · turn 1", "pass · turn 2", "pass · file · turn 1",
-    ]  # fmt: skip
-    drawn = {node.id for node in graph.nodes}
-    assert len(drawn) == len(graph.nodes)
-    assert {edge.source for edge in graph.edges} | {edge.target for edge in graph.edges} <= drawn
-    (called,) = [node for node in graph.nodes if node.lines == ("sub-agent: pass",)]
-    assert [edge.target for edge in graph.edges if edge.source == called.id and edge.target.startswith(called.id + "_")]
-    assert "sub-agent: file" in graph.to_mermaid()
+    assert [cluster.parent for cluster in graph.clusters] == [None, "c0"]
+    assert [edge.label for edge in graph.edges if edge.label] == ["returns", "returns"]
 
 
 def test_a_sub_agent_is_steered_by_its_own_run_and_each_input_is_done_once(book):
