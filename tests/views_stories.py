@@ -30,10 +30,9 @@ from agentbook.journal.records import (
     ToolResult,
     Wait,
 )
-from agentbook.views import chat_display, timeline
+from agentbook.views import chat_display
 from agentbook.views.chat import build as chat
 from agentbook.views.run_facts import LiveExecution, RunFacts
-from agentbook.views.timeline import build
 
 FRONT_END = Path(__file__).parents[1] / "widgets" / "tests"
 
@@ -227,13 +226,11 @@ def quiet_turn_from(story: Story, iteration: int, start: int) -> None:
     story.commit()
 
 
-def for_the_front_end() -> dict[str, timeline.Message]:
+def for_the_front_end() -> dict[str, dict]:
     """Messages that the tests of `widgets/` run on."""
     crash = killed_in_the_unsafe_tool()
     facts = RunFacts(agent="billing", status="running", live=LiveExecution(crash.holder, 3, "model"), violations=0)
     return {
-        "crash": timeline.snapshot(build(crash.records, facts), "v"),
-        "attempts": timeline.snapshot(build(two_attempts().records), "v"),
         "chat": chat_display.snapshot(chat(crash.records, replace(facts, input="refund order 42")), (), "v"),
     }
 

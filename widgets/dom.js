@@ -16,13 +16,16 @@ export const bdi = (text) => make("bdi", {}, text);
 const INERT_TAGS = new Set(
   `a b bdi blockquote br code del details div em hr i img ins li ol p pre s small span strong summary table tbody td
   th thead tr ul annotation math mfrac mi mn mo mover mroot mrow mspace msqrt msub msubsup msup mtable mtd mtext mtr
-  munder munderover semantics`.split(/\s+/),
+  munder munderover semantics button rect svg`.split(/\s+/),
 );
 const INERT_ATTRIBUTES = new Map([
   ["class", /^((ab|agentbook)-[\w-]+ ?)+$/],
   ["href", /^(https?:|mailto:)/i],
   ["src", /^data:image\/(png|jpeg|gif|webp);base64,[A-Za-z0-9+/=]*$/],
-  ["tabindex", /^0$/],
+  ["tabindex", /^(0|-1)$/],
+  ["type", /^button$/],
+  ..."aria-current aria-hidden aria-label data-column data-position scope".split(" ").map((name) => [name, /^/]),
+  ..."height rx width x".split(" ").map((name) => [name, /^[\d.]+%?$/]),
   ..."accent alt colspan display linethickness open start stretchy title".split(" ").map((name) => [name, /^/]),
 ]);
 
@@ -64,18 +67,6 @@ export function confirming(label, act) {
 
 export const plural = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
 
-// Add a tooltip to the first use of each glossary term.
-export function explained(text, terms) {
-  const known = Object.keys(terms);
-  if (known.length === 0) return [text];
-  const said = new Set();
-  return text.split(new RegExp(`\\b((?:${known.join("|")})\\b|check(?=ed\\b))`)).map((part, at) => {
-    if (at % 2 === 0 || said.has(part)) return part;
-    said.add(part);
-    return make("abbr", { title: terms[part] }, part);
-  });
-}
-
 // An elapsed time such as " · 5 s", which updates while it is in the page. It is hidden from screen readers.
 export function counting(since) {
   const node = make("span", { class: "ab-counting", "aria-hidden": "true" });
@@ -87,12 +78,6 @@ export function counting(since) {
   };
   count();
   return node;
-}
-
-// The status of a run, from the head of its timeline or chat.
-export function statusBadge({ headline, tone, check, since }, { terms }) {
-  const said = ["● ", ...explained(headline, terms), check && ` · ${check}`, since && counting(since)];
-  return make("span", { class: `ab-state ab-tone-${tone}`, role: "status" }, ...said);
 }
 
 // A unique prefix for a view's request ids, by which it recognizes its own replies.

@@ -5,9 +5,9 @@ from __future__ import annotations
 import base64
 import hashlib
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
+from operator import countOf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -16,13 +16,12 @@ from pydantic_core import from_json, to_json
 
 from agentbook import codec, views
 from agentbook.book.outcome import RunInfo, info_of
-from agentbook.clock import Clock, SystemClock
 from agentbook.errors import JournalError, MissingExtra
 from agentbook.history.run_history import History, call_tree
 from agentbook.ids import FORMAT_VERSION, other_format
 from agentbook.journal.check import CheckReport, check, combined
 from agentbook.journal.payloads import filled_from, references
-from agentbook.journal.records import RECORD_KINDS, Commit, Record, decode, timestamp
+from agentbook.journal.records import RECORD_KINDS, Commit, Record, decode
 from agentbook.runs.children import children_in
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.usage import read_usage
@@ -34,7 +33,6 @@ if TYPE_CHECKING:
     from agentbook.views.chat_display import Chat
     from agentbook.views.chat_types import Ask, InputStatus
     from agentbook.views.costs import Costs
-    from agentbook.views.gantt import Gantt
     from agentbook.views.graph_formats import Direction, Graph
     from agentbook.views.run_facts import RunFacts
     from agentbook.views.timeline import Timeline
@@ -52,7 +50,7 @@ _VALUES = ("output", "error", "action", "reason")
 
 
 live_views: dict[str, Callable[[Any], object]] = {}
-"""The front end's live display functions for ``run`` and ``book``. Empty if only static views are available."""
+"""The front end's live display functions for ``run``, ``loaded`` and ``book``. Empty without a notebook."""
 
 
 class Whole(NamedTuple):
@@ -76,7 +74,6 @@ class Readable(ABC):
     """The views of a run, shared by `Run` and `LoadedRun`."""
 
     id: str
-    _clock: Clock = SystemClock()
 
     def __repr__(self) -> str:
         return f"<Run {self.id}>"
@@ -86,7 +83,10 @@ class Readable(ABC):
 
     @property
     def timeline(self) -> Timeline:
-        """The run's calls by turn and position, showing which holder executed or replayed each."""
+        """A table of the calls of the run and its sub-agents, showing which process executed or replayed each."""
+        return self._own_timeline().adopt(self._timeline_of)
+
+    def _own_timeline(self) -> Timeline:
         records = self.journal()
         return views.timeline.build(records, self._facts(records))
 
@@ -122,17 +122,7 @@ class Readable(ABC):
         Example:
             >>> print(run.graph(direction="LR").to_mermaid())  # doctest: +SKIP
         """
-        return views.graph.of_run(self.timeline, self._timeline_of, folded, direction)
-
-    def gantt(self) -> Gantt:
-        """Return a Gantt chart of the calls, waits and holders of the run and its sub-agents.
-
-        Example:
-            >>> print(run.gantt().text(times=False))  # doctest: +SKIP
-        """
-        timeline = self.timeline
-        now = timestamp(self._clock.now()) if timeline.head.status in ("running", "rolling_back") else None
-        return views.gantt.gantt(timeline, self._timeline_of, now=now)
+        return views.graph.of_run(self._own_timeline(), self._timeline_of, folded, direction)
 
     def costs(self) -> Costs:
         """Return the tokens, and the costs where known, that the models of the run and its sub-agents reported.
@@ -141,7 +131,7 @@ class Readable(ABC):
             >>> run.costs().total.output  # doctest: +SKIP
             1234
         """
-        return views.costs.costs(self.timeline, self._timeline_of)
+        return views.costs.costs(self.timeline)
 
     def frame(self, *, children: bool = False) -> pd.DataFrame:
         """Return the records as a pandas DataFrame with one row per record, indexed by `seq`.
@@ -160,14 +150,10 @@ class Readable(ABC):
         Example:
             >>> run.frame().groupby("name")["ms"].sum()  # doctest: +SKIP
         """
-        parts = [self.timeline]
-        for timeline in parts if children else ():  # the list grows during the loop
-            runs = dict.fromkeys(call.child for call in timeline.history.calls)
-            parts += filter(None, map(self._timeline_of, filter(None, runs)))
-        return frame(parts)
+        return frame(list(self.timeline.tree()) if children else [self._own_timeline()])
 
     def _timeline_of(self, run: str) -> Timeline | None:
-        return child.timeline if (child := self._child(run)) else None
+        return child._own_timeline() if (child := self._child(run)) else None
 
     @abstractmethod
     def _child(self, run: str) -> Readable | None:
@@ -201,6 +187,11 @@ class LoadedRun(Readable):
         self.snapshot, self._records, self._blobs = whole
         self.id = self.snapshot.run
         self.below: Mapping[str, LoadedRun] = below if below is not None else {}
+
+    def _ipython_display_(self) -> None:
+        if "loaded" not in live_views:
+            raise NotImplementedError  # IPython then asks for the static view
+        live_views["loaded"](self)
 
     @property
     def status(self) -> str:
@@ -341,12 +332,11 @@ def frame(timelines: Sequence[Timeline]) -> pd.DataFrame:
 
 
 def _rows(timeline: Timeline) -> Iterator[dict[str, object]]:
-    replayed = Counter((chip.seq, chip.column) for chip in timeline.chips() if chip.state == "replayed")
-    times = {seq: count for (seq, _), count in replayed.items()}  # a group has a column for each of its steps
     workers = {claim: record.worker for claim, record in timeline.history.claims.items()}
     numbers = {worker: number for number, worker in enumerate(dict.fromkeys(workers.values()), 1)}
     for event in timeline.history.events:
         record, worker = event.record, workers.get(event.claim)
+        call = event.call
         values = (getattr(record, field) for field in _VALUES if field in record.model_fields_set)
         yield {
             "seq": record.seq,
@@ -361,7 +351,7 @@ def _rows(timeline: Timeline) -> Iterator[dict[str, object]]:
             "declared": event.replay,
             "ms": event.ms,
             "tokens": int(tokens) if (tokens := read_usage(event.usage).tokens) is not None else None,
-            "replayed": times.get(record.seq, 0),
+            "replayed": countOf(call.origins.values(), "from the journal") if call and call.end is event else 0,
             "holder": worker and numbers[worker],
             "claim": event.claim,
             "worker": worker,

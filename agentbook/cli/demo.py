@@ -17,7 +17,7 @@ from agentbook.errors import ConfigError, UsageError
 from agentbook.jetstream.embedded import down
 from agentbook.settings import Settings
 from agentbook.views.html_page import page
-from agentbook.views.text import legend, render
+from agentbook.views.timeline_text import legend
 
 _DEFAULT_FAULT = "inside_tool:refund"
 
@@ -86,8 +86,8 @@ def _line(effect: Effect) -> str:
 
 def _print_outcome(outcome: Outcome) -> None:
     say_lines("\nThe timeline", "bold")
-    say_lines(render(outcome.timeline))
-    say_lines(legend(outcome.timeline), "dim")
+    say_lines(str(outcome.timeline))
+    say_lines(legend(str(outcome.timeline)), "dim")
     say_lines("\nCalls that actually started, counted in a file outside the journal", "bold")
     for effect in outcome.effects:
         say_lines(f"  {_line(effect)}")

@@ -50,7 +50,7 @@ from agentbook.journal.records import Commit, Pause, Record
 from agentbook.notices import one_message, printable
 from agentbook.runs import storage
 from agentbook.views.graph_formats import Direction, Format
-from agentbook.views.text import legend, render
+from agentbook.views.timeline_text import legend
 from agentbook.views.untrusted_text import prose, visible, whole
 from agentbook.views.words import FOR_CALLER, LEFT_TO_CALLER, still_waits
 
@@ -102,7 +102,7 @@ def runs(
 
 def show(
     run: Run,
-    full: Annotated[bool, typer.Option("--full", help="Do not truncate text or collapse turns.")] = False,
+    full: Annotated[bool, typer.Option("--full", help="Do not truncate text or leave out rows.")] = False,
     json: AsJson = False,
 ) -> None:
     """Show a run's timeline: its calls, replays and takeovers."""
@@ -111,13 +111,13 @@ def show(
         if json:
             as_json({"run": info, "timeline": timeline.to_json()})
         else:
-            shown = render(timeline, commands=True)
+            shown = timeline.to_text(commands=True)
             say_lines(shown)
             if full and (trace := _traceback(run)) is not None:
                 say_lines(one_message(prose(trace)))
             elif info.location:
                 say(f"raised at {visible(info.location, 200)}")
-            say_lines(legend(timeline), "dim")
+            say_lines(legend(shown), "dim")
             if "…" in shown and not full:
                 say(f"… marks truncated text: see `agentbook show {run.id} --full`", "dim")
 

@@ -12,7 +12,7 @@ from html import escape
 from agentbook.book import LoadedRun
 from agentbook.book.loop_thread import process_kind
 from agentbook.crashlab.faults import Fault, failpoints, place
-from agentbook.views import html, tables
+from agentbook.views import tables
 from agentbook.views.timeline import Timeline
 
 _COLUMNS = ("fault", "point", "run", "executed", "invariant")
@@ -91,7 +91,7 @@ class Exploration:
         table, below = tables.table(_COLUMNS, self._rows()), ""
         for first in self.counterexamples[:1]:
             table = f'<div class="ab-cause" style="margin-bottom:8px">{escape(_explanation(first))}</div>{table}'
-            below = html.render(first.timeline)
+            below = first.timeline.to_html()
         shown = tables.framed(self.name, self._headline() if self else "", table, "" if self else self._headline())
         return {"text/html": shown + below, "text/plain": str(self)}
 

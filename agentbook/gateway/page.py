@@ -40,7 +40,7 @@ from agentbook.live.presenters import (
 from agentbook.views import chat_display, widget_sources
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.html import stylesheet
-from agentbook.views.timeline import Message
+from agentbook.views.messages import Message
 from agentbook.views.untrusted_text import visible
 
 router = APIRouter(route_class=JsonRoute, include_in_schema=False)
@@ -74,7 +74,7 @@ class Watched(BaseModel):
 
 
 class ViewMessage(BaseModel, extra="allow"):
-    """A message from a view; see `views/chat_display.py` and `views/timeline.py`."""
+    """A message from a view; see `views/chat_display.py` and `views/timeline_slider.py`."""
 
     type: str
     id: str
@@ -182,7 +182,7 @@ def page() -> Response:
 def page_file(name: str) -> Response:
     """Return a front-end module or style sheet. ``views.css`` is the style shared with static views."""
     if name == "views.css":
-        return Response(stylesheet("chat", "graph"), media_type="text/css")
+        return Response(stylesheet("chat", "timeline", "graph"), media_type="text/css")
     for file in widget_sources.folder().iterdir():
         if file.name == name and file.suffix in _MEDIA_TYPES:
             return FileResponse(file, media_type=_MEDIA_TYPES[file.suffix])

@@ -14,7 +14,7 @@ from agentbook.durable.step_functions import in_thread
 from agentbook.errors import OperationRejected, UsageError
 from agentbook.runs import storage
 from agentbook.runs.pending import Waiting, waiting_in
-from agentbook.views.timeline import Message
+from agentbook.views.messages import Message
 
 _SAMPLES = 20
 

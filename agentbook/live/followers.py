@@ -15,9 +15,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
-from datetime import timedelta
 from functools import partial
-from itertools import takewhile
 from typing import cast
 
 from pydantic import JsonValue
@@ -35,20 +33,21 @@ from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import Stored
 from agentbook.jetstream.streams import JOURNAL, RUNS
 from agentbook.journal.payloads import filled_to_show, references
-from agentbook.journal.records import Record, decode, timestamp
+from agentbook.journal.records import Record, decode
+from agentbook.live.sub_agents import SubAgents
 from agentbook.runs import storage
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.views import chat_display
-from agentbook.views import timeline as views_timeline
 from agentbook.views.chat import Drafts, Transcript, chat_of
 from agentbook.views.chat_display import Chat
 from agentbook.views.chat_types import Ask, Draft, InputStatus
 from agentbook.views.costs import tokens
 from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
+from agentbook.views.messages import Message as ViewMessage
+from agentbook.views.messages import to_json
 from agentbook.views.run_facts import RunFacts
-from agentbook.views.timeline import Message as ViewMessage
+from agentbook.views.run_head import Head
 from agentbook.views.timeline import Timeline, TimelineBuilder
-from agentbook.views.timeline_types import Head
 from agentbook.views.untrusted_text import visible
 
 log = logging.getLogger(__name__)
@@ -66,7 +65,6 @@ _AT_WORK = ("running", "rolling_back")
 
 Changed = Callable[[list[ViewMessage]], None]
 
-_JUST_NOW = timedelta(seconds=5)
 
 FLUSH_SECONDS = 0.05
 """The interval between two messages with streamed text. The first one is sent immediately."""
@@ -415,33 +413,32 @@ class LiveView(ABC):
 
 
 class LiveTimeline(LiveView):
-    """The live timeline of a run."""
+    """The live timeline of a run and its sub-agents. Its listeners get the status line whenever anything changes."""
 
     def __init__(self, live: LiveRun) -> None:
         super().__init__(live)
-        self.timeline = Timeline(Head(live.run, None, "unknown", "unknown", ""), ())
+        self.timeline = Timeline(Head(live.run, None, "unknown", "unknown", ""), History(), RunFacts(run=live.run))
+        self._sub_agents = SubAgents(live.book)
+        self._state: object = None
 
-    async def snapshot(self) -> Timeline:
-        """Return the current timeline. The first call reads the journal."""
+    async def children(self) -> dict[str, Timeline]:
+        """Return the timelines of the sub-agents at every depth, by run id."""
         await self.ready()
-        return self.timeline
+        return {run: child for part in self.timeline.tree() for run, child in part.children.items()}
 
-    def fresh(self) -> int | None:
-        """Return the sequence of the oldest record written in the last few seconds, or None if there is none."""
-        since = timestamp(self.live.book.connection.clock.now() - _JUST_NOW)
-        recent = takewhile(lambda record: record.at >= since, reversed(self.live.records.values()))
-        return min((record.seq for record in recent), default=None)
+    async def reload(self, run: RunSnapshot) -> None:
+        await self._sub_agents.read(self.live.history, run.status)
 
     def troubled(self) -> list[ViewMessage]:
-        return self.rebuild(self.timeline)
+        return []  # the card's header reports it
 
     def rebuild(self, timeline: Timeline) -> list[ViewMessage]:
-        if trouble := self.live.trouble:
-            head = replace(timeline.head, headline=trouble, tone="bad", since=None)
-            timeline = replace(timeline, head=head)
-        changed = views_timeline.changes(self.timeline, timeline) if self._listeners else []
-        self.timeline = timeline
-        return changed
+        self.timeline = timeline.adopt(partial(self._sub_agents.timeline, no_holder=timeline.facts.no_holder))
+        state = [(part.head, part.facts.refused) for part in timeline.tree()]  # a head counts its records
+        if state == self._state:
+            return []
+        self._state = state
+        return [{"type": "head", "head": to_json(timeline.head)}]
 
 
 class LiveChat(LiveView):

@@ -21,8 +21,7 @@ from agentbook.models.messages import Image
 from agentbook.models.plain_values import as_json, of_stored, without_images
 from agentbook.runs import storage
 from agentbook.views import forms
-from agentbook.views.timeline import Message
-from agentbook.views.timeline_types import to_json
+from agentbook.views.messages import Message, to_json
 
 _TYPED = "Your code receives this value as a Python object, which text cannot replace. To change it, use run.fork(…)."
 _TOO_LARGE = "This value is too large to edit here. To change it, use run.fork(…)."

@@ -15,7 +15,7 @@ from typing import Protocol
 from agentbook.errors import JournalError
 from agentbook.live.followers import LiveTimeline, report
 from agentbook.views.graph import forms_of
-from agentbook.views.timeline import Message
+from agentbook.views.messages import Message
 
 _CALM_SECONDS = 0.4
 

@@ -17,14 +17,12 @@ from agentbook.book.base import BookBase
 from agentbook.errors import JournalUnavailable
 from agentbook.live.followers import LiveChat, LiveRun, LiveRuns, LiveTimeline, LiveView
 from agentbook.live.graph_presenter import GraphPresenter
+from agentbook.live.timeline_presenter import TimelinePresenter
 from agentbook.views import chat_display, dashboard
-from agentbook.views import timeline as views_timeline
 from agentbook.views.call_panel import Panel
 from agentbook.views.card import Frame
-from agentbook.views.chat import call_in
 from agentbook.views.dashboard import Dashboard, RunQuery
-from agentbook.views.timeline import Message
-from agentbook.views.timeline_types import to_json
+from agentbook.views.messages import Message, to_json
 
 log = logging.getLogger(__name__)
 
@@ -35,28 +33,6 @@ _MOST = 1000
 Send = Callable[[Message], None]
 
 
-class Selection:
-    """The selected record of a run, shared by its views. `seq` is None if nothing is selected."""
-
-    def __init__(self) -> None:
-        self.seq: int | None = None
-        self._listeners: dict[int, Callable[[int], None]] = {}
-
-    def listen(self, key: int, on_select: Callable[[int], None]) -> None:
-        self._listeners[key] = on_select
-
-    def forget(self, key: int) -> None:
-        self._listeners.pop(key, None)
-
-    def choose(self, seq: int, by: int) -> None:
-        """Select a record, and notify every view except `by`. Reselecting is ignored, or views would loop forever."""
-        if seq != self.seq:
-            self.seq = seq
-            for key, on_select in list(self._listeners.items()):
-                if key != by:
-                    on_select(seq)
-
-
 class RunViews:
     """The live views of one run. A view does no work until it is displayed."""
 
@@ -64,7 +40,6 @@ class RunViews:
         self.live = LiveRun(book, run)
         self.timeline = LiveTimeline(self.live)
         self.chat = LiveChat(self.live)
-        self.selection = Selection()
 
     def close(self) -> None:
         self.live.close()
@@ -84,39 +59,6 @@ async def read_now(*views: LiveView) -> None:
         raise JournalUnavailable(f"Cannot show run {live.run} yet: the server is not responding.") from None
 
 
-class TimelinePresenter:
-    """The server side of the timeline view (`timeline.js`)."""
-
-    def __init__(self, send: Send, live: LiveTimeline, selection: Selection) -> None:
-        self._send = send
-        self._live = live
-        self._selection = selection
-
-    async def answer(self, message: Mapping[str, object]) -> None:
-        live, request = self._live, str(message.get("id"))
-        if message.get("type") == "snapshot":
-            timeline = await live.snapshot()
-            opening = await asyncio.to_thread(views_timeline.snapshot, timeline, request, live.fresh())
-            live.listen(id(self), self._send_all)
-            self._selection.listen(id(self), lambda seq: self._send({"type": "select", "seq": seq}))
-            self._send_all([opening, *views_timeline.changes(timeline, live.timeline)])
-        elif message.get("type") == "record":
-            seq = message.get("seq")
-            if isinstance(seq, int) and (record := live.live.records.get(seq)):
-                self._send(views_timeline.record(record, request, call_in(live.live.history.events_at(seq))))
-                self._selection.choose(seq, id(self))
-            else:
-                self._send(views_timeline.error(request, f"Record {seq} is not in this run's journal."))
-
-    def close(self) -> None:
-        self._live.forget(id(self))
-        self._selection.forget(id(self))
-
-    def _send_all(self, changes: list[Message]) -> None:
-        for change in changes:
-            self._send(change)
-
-
 class CardPresenter:
     """The server side of the card (`card.js`). It presents the chat, and passes on the messages of the other tabs.
 
@@ -129,9 +71,7 @@ class CardPresenter:
         self._chat = views.chat
         self._frame = frame or (lambda: views.chat.chat.frame)
         self._tabs = {
-            "timeline": TimelinePresenter(
-                lambda message: send({**message, "part": "timeline"}), views.timeline, views.selection
-            ),
+            "timeline": TimelinePresenter(lambda message: send({**message, "part": "timeline"}), views),
             "graph": GraphPresenter(lambda message: send({**message, "part": "graph"}), views),
         }
 

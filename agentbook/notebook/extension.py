@@ -9,6 +9,7 @@ from agentbook.book import book, run
 from agentbook.book.export import live_views
 from agentbook.errors import StepMismatch
 from agentbook.notebook.completion import register_completer, unregister_completer
+from agentbook.notebook.loaded_run import LoadedRunWidget
 from agentbook.notebook.magic_lines import await_magics, keep_question_marks
 from agentbook.notebook.magics import MAGICS
 from agentbook.notebook.tool_output import capture, release
@@ -31,6 +32,7 @@ def load(shell: InteractiveShell) -> None:
     shell.events.register("pre_run_cell", _before_cell)
     shell.events.register("post_run_cell", _after_cell)
     live_views.update(run=lambda handle: RunCard(handle).show(), book=show_book)
+    live_views["loaded"] = lambda loaded: LoadedRunWidget(loaded).show()
     capture(shell)
 
 

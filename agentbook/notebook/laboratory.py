@@ -28,7 +28,7 @@ from agentbook.runs import storage
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views.crash_laboratory import Experiment, Process
 from agentbook.views.dashboard import line_of
-from agentbook.views.timeline import Message
+from agentbook.views.messages import Message
 
 _START_SECONDS = 30.0
 _WOKEN_SECONDS = 10.0

@@ -562,11 +562,6 @@ class ViewMagics(AgentbookMagics):
             return self.agent_of(text)
 
     @magic("[RUN] [-o NAME]")
-    def gantt(self, args: Namespace) -> object:
-        """Show a Gantt chart of a run's calls: ``%gantt [RUN] [-o NAME]``, ``run.gantt()``."""
-        return self.assign(self.handle(args.run).gantt(), args.o)
-
-    @magic("[RUN] [-o NAME]")
     def costs(self, args: Namespace) -> object:
         """Show the tokens and costs that the models reported: ``%costs [RUN] [-o NAME]``, ``run.costs()``.
 

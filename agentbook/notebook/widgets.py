@@ -23,6 +23,7 @@ from IPython.display import display
 from agentbook.book import Book, Run
 from agentbook.book.base import BookBase
 from agentbook.book.book import WaitingList
+from agentbook.book.export import LoadedRun
 from agentbook.errors import RunNotFound, UsageError
 from agentbook.experiments.compare import compare_named
 from agentbook.journal.records import timestamp
@@ -36,8 +37,7 @@ from agentbook.live.presenters import (
     RunViews,
     read_now,
 )
-from agentbook.views import chat_display, html
-from agentbook.views import timeline as views_timeline
+from agentbook.views import chat_display, messages
 from agentbook.views.card import Found, Frame, TabName, for_execution
 from agentbook.views.cell_changes import CellFacts
 from agentbook.views.dashboard import RunQuery
@@ -69,12 +69,15 @@ class LiveWidget(anywidget.AnyWidget):
     _css = traitlets.Unicode().tag(sync=True)
     _presenter: Any
 
-    def __init__(self, handle: Run | Book, name: str, style: Sequence[str] = (), beside: Sequence[str] = ()) -> None:
+    def __init__(
+        self, handle: Run | LoadedRun | Book, name: str, style: Sequence[str] = (), beside: Sequence[str] = ()
+    ) -> None:
         css = stylesheet(*style) + "".join(map(module, dict.fromkeys(["shell.css", *beside, f"{name}.css"])))
         key = uuid.uuid4().hex  # also the model's id, by which `reconnect` in shell.js finds the model
         super().__init__(_esm=module(f"{name}.js"), _css=css, run=handle.id, key=key, model_id=key)
         self._handle = handle
-        self._service = handle.service if isinstance(handle, Book) else handle.book.service
+        if not isinstance(handle, LoadedRun):
+            self._service = handle.service if isinstance(handle, Book) else handle.book.service
         self._cell = copy_context()
         self.on_msg(self._on_message)
 
@@ -113,7 +116,7 @@ class LiveWidget(anywidget.AnyWidget):
     def _failed(self, message: dict[str, object], done) -> None:
         if not done.cancelled() and (error := done.exception()) is not None:
             part = {"part": message["part"]} if "part" in message else {}
-            self.send({**views_timeline.error(str(message.get("id")), f"{type(error).__name__}: {error}"), **part})
+            self.send({**messages.error(str(message.get("id")), f"{type(error).__name__}: {error}"), **part})
 
 
 class CardWidget(LiveWidget):
@@ -123,7 +126,9 @@ class CardWidget(LiveWidget):
     """
 
     def __init__(self, card: RunCard, name: str = "card") -> None:
-        super().__init__(card.run, name, ["chat", "comparison", "graph"], ["timeline.css", "chat.css", "card.css"])
+        super().__init__(
+            card.run, name, ["chat", "comparison", "graph", "timeline"], ["timeline.css", "chat.css", "card.css"]
+        )
         self._present(card, card.facts())
         self._made = timestamp(card.run.book.connection.clock.now())
         self._displayed = False
@@ -145,7 +150,7 @@ class CardWidget(LiveWidget):
     def _static(self) -> dict[str, object]:
         chat, timeline = replace(self._views.chat.chat, frame=self._frame()), self._views.timeline.timeline
         text = f"{chat}\n\n{timeline}" if chat.frame.tab == "timeline" or chat.frame.eventful else str(chat)
-        tabs = {"timeline": html.render(timeline, head=False)}
+        tabs = {"timeline": timeline.to_html(head=False)}
         return {"text/html": chat_display.render_html(chat, tabs), "text/plain": text}
 
     def _frame(self) -> Frame:

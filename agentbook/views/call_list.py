@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, overload
 
 from agentbook.errors import MissingExtra, UsageError
 from agentbook.history.calls import Call
 from agentbook.usage import read_usage
-from agentbook.views import tables, words
+from agentbook.views import html, timeline_html, timeline_text, words
+from agentbook.views.timeline_table import of_calls
 from agentbook.views.untrusted_text import visible
 
 if TYPE_CHECKING:
     import pandas as pd
 
-_HEADINGS = ("#", "kind", "call", "status", "took", "tokens", "result")
-_EDGE = 50
-"""The number of calls shown at each end of a long list."""
 
 _ATTRIBUTES = (
     "number", "run", "iteration", "attempt", "kind", "name", "key", "replay", "status", "input", "output", "at", "ms",
@@ -53,10 +51,10 @@ class CallList(Sequence[Call]):
 
     def __repr__(self) -> str:
         title = f"{visible(self._run)} · {words.plural(len(self), 'call')}"
-        return f"{title}\n{tables.text(_HEADINGS, list(self._rows()))}" if self else title
+        return f"{title}\n{timeline_text.render(of_calls(self._calls))}" if self else title
 
     def _repr_html_(self) -> str:
-        return tables.html(visible(self._run), words.plural(len(self), "call"), _HEADINGS, list(self._rows()))
+        return html.figure(f"Calls of {visible(self._run)}", timeline_html.render(of_calls(self._calls)), "timeline")
 
     def find(self, which: int | str) -> Call:
         """Return the one call with this number, key, step name or name.
@@ -94,32 +92,3 @@ class CallList(Sequence[Call]):
         integers = dict.fromkeys(("number", "iteration", "attempt"), "int64")
         types = {**integers, "parent": "Int64", "tokens": "Float64", "cost": "float64", "ms": "float64"}
         return table.astype({**types, "at": "datetime64[ms, UTC]"}).set_index("number")
-
-    def _rows(self) -> Iterator[Sequence[str]]:
-        yield from map(_cells, self._calls[:_EDGE])
-        if len(self) > 2 * _EDGE:
-            yield "…", "", f"{len(self) - 2 * _EDGE:,} more", "", "", "", ""
-        yield from map(_cells, self._calls[_EDGE:][-_EDGE:])
-
-
-def _cells(call: Call) -> Sequence[str]:
-    name = words.call(call.name, call.input) if call.kind == "tool" else visible(call.name)
-    name = words.brief(call.input) if call.kind == "question" else name
-    name = f"↳ {name} in #{call.parent.number}" if call.parent else name
-    took, tokens = "" if call.ms is None else words.duration(call.ms), read_usage(call.usage).tokens
-    status = words.joined(call.status, words.source(call))
-    return str(call.number), call.kind, name, status, took, f"{tokens:,.0f}" if tokens else "", _result(call)
-
-
-def _result(call: Call) -> str:
-    if call.error is not None:
-        return words.in_short(call.error)
-    match call.output if call.kind == "model" else None:
-        case {"tool_calls": [_, *_] as requested}:
-            return "calls " + words.counted(
-                visible(str(each.get("name"))) for each in requested if isinstance(each, dict)
-            )
-        case {"text": str() as text}:
-            return words.brief(text)
-        case _:
-            return "" if call.output is None else words.brief(call.output)

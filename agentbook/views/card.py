@@ -19,8 +19,6 @@ Found = Literal["new", "taken_up", "finished", "purged"]
 
 TabName = Literal["chat", "timeline", "graph"]
 
-CALLS = ("model", "tool", "agent", "step")
-
 
 @dataclass(frozen=True, slots=True)
 class Frame:

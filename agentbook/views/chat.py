@@ -163,17 +163,6 @@ def _box(facts: RunFacts, asks: Sequence[Ask]) -> Box:
     return Box("steer", "Steer the agent while it works…")
 
 
-def call_in(events: Sequence[Event]) -> list[tuple[str, str]]:
-    """Return the labelled input and outcome of the call that a journal record belongs to, given the record's events."""
-    if len(events) > 1:
-        return [(f"Result of {visible(event.name)}", _outcome(event)) for event in events]
-    event = events[0]
-    if event.resolution or event.kind == "emitted" or event.of not in ("model", "tool", "step"):
-        return []
-    arguments = [("Arguments", details((event.start or event).value))] if event.of == "tool" else []
-    return [*arguments, ("Result", _outcome(event))] if event.is_outcome else arguments
-
-
 def details(value: JsonValue) -> str:
     return written(value, _DETAILS)
 

@@ -45,9 +45,9 @@ from agentbook.views.card import Frame
 from agentbook.views.cell_changes import CellFacts
 from agentbook.views.chat_types import YOU, Ask, Box, Draft, Entry, InputStatus
 from agentbook.views.html import SCOPE, stylesheet
+from agentbook.views.messages import Message, kept, to_json
+from agentbook.views.run_head import Head
 from agentbook.views.tables import approval
-from agentbook.views.timeline import Message
-from agentbook.views.timeline_types import Head, kept, to_json
 from agentbook.views.untrusted_text import clipped, visible
 from agentbook.views.words import plural
 

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain, compress
+from itertools import compress
+from operator import countOf
 
-from agentbook.history.calls import Event
+from agentbook.history.calls import Call, Event
+from agentbook.history.run_history import History
 from agentbook.journal.records import Record, usage_in
 from agentbook.usage import read_usage
 from agentbook.views import tables
-from agentbook.views.card import CALLS
-from agentbook.views.timeline import Child, Timeline
-from agentbook.views.timeline_types import Block
+from agentbook.views.timeline import Timeline
 from agentbook.views.untrusted_text import visible
 from agentbook.views.words import plural
 
@@ -31,8 +32,8 @@ class RequestCosts:
         output: tokens received.
         cost: the price, in the provider's currency.
         other: any other reported amounts, by name.
-        interrupted: the number of further requests that failed, or may have been in flight when a process died.
-            They report no usage, but the provider may bill them.
+        interrupted: the number of further requests that failed, were stopped, or may have been in flight when a
+            process died. They report no usage, but the provider may bill them.
     """
 
     name: str
@@ -62,7 +63,7 @@ class Costs:
     """The usage of a run and its sub-agents. Displays as a table in a notebook, and as text with ``print``.
 
     Attributes:
-        by_turn: the usage of each turn, or of each request if the requests are steps, including those of sub-agents.
+        by_turn: the usage of each turn, or of each request in a workflow, including those of sub-agents.
         by_run: the usage of each run. `book.costs()` fills this instead of `by_turn`.
 
     Example:
@@ -107,9 +108,9 @@ class Costs:
         return [*compress(headings, shown), *total.other], list(map(cells, rows))
 
 
-def costs(timeline: Timeline, child: Child = lambda _: None) -> Costs:
-    """Return the costs of a run and its sub-agents. `child` looks up a sub-agent by its run id."""
-    entries = list(_entries(timeline, child, ""))
+def costs(timeline: Timeline) -> Costs:
+    """Return the costs of a run and its sub-agents."""
+    entries = list(_entries(timeline, ""))
     models = _by_name(replace(spent, name=model) for model, _, spent in entries)
     turns = _by_name(replace(spent, name=turn) for _, turn, spent in entries)
     return Costs(timeline.head.run, sum(models, RequestCosts("total")), models, turns)
@@ -129,40 +130,45 @@ def summed(runs: Sequence[tuple[str, Costs]]) -> Costs:
     return Costs(plural(len(runs), "run"), sum(by_run, RequestCosts("total")), models, (), by_run)
 
 
-def _entries(timeline: Timeline, child: Child, under: str) -> Iterator[tuple[str, str, RequestCosts]]:
-    history, failed = timeline.history, dict[tuple[int, int], list[str]]()
-    for event in history.events:
-        if event.of == "model" and event.kind == "failed" and not _is_reply(event):
-            failed.setdefault(event.turn, []).append(visible(event.name))
-    for block in timeline.blocks:
-        title = f"{under}{block.title}"
-        chips = [chip for row in block.rows for chip in row.chips]
-        replies = [(chip, event) for chip in chips if (event := history.event_at(chip.seq)) and _is_reply(event)]
-        steps = sorted({event.seq for _, event in replies if event.call and event.call.step})
-        numbers = {seq: f" · request {n}" for n, seq in enumerate(steps, 1) if len(steps) > 1}
-        for chip, event in replies:
-            if chip.state != "next":
-                is_free = chip.state == "replayed" or (event.call and event.call.source)
-                spent = RequestCosts("", replayed=1) if is_free else _reported(event)
-                yield visible(event.name), title + numbers.get(event.seq, ""), spent
-        for model in (*failed.get((block.iteration, block.attempt), ()), *_in_flight(block)):
-            yield model, title, RequestCosts("", interrupted=1)
-        for run, name in {chip.child: chip.name for chip in chips if chip.child}.items():
-            if (below := child(run)) is not None:
-                yield from _entries(below, child, f"{title} · {name} · ")
+def _entries(timeline: Timeline, under: str) -> Iterator[tuple[str, str, RequestCosts]]:
+    in_flight = Counter(_in_flight(timeline.history))
+    children = dict(timeline.children)
+    for call in timeline.history.calls:
+        title = f"{under}turn {call.turn}"
+        if call.child in children:
+            yield from _entries(children.pop(call.child), f"{title} · {visible(call.name)} · ")
+        if call.kind != "model":
+            continue
+        if call.step is not None and not call.own_position.startswith(f"{call.turn}."):
+            title = under + visible(call.own_position)
+        for event in call.events:
+            if _is_reply(event):
+                yield visible(event.name), title, RequestCosts("", replayed=1) if call.source else _reported(event)
+            elif event.kind in ("failed", "stopped"):
+                yield visible(event.name), title, RequestCosts("", interrupted=1)
+        replays = countOf(call.origins.values(), "from the journal")
+        yield visible(call.name), title, RequestCosts("", replayed=replays, interrupted=in_flight[call])
 
 
-def _in_flight(block: Block) -> Iterator[str]:
-    """Yield the model of each request in a turn that may have been in flight when its holder vanished.
+def _in_flight(history: History) -> Iterator[Call]:
+    """Yield each call that may have been in flight, without a record, when its process was lost.
 
-    A request writes no intent, so the evidence is that the successor's first call is a request.
+    A request writes no intent, so the evidence is that it is the first call of the successor.
     """
-    calls = [[chip for chip in row.executed if chip.kind in CALLS] for row in block.rows]
-    for at, row in enumerate(block.rows):
-        first = next(chain(*calls[at:]), None)
-        in_call = at > 0 and any(chip.state == "unknown" for chip in block.rows[at - 1].chips)
-        if row.takeover and not in_call and first and first.kind == "model":
-            yield first.name
+    is_held = False
+    losses = 0
+    for event in history.events:
+        if event.hidden:
+            continue
+        if event.record.kind == "claim":
+            losses += is_held
+            is_held = True
+        elif event.record.kind in ("commit", "pause", "stopped"):
+            is_held = False
+            losses = 0
+        elif event.call is not None and event.of != "input":
+            yield from [event.call] * losses
+            losses = 0
 
 
 def _is_reply(event: Event) -> bool:

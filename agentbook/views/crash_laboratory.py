@@ -7,10 +7,9 @@ from html import escape
 
 from pydantic import JsonValue
 
-from agentbook.views import html
 from agentbook.views.html import SCOPE, stylesheet
+from agentbook.views.messages import to_json
 from agentbook.views.timeline import Timeline
-from agentbook.views.timeline_types import to_json
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,13 +52,13 @@ class Experiment:
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
         processes = "".join(
             f'<div class="ab-process ab-is-{process.state}"><b>{escape(process.name)}</b>'
-            f"{html.explained(process.description)}</div>"
+            f"{escape(process.description)}</div>"
             for process in (self.first, self.second)
             if process is not None
         )
-        head = f'<div class="ab-head"><b>crash laboratory</b><span>{html.explained(self.headline)}</span></div>'
+        head = f'<div class="ab-head"><b>crash laboratory</b><span>{escape(self.headline)}</span></div>'
         shown = head + (f'<div class="ab-pair">{processes}</div>' if processes else "")
         shown += f'<div class="ab-verdict">{escape(self.verdict)}</div>' if self.verdict else ""
         style = f"<style>{stylesheet('crashlab', of=shown)}</style>"
-        below = html.render(self.timeline) if self.timeline is not None else ""
+        below = self.timeline.to_html() if self.timeline is not None else ""
         return {"text/html": f'<div class="{SCOPE}">{style}{shown}</div>{below}', "text/plain": str(self)}

@@ -31,7 +31,7 @@ from pydantic_core import to_jsonable_python
 from agentbook.runs.snapshots import TERMINAL, RunSnapshot
 from agentbook.views import tables, words
 from agentbook.views.chat_types import Ask
-from agentbook.views.timeline import Message
+from agentbook.views.messages import Message
 from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.words import Tone, instant, left_to_check, plural, waiting
 

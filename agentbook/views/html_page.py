@@ -32,7 +32,7 @@ def page(
         f"<h1>{escape(title)}</h1>",
         *(f"<p>{escape(text)}</p>" for text in paragraphs),
         f"<h2>Guarantees</h2><ul>{held}</ul>" if claims else "",
-        f"<h2>Timeline</h2>{html.render(timeline, fold=False)}",
+        f"<h2>Timeline</h2>{timeline.to_html()}",
         f"<h2>Graph</h2>{html.figure('Graph', graph.to_html(), 'graph')}",
         f"<h2>Counted outside the journal</h2><pre>{escape(chr(10).join(ledger))}</pre>" if ledger else "",
     ]

@@ -102,7 +102,7 @@ def test_an_unsafe_model_step_is_one_call_with_the_usage_of_its_reply():
     story.add(StepValue(name="draft", value="hi", role=role.model_copy(update={"usage": {"input_tokens": 3}})))
     story.commit("complete")
     timeline = build(story.records)
-    assert [(chip.kind, chip.state) for chip in timeline.blocks[0].rows[0].chips] == [("model", "ran")]
+    assert [(row.label, row.cells[1].text) for row in timeline.rows()] == [("model", "● ran")]
     assert costs(timeline).total.input == 3
 
 

@@ -73,7 +73,7 @@ def test_requests_of_a_sub_agent_are_counted_under_its_name():
     parent.records[-1] = parent.records[-1].model_copy(update={"child": "child"})
     child.claim("kernel 1", "bbbb")
     child.model(0)
-    found = costs(build(parent.records), {"child": build(child.records)}.get)
+    found = costs(build(parent.records).adopt({"child": build(child.records)}.get))
     assert found.total.requests == 2
     assert [each.name for each in found.by_turn] == ["turn 1", "turn 1 · file · turn 1"]
 

@@ -10,7 +10,7 @@ from agentbook.history.run_history import History
 from agentbook.journal.fold import fold
 from agentbook.journal.records import Resolution, StepAttempt, StepValue, ToolIntent
 from agentbook.journal.unknown_outcomes import may_have_happened_in
-from agentbook.views import chat, chat_display, html, text
+from agentbook.views import chat, chat_display
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline import build
 from agentbook.views.words import calls_to_check
@@ -27,9 +27,9 @@ def completed() -> Story:
 def test_every_view_of_a_completed_run_lists_unknown_outcomes() -> None:
     records = completed().records
     timeline, talk = build(records), chat.build(records, RunFacts(status="completed"))
-    for shown in (text.render(timeline), chat_display.render_text(talk)):
+    for shown in (str(timeline), chat_display.render_text(talk)):
         assert shown.splitlines()[0].endswith("finished · check whether refund went through")
-    for shown in (html.render(timeline), chat_display.render_html(talk)):
+    for shown in (timeline.to_html(), chat_display.render_html(talk)):
         assert '<span class="ab-state ab-tone-you">● finished · check whether refund went through' in shown
 
 

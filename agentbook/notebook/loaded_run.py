@@ -1,0 +1,46 @@
+# pyright: basic
+"""The widget of a run that `agentbook.load` has read. It has no book, so it answers on the kernel's thread."""
+
+from __future__ import annotations
+
+import traitlets
+
+from agentbook.book.export import LoadedRun
+from agentbook.live.timeline_presenter import TableRequest
+from agentbook.notebook.widgets import LiveWidget
+from agentbook.views import chat_display, html, messages
+from agentbook.views.call_panel import Panel
+from agentbook.views.timeline_slider import Past, present
+
+
+class LoadedRunWidget(LiveWidget):
+    """The timeline of an exported run, with its slider and the panels of its calls."""
+
+    heading = traitlets.Unicode().tag(sync=True)
+
+    def __init__(self, run: LoadedRun) -> None:
+        super().__init__(run, "loaded_run", ["chat", "timeline"], ["timeline.css", "chat.css", "card.css"])
+        self._loaded = run
+        self._timeline = run.timeline
+        self.heading = html.heading(self._timeline.head)
+
+    def show(self) -> None:
+        self.display(self._timeline._repr_mimebundle_())
+
+    def _on_message(self, _: object, message: dict[str, object], __: object) -> None:
+        request = str(message.get("id"))
+        try:
+            reply = self._reply(message, request)
+        except Exception as error:  # noqa: BLE001 - the view shows it
+            reply = messages.error(request, f"{type(error).__name__}: {error}")
+        self.send({**reply, "id": request})
+
+    def _reply(self, message: dict[str, object], request: str) -> messages.Message:
+        if message.get("type") == "panel":
+            calls = self._loaded.calls()
+            call = calls.find(str(message.get("position")))
+            return chat_display.panel(Panel(call, [each for each in calls if each.run == call.run]), request)
+        wanted = TableRequest.model_validate(message)
+        if wanted.record is None:
+            return present(self._timeline, wanted.page)
+        return Past(self._timeline).at(wanted.record, wanted.page)

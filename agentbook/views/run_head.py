@@ -1,0 +1,204 @@
+"""The status line of a run, which all its views share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+
+from agentbook.history.calls import Call, Event
+from agentbook.history.run_history import History
+from agentbook.journal.records import Claim, Commit, Pause, Stopped
+from agentbook.models.messages import FINAL_ANSWER
+from agentbook.notices import what_happened
+from agentbook.usage import Spent, spent_by
+from agentbook.views import words
+from agentbook.views.run_facts import RunFacts
+from agentbook.views.untrusted_text import sentence, visible
+from agentbook.views.words import Tone, plural
+
+AT_WORK = ("running", "rolling_back")
+
+_AFTER_COMMIT = {"continue": "running", "complete": "completed", "abort": "aborted", "fail": "failed"}
+_NOT_JOURNALED = "not journaled: a crash repeats the whole turn"
+
+
+@dataclass(frozen=True, slots=True)
+class Head:
+    """The status line of a run.
+
+    Attributes:
+        headline: the status in words, with what is running or awaited.
+        detail: the totals: ``3 turns · 2 tools · 11 ms``.
+        check: a warning about skipped steps and, once the run has answered, about calls whose outcome is unknown.
+        since: when the current activity started (RFC 3339); None unless the run is running.
+        journal: the number of records.
+        spent: the tokens and cost of the run's own model requests, if any were reported.
+    """
+
+    run: str
+    agent: str | None
+    status: str
+    headline: str
+    detail: str
+    check: str | None = None
+    tone: Tone = "quiet"
+    since: str | None = None
+    journal: str = ""
+    spent: str | None = None
+    title: str = ""
+
+
+class HeadBuilder:
+    """Builds the status line of a growing history, and reads each event only once."""
+
+    def __init__(self, history: History) -> None:
+        self._history = history
+        self._read = 0
+        self._turns = 0
+        self._tools: set[str] = set()  # by key, which a call that ran again keeps
+        self._skipped: dict[str, str | None] = {}
+        self._open: dict[Call, Event] = {}
+        self._spent = Spent()
+        self._worked_ms = 0.0
+        self._last_write: dict[str, datetime] = {}
+        self._ending: Commit | Pause | Stopped | None = None
+
+    def build(self, facts: RunFacts) -> Head:
+        """Return the status line for the records so far."""
+        history = self._history
+        events = history.events
+        for event in events[self._read :]:
+            self._add(event)
+        self._read = len(events)
+        status = facts.status or self._status()
+        is_held = bool(history.claims) and self._ending is None and status in AT_WORK
+        is_deserted = is_held and (facts.no_holder or facts.silent)
+        label = words.status(status, facts.step.wait)
+        # A cell keeps its claim while it waits for an answer.
+        if facts.in_cell and is_held and not facts.no_holder and self._only_asks():
+            label = words.NEEDS_ANSWER
+        since = None
+        if label == "running" and events and not is_deserted:
+            since = min((start.at for start in self._running()), default=events[-1].at)
+        agent = facts.agent
+        if facts.in_cell and history.agents:
+            agent = ", ".join(dict.fromkeys(name for _, name in history.agents))
+        check = self._check(status, label, facts)
+        tokens = f"{self._spent.tokens:,.0f}" if self._spent.tokens else ""
+        return Head(
+            run=visible(facts.run or (events[0].record.run if events else ""), 600),
+            agent=agent and visible(agent),
+            status=status,
+            headline=self._activity(label, facts) if is_held else self._reason(status, label, facts),
+            detail=self._detail(label, facts),
+            check=check,
+            tone="you" if is_deserted or check else words.TONES.get(label, "quiet"),
+            since=since,
+            journal=plural(len(history.records), "record") if events or not facts.step.unjournaled else _NOT_JOURNALED,
+            spent=words.spent(tokens, self._spent.cost) or None,
+            title=facts.title and visible(facts.title, 600),
+        )
+
+    def _add(self, event: Event) -> None:
+        record = event.record
+        if event.usage:
+            self._spent += spent_by(event.usage)
+        self._add_time(event)
+        if isinstance(record, Commit | Pause | Stopped):
+            self._ending = record
+        elif isinstance(record, Claim):
+            self._ending = None
+            self._turns = max(self._turns, record.iteration + 1)
+            self._open = {call: start for call, start in self._open.items() if start.turn == event.turn}
+        call = event.call
+        if call is None or event.hidden:
+            return
+        self._turns = max(self._turns, call.turn)
+        if event.kind == "started" and call.kind != "sleep":
+            self._open[call] = event
+        elif event.kind != "emitted":
+            self._open.pop(call, None)
+        if event.kind == "skipped":
+            self._skipped[event.name] = call.source
+        elif call.kind == "tool" and event.name != FINAL_ANSWER:
+            self._tools.add(call.key)
+
+    def _add_time(self, event: Event) -> None:
+        stored = self._history.records[event.seq]
+        if not stored.at or event.resolution or stored.kind == "step.ruling":
+            return
+        at = datetime.fromisoformat(stored.at)
+        if stored.kind != "answer":
+            elapsed = at - self._last_write.get(event.claim, at)
+            self._worked_ms += max(0.0, elapsed.total_seconds()) * 1000
+        self._last_write[event.claim] = at
+
+    def _running(self) -> list[Event]:
+        return [start for call, start in self._open.items() if call.kind != "question"]
+
+    def _only_asks(self) -> bool:
+        return bool(self._open) and not self._running()
+
+    def _status(self) -> str:
+        events = self._history.events
+        if events and events[-1].record.kind == "purged":
+            return "purged"
+        if isinstance(self._ending, Pause):
+            return "halted" if self._ending.reason in ("halt", "parked") else "waiting"
+        return _AFTER_COMMIT[self._ending.action] if isinstance(self._ending, Commit) else "running"
+
+    def _activity(self, label: str, facts: RunFacts) -> str:
+        if facts.no_holder:
+            return f"interrupted · {words.NO_HOLDER}"
+        process = self._history.process_of(next(reversed(self._history.claims)))
+        if facts.silent and process is not None:
+            return f"{label} · process {process.number} is not responding"
+        return f"{label} {words.counted(visible(start.name) for start in self._running())}".rstrip()
+
+    def _reason(self, status: str, label: str, facts: RunFacts) -> str:
+        wait = facts.step.wait
+        if label == words.NEEDS_ANSWER and wait and wait.until:
+            return f"{label} · until {words.instant(wait.until)}"
+        if label == "waiting":
+            return words.joined(label, words.waiting(facts.step, in_cell=facts.in_cell))
+        if status == "halted" == self._status() and isinstance(self._ending, Pause):
+            error = self._ending.error
+            reason = visible(error.type) if error else paused(self._ending, self._history)
+            return f"{label} · {reason.removeprefix('halted: ')}"
+        if facts.cause and status in ("halted", "failed", "cancelled", "aborted"):
+            return f"{label} · {sentence(facts.cause, 200)}"
+        return label
+
+    def _detail(self, label: str, facts: RunFacts) -> str:
+        parts = [words.fork(facts.fork.of, facts.fork.at)] if facts.fork else []
+        turns = self._turns or facts.step.turns
+        if turns:
+            parts.append(plural(turns, "turn"))
+        if label == "failed" and facts.step.attempt > 1:  # an attempt that no process has claimed has no row
+            parts.append(words.attempt(facts.step.attempt, facts.step.max_attempts))
+        if self._tools:
+            parts.append(plural(len(self._tools), "tool"))
+        if self._worked_ms and label != "running":
+            parts.append(words.duration(self._worked_ms))
+        return words.joined(*parts)
+
+    def _check(self, status: str, label: str, facts: RunFacts) -> str | None:
+        unknown = None
+        if label in (words.FINISHED, words.YOUR_TURN, "cancelled") or (facts.in_cell and status == "waiting"):
+            unknown = words.calls_to_check(self._history.unknown_calls())
+        return words.joined(unknown, words.skipped_steps(self._skipped)) or None
+
+
+def paused(pause: Pause, history: History) -> str:
+    """Explain why a process stopped within its turn."""
+    match pause.reason:
+        case "halt":
+            names = {call.key: call.name for call in history.calls if {call.key, call.step} & set(pause.subjects)}
+            cause = (pause.cause or "").partition("): ")[2] if len(pause.subjects) == 1 else ""
+            return f"halted: {words.counted(map(visible, names.values())) or 'a call'} {what_happened(cause)}"
+        case "parked":
+            return words.halted(pause.cause, 120)
+        case "left":
+            return "released by its cell or script"
+        case _:
+            return f"paused {words.waits_for(pause.wait) or 'on request'}"
