@@ -100,7 +100,7 @@ def nested_sub_agents(book):
 
 
 def forms(story):
-    return forms_of(build(story.records), lambda _: None)
+    return forms_of(build(story.records))
 
 
 def steered_and_recovered():

@@ -276,7 +276,7 @@ class Cell:
     @property
     def graph(self) -> str:
         """The comm of the live graph that it shows."""
-        return self._comm("<graph ")
+        return f"{self.chat}/graph"
 
     @property
     def chat(self) -> str:

@@ -122,7 +122,7 @@ class Readable(ABC):
         Example:
             >>> print(run.graph(direction="LR").to_mermaid())  # doctest: +SKIP
         """
-        return views.graph.of_run(self._own_timeline(), self._timeline_of, folded, direction)
+        return views.graph.of_run(self.timeline, folded, direction)
 
     def costs(self) -> Costs:
         """Return the tokens, and the costs where known, that the models of the run and its sub-agents reported.

@@ -421,11 +421,6 @@ class LiveTimeline(LiveView):
         self._sub_agents = SubAgents(live.book)
         self._state: object = None
 
-    async def children(self) -> dict[str, Timeline]:
-        """Return the timelines of the sub-agents at every depth, by run id."""
-        await self.ready()
-        return {run: child for part in self.timeline.tree() for run, child in part.children.items()}
-
     async def reload(self, run: RunSnapshot) -> None:
         await self._sub_agents.read(self.live.history, run.status)
 

@@ -9,10 +9,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Protocol
 
-from agentbook.errors import JournalError
 from agentbook.live.followers import LiveTimeline, report
 from agentbook.views.graph import forms_of
 from agentbook.views.messages import Message
@@ -30,20 +28,19 @@ class GraphPresenter:
     def __init__(self, send: Callable[[Message], None], views: _Views) -> None:
         self._send = send
         self._live = views.timeline
-        self._sent: Message = {}
+        self._drawing = asyncio.Lock()  # an older drawing must not overtake a newer one
         self._changed = asyncio.Event()
         self._following: asyncio.Task[None] | None = None
 
     async def answer(self, message: Mapping[str, object]) -> None:
         if message.get("type") != "snapshot":
             return
-        await self._live.ready()
-        self._live.listen(id(self), lambda _: self._changed.set())
-        self._sent = await self._draw()
-        self._send({**self._sent, "id": str(message.get("id"))})
         if self._following is None:
             self._following = asyncio.create_task(self._follow(), name=f"graph {self._live.live.run}")
             self._following.add_done_callback(report)
+        await self._live.ready()
+        self._live.listen(id(self), lambda _: self._changed.set())
+        self._send({**await self._draw(), "id": str(message.get("id"))})
 
     def close(self) -> None:
         self._live.forget(id(self))
@@ -55,14 +52,10 @@ class GraphPresenter:
         while await self._changed.wait():
             self._changed.clear()
             started = time.monotonic()
-            with suppress(JournalError):  # the card's header reports an outage, and its end is another change
-                drawn = await self._draw()
-                if drawn != self._sent:
-                    self._sent = drawn
-                    self._send(drawn)
+            self._send(await self._draw())
             await asyncio.sleep(max(_CALM_SECONDS, 2 * (time.monotonic() - started)))  # a long run takes long to draw
 
     async def _draw(self) -> Message:
-        children = await self._live.children()
-        default, other = await asyncio.to_thread(forms_of, self._live.timeline, children.get)
-        return await asyncio.to_thread(default.to_message, other)
+        async with self._drawing:
+            default, other = await asyncio.to_thread(forms_of, self._live.timeline)
+            return await asyncio.to_thread(default.to_message, other)

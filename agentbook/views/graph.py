@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from agentbook.views.graph_flow import LABEL_LENGTH, Fan, Flow, Item, flow_of, items_in
 from agentbook.views.graph_formats import Cluster, Direction, Edge, Graph, Node, Shape
-from agentbook.views.timeline import Child, Timeline
+from agentbook.views.timeline import Timeline
 from agentbook.views.untrusted_text import sentence
 from agentbook.views.words import plural
 
@@ -29,11 +29,11 @@ _TONES = ("bad", "again", "replayed", "quiet", "input", "ok")
 _SHAPES: dict[str, Shape] = {"input": "note", "start": "text", "status": "text", "join": "point"}
 
 
-def forms_of(timeline: Timeline, child: Child, direction: Direction = "TB") -> list[Graph]:
+def forms_of(timeline: Timeline, direction: Direction = "TB") -> list[Graph]:
     """Return both forms of a run's graph, with the default form first."""
     title = sentence(timeline.head.title or timeline.head.run, LABEL_LENGTH)
     start = Item("start", title, title, tone="quiet")
-    flow = flow_of(timeline, child)
+    flow = flow_of(timeline)
     rows = _MOST_NODES
     calls = _Calls(direction, rows).draw([start, *flow])
     while len(calls.nodes) > _MOST_NODES and rows > 1:
@@ -43,14 +43,14 @@ def forms_of(timeline: Timeline, child: Child, direction: Direction = "TB") -> l
     return [folded, calls] if len(calls.nodes) > _FOLD_ABOVE else [calls, folded]
 
 
-def of_run(timeline: Timeline, child: Child, folded: bool | None = None, direction: Direction = "TB") -> Graph:
+def of_run(timeline: Timeline, folded: bool | None = None, direction: Direction = "TB") -> Graph:
     """Return the graph of a run and its sub-agents. By default, it is folded if it is large."""
-    return next(graph for graph in forms_of(timeline, child, direction) if folded in (None, graph.folded))
+    return next(graph for graph in forms_of(timeline, direction) if folded in (None, graph.folded))
 
 
-def of_batch(timelines: Iterable[Timeline], child: Child | None = None, direction: Direction = "TB") -> Graph:
+def of_batch(timelines: Iterable[Timeline], direction: Direction = "TB") -> Graph:
     """Return the folded graph of many runs. Its nodes open no call."""
-    flows = [flow_of(timeline, child or (lambda _: None)) for timeline in timelines]
+    flows = [flow_of(timeline) for timeline in timelines]
     title = plural(len(flows), "run")
     graph = _Folded(direction).draw(Item("start", title, title, tone="quiet"), flows)
     return replace(graph, nodes=[replace(node, position=None) for node in graph.nodes])

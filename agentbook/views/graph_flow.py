@@ -13,7 +13,7 @@ from typing import NamedTuple
 from agentbook.history.calls import PROMPT, Call, Event
 from agentbook.journal.records import SagaCompensated, SagaFailed
 from agentbook.views import words
-from agentbook.views.timeline import Child, Timeline
+from agentbook.views.timeline import Timeline
 from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.values import written
 
@@ -83,18 +83,17 @@ def items_in(flow: Flow) -> Iterator[Item]:
             yield from items_in(lane)
 
 
-def flow_of(timeline: Timeline, child: Child) -> Flow:
+def flow_of(timeline: Timeline) -> Flow:
     """Return the flow of a run and its sub-agents. The last item is the run's status."""
-    return _Reader(timeline, child).read()
+    return _Reader(timeline).read()
 
 
 class _Reader:
-    def __init__(self, timeline: Timeline, child: Child) -> None:
+    def __init__(self, timeline: Timeline) -> None:
         self._timeline = timeline
         self._history = timeline.history
-        self._child = child
         self._placed: dict[Call | Event, _Placed] = {}
-        self._sub_agents: set[str] = set()
+        self._sub_agents = dict(timeline.children)
 
     def read(self) -> Flow:
         fences = {takeover.claim.seq: takeover.after.number for takeover in self._history.takeovers}
@@ -135,14 +134,10 @@ class _Reader:
 
     def _with_sub_agent(self, call: Call) -> Item:
         item = _call_item(call, no_holder=self._timeline.facts.no_holder)
-        if call.child is None or call.child in self._sub_agents:
-            return item
-        self._sub_agents.add(call.child)
-        below = self._child(call.child)
+        below = self._sub_agents.pop(call.child or "", None)  # a later attempt may name the same run again
         if below is not None:
-            self._history.adopt(call, below.history)
             item.agent = visible(below.head.agent or call.name, LABEL_LENGTH)
-            item.inner = flow_of(below, self._child)[:-1]
+            item.inner = flow_of(below)[:-1]
             item.returned = call.status == "completed"
         return item
 
@@ -261,4 +256,5 @@ def _status(timeline: Timeline) -> Item:
     label = words.status(status, timeline.facts.step.wait)
     cause = timeline.facts.cause
     tone = "bad" if status in ("failed", "aborted", "halted") else "quiet"
-    return Item("status", label, label, cause and sentence(cause, LABEL_LENGTH), tone=tone)
+    states = ["not journaled"] if timeline.facts.step.unjournaled else []
+    return Item("status", label, label, cause and sentence(cause, LABEL_LENGTH), states, tone)

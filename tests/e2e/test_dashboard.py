@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
@@ -86,34 +85,32 @@ def test_a_run_in_the_dashboard_is_followed_and_opens_its_timeline_by_the_enter_
     expect(page.page.get_by_text("Loading widget")).not_to_be_visible()
 
 
-def test_a_node_of_the_live_graph_selects_its_record_in_the_timeline_and_the_other_way_round(open_cells, gates, shoot):
-    page = open_cells("%%turn holder --run graphed\ngraphed", "%graph graphed")
+def test_the_graph_follows_its_run_and_a_node_opens_its_call(open_cells, gates, shoot):
+    start = "run = book.start(holder, 'graphed')"
+    agent = (
+        "boss = Agent('boss', model=quick.model, instructions='Be brief.', tools=[hold, wire, *lead.tools])\n"
+        "display(boss, boss.graph())"
+    )
+    page = open_cells(start, "%graph run", "%graph --format mermaid", agent)
     page.run_all()
     page.await_all()
-    graph = page.page.locator(".ab-graph")
-    graph.locator("button.ab-running", has_text="hold").wait_for()
-    expect(page.page.locator(".ab-turn > .ab-flow:visible")).to_have_count(1)
-    shoot(graph, "08-graph-running-light")
+    card = page.cell("%graph run").locator(".ab-live-card")
+    hold = card.locator(".ab-graph [data-position='1.1']")
+    expect(hold).to_contain_text("started")
     (gates / "graphed").touch()
-    hold = graph.locator("button.ab-ran", has_text="hold")
-    graph.locator(".ab-state", has_text="finished").wait_for()
-    graph.locator("summary", has_text="turn 1").click()
-    hold.click()
-    timeline = page.widget("--run graphed")
-    record = timeline.locator(".ab-record")
-    record.get_by_text("Result").wait_for()
-    expect(hold).to_have_class(re.compile("ab-selected"))
-    shoot(graph, "08-graph-light")
-    page.theme("Dark")
-    page.page.locator("#jupyterlab-splash").wait_for(state="detached")
-    shoot(graph, "08-graph-dark")
-    timeline.locator(".ab-chip button", has_text="model").last.click()
-    expect(graph.locator(".ab-selected")).to_have_text(re.compile("model"))
-    before = page.cells.count()
-    graph.locator("button").first.focus()
-    for key in ("a", "b", "d", "d", "x", "ArrowDown", "Enter", "Escape"):
+    expect(card.locator(".ab-graph")).to_contain_text("finished")
+    cells = page.cells.count()
+    card.locator(".ab-drawing").focus()
+    for key in ("a", "b", "d", "d", "x", "ArrowDown", "ArrowDown", "Enter"):
         page.page.keyboard.press(key)
-    assert page.cells.count() == before
+    expect(card.locator(".ab-drawer")).to_contain_text("held")
+    assert page.cells.count() == cells
+    assert page.violations(card) == []
+    expect(page.cell("--format mermaid").locator(".jp-RenderedMermaid img")).to_be_visible()
+    definition = page.cell("boss = ").locator(".jp-OutputArea")
+    assert page.violations(definition) == []
+    shoot(card, "graph-tab-notebook")
+    shoot(definition, "graph-tab-agent")
 
 
 NEEDY = '''

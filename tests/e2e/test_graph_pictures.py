@@ -102,7 +102,7 @@ def pictures(page, graph):
 def assert_readable(page, graph, shoot, name):
     for program in pictures(page, graph):
         font_size, overflow = page.evaluate(_MEASURE)
-        shoot(page.locator("#cell"), f"graph-{name}-{program}", style=".ab-drawing{max-height:none!important}")
+        shoot(page.locator("#cell"), f"graph-{name}-{program}")
         assert page.locator("g.node").count() == len(graph.nodes), program
         assert font_size >= 11, program
         assert overflow == 0, program

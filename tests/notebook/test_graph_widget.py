@@ -1,4 +1,4 @@
-"""The live graph, the selection shared by a run's views, and the notice of a server outage."""
+"""The live graph, and the notice of a server outage."""
 
 from __future__ import annotations
 
@@ -23,73 +23,22 @@ def told(kernel, comm, kind):
     return [each for each in kernel.told(comm) if each["type"] == kind]
 
 
-def labels(graph):
-    return [node["label"] for node in graph["nodes"]]
+def labels(kernel, comm):
+    """The labels of the newest drawing."""
+    return [node["label"] for node in told(kernel, comm, "graph")[-1]["forms"][0]["nodes"]]
 
 
-def test_live_graph_grows_until_the_run_ends(kernel):
-    kernel.execute("%%turn holder --run grows -o run\ngrows")
-    cell = kernel.execute("%graph grows")
-    assert not cell.errors, cell.errors[0]
-    first = kernel.until(lambda: drawn(kernel, cell.graph, "hold"))
-    assert first["boxes"][-1]["incident"] == "running"
-    before = len(told(kernel, cell.graph, "graph"))
-    kernel.open_gate("grows")
-    last = kernel.until(lambda: completed(kernel, cell.graph, before))
-    assert len(last["nodes"]) > len(first["nodes"])
-    assert ask(kernel, cell.graph, type="snapshot")["nodes"] == last["nodes"]
-
-
-def drawn(kernel, comm, name):
-    graph = ask(kernel, comm, type="snapshot")
-    found = any(node["kind"] == "tool" and node["label"].startswith(name) for node in graph["nodes"])
-    return graph if found else None
-
-
-def completed(kernel, comm, since):
-    found = [each for each in told(kernel, comm, "graph")[since:] if each["head"]["status"] == "completed"]
-    return found[-1] if found else None
-
-
-def test_graph_includes_sub_agents(kernel):
-    cell = kernel.execute(
+def test_live_graph_follows_a_run_and_its_sub_agent(kernel):
+    kernel.execute(
         "from agentbook import sub_agent\n"
-        "inner = Agent('inner', model=ScriptedModel([ToolCall('pay', {'what': 'x'}), 'paid']), tools=[pay])\n"
-        "outer = Agent('outer', model=ScriptedModel([ToolCall('ask', {'input': 'x'}), 'done']),\n"
-        "              tools=[sub_agent('ask', 'Ask it.', inner)])\n"
-        "await book.start(outer, 'x', run_id='tree')"
+        "script = ScriptedModel([ToolCall('ask', {'input': 'grows'}), 'done'])\n"
+        "run = book.start(Agent('outer', model=script, tools=[sub_agent('ask', 'Ask it.', holder)]), 'x')"
     )
-    assert not cell.errors, cell.errors[0]
-    cell = kernel.execute("%graph tree --live")
-    graph = ask(kernel, cell.graph, type="snapshot")
-    assert any("pay" in label for label in labels(graph))
-
-
-def test_selection_is_shared_between_views_and_matches_the_frame(kernel):
-    kernel.open_gate("chosen")
-    kernel.execute("%%turn holder --run chosen --wait -o run\nchosen")
-    timeline = kernel.execute("%timeline chosen").widget
-    graph = kernel.execute("%graph chosen --live").graph
-    ask(kernel, timeline, type="snapshot")
-    nodes = ask(kernel, graph, type="snapshot")["nodes"]
-    seq = next(node["seqs"][0] for node in nodes if node["kind"] == "tool" and node["label"].startswith("hold"))
-    kernel.send(graph, {"type": "select", "id": "view.chooses", "seq": seq})
-    assert kernel.until(lambda: told(kernel, timeline, "select"))[-1]["seq"] == seq
-    # The timeline opens the record; the selection is not echoed to the graph.
-    assert ask(kernel, timeline, type="record", seq=seq)["record"]["kind"] == "tool.result"
-    assert kernel.value(f"run.frame().loc[{seq}]['name']") == "'hold'"
-    assert told(kernel, graph, "select") == []
-    other = int(kernel.value("run.journal()[1].seq"))
-    ask(kernel, timeline, type="record", seq=other)
-    assert kernel.until(lambda: told(kernel, graph, "select"))[-1]["seq"] == other
-
-
-def test_a_run_that_ended_is_a_static_picture_unless_it_is_asked_for_live(kernel):
-    kernel.open_gate("still")
-    kernel.execute("%%turn holder --run still --wait\nstill")
-    cell = kernel.execute("%graph still")
-    assert cell.displays == []
-    assert "turn 1" in cell.result["text/html"]
+    graph = kernel.execute("%graph run").graph
+    ask(kernel, graph, type="snapshot")
+    kernel.until(lambda: "1.1/1.1 hold · ⋯ started" in labels(kernel, graph))
+    kernel.open_gate("grows")
+    kernel.until(lambda: labels(kernel, graph)[-4:] == ["1.1/1.1 hold", "1.1/2.0 model", "2.0 model", "finished"])
 
 
 PROCESSES = """
@@ -105,18 +54,17 @@ for each in Path("/proc").glob("[0-9]*"):
  next(pid for pid, words in ours.items() if "nats-server" not in words[0]))
 """
 
-HEADED = ("head", "runs", "graph")
 GONE = "the server is not responding; retrying. If this persists, run `agentbook doctor`"
 
 
 def gone(kernel, comm):
     """Return whether a view's latest message reports the outage."""
-    last = [each for each in kernel.told(comm) if each["type"] in HEADED][-1:]
-    return [each["head"]["headline"] if "head" in each else each["alarm"] for each in last] == [GONE]
+    last = [each for each in kernel.told(comm) if "frame" in each or each["type"] == "runs"][-1:]
+    return GONE in str(last)
 
 
 def test_each_view_reports_a_server_outage_until_it_ends(kernel):
-    shown = kernel.execute("%%turn holder --run outlives -o run\noutlives").widget
+    shown = kernel.execute("%%turn holder --run outlives -o run\noutlives").chat
     board = kernel.execute("%agentbook").dashboard
     graph = kernel.execute("%graph outlives").graph
     for comm in (shown, board, graph):
@@ -126,15 +74,15 @@ def test_each_view_reports_a_server_outage_until_it_ends(kernel):
     os.kill(int(supervisor), signal.SIGSTOP)
     os.kill(int(server), signal.SIGKILL)
     try:
-        for comm in (shown, board, graph):
+        for comm in (shown, board):
             kernel.until(lambda comm=comm: gone(kernel, comm))
     finally:
         os.kill(int(supervisor), signal.SIGCONT)
-    for comm in (shown, board, graph):
+    for comm in (shown, board):
         kernel.until(lambda comm=comm: not gone(kernel, comm))
     kernel.open_gate("outlives")
     assert kernel.value("await run") == "'done'"
-    kernel.until(lambda: told(kernel, graph, "graph")[-1]["head"]["status"] == "completed")
+    kernel.until(lambda: labels(kernel, graph)[-1] == "finished")
 
 
 @pytest.mark.parametrize("view", ["dashboard", "graph"])
@@ -149,9 +97,11 @@ def test_a_view_reports_an_outage_that_blocks_one_of_its_reads(kernel, view):
         f"run = book.start(parent, 'x', run_id='{view}')"
     )
     assert not cell.errors, cell.errors[0]
-    shown = {"dashboard": kernel.execute("%agentbook").dashboard, "graph": kernel.execute(f"%graph {view}").graph}
+    card = kernel.execute("%graph run")
+    shown = {"dashboard": kernel.execute("%agentbook").dashboard, "graph": card.chat}
+    ask(kernel, card.graph, type="snapshot")
     ask(kernel, shown["dashboard"], type="snapshot")
-    kernel.until(lambda: drawn(kernel, shown["graph"], "hold"))
+    kernel.until(lambda: "1.1/1.1 hold · ⋯ started" in labels(kernel, card.graph))
     server = int(kernel.value(PROCESSES)[1:-1].split(",")[0])
     os.kill(server, signal.SIGSTOP)
     try:

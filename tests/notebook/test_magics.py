@@ -172,11 +172,15 @@ def test_timeline_shows_a_live_view_with_a_static_one(done):
 def test_graph_shows_mermaid_text_svg_on_request(done):
     cell = done.execute("%graph done --format mermaid")
     assert value_of(cell)
-    assert cell.result["text/vnd.mermaid"].startswith("flowchart LR")
+    assert cell.result["text/vnd.mermaid"].startswith("flowchart TB")
     assert "image/svg+xml" not in cell.result
     svg = done.execute("%graph done --format svg").result
     assert "</svg>" in svg["image/svg+xml"]
     assert "text/vnd.mermaid" not in svg
+    assert done.execute("%graph done --format graphviz").result == svg
+    assert "rankdir=LR" in done.execute("%graph done --format dot --direction LR").result["text/plain"]
+    assert "model call" in done.execute("%graph done --folded").result["text/plain"]
+    assert "hold · safe" in done.execute("%graph holder").result["text/plain"]
 
 
 def test_journal_is_a_table_of_the_records(done):

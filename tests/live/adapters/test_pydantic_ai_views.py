@@ -63,7 +63,7 @@ async def shown(run):
         "timeline": [(chip.kind, chip.call, chip.result, chip.declared, chip.state) for chip in chips],
         "head": (run.timeline.head.agent, run.timeline.head.check),
         "costs": (run.costs().total, len(run.costs().by_turn), run.result().usage),
-        "graph": [node.lines for node in run.graph().nodes if node.kind not in ("start", "input")],
+        "graph": [line for line in str(run.graph()).replace("clerk/", "").splitlines() if line[0].isdigit()],
         "stream": [
             (each.kind, each.value) async for each in run.stream() if each.kind.startswith(("model", "tool", "step"))
         ],
