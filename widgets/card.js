@@ -55,14 +55,7 @@ export class Card {
     this.state = make("span", { class: "ab-state", role: "status" });
     this.stop = this.action("Stop", "stop", "Stops this answer. You can continue the conversation.");
     this.cancel = this.action("Cancel run", "cancel", "Ends the run permanently. Completed calls are not undone.");
-    this.newRun = this.action("New run", "new_run", "Starts a new run, which calls the model and the tools again.");
-    this.back = this.action("Back to the original", "show_original", "Shows the run from which this fork started. The fork continues.");
-    this.fork = make("span", { class: "ab-forked", hidden: true });
-    this.experiment = make("span");
-    this.banner = make("div", { class: "ab-news ab-experiment", hidden: true }, this.experiment, " ", this.back);
-    this.tries = new Tries((message) => this.send(message, (error) => this.showError(error)));
-    this.notice = make("span", { role: "status" });
-    this.news = make("div", { class: "ab-news", hidden: true }, this.notice, " ", this.newRun);
+    this.tries = new Tries(send, (error) => this.showError(error));
     this.error = make("div", { class: "ab-wrong", role: "alert", hidden: true });
     this.busy = make("div", { class: "ab-busy", role: "status", hidden: true });
     this.drawer = new Drawer(send, (error) => this.showError(error));
@@ -73,9 +66,9 @@ export class Card {
     this.tabs.show(CARD_TABS);
     this.tabs.select("chat");
     const named = make("div", { class: "ab-named" }, this.title, this.agent);
-    const top = make("div", { class: "ab-top" }, named, this.fork, this.tries.root, this.state, this.tabs.root);
+    const top = make("div", { class: "ab-top" }, named, this.tries.root, this.state, this.tabs.root);
     this.root = make("div", { class: "agentbook-run agentbook-chat ab-card ab-live-card", role: "group" }, top);
-    this.root.append(this.tries.notices, this.news, this.banner, this.tries.comparison, this.error);
+    this.root.append(this.tries.notices, this.tries.comparison, this.error);
     this.root.append(...this.panes.values(), this.drawer.root, this.busy);
     for (const name of ["keydown", "keyup", "keypress"]) this.root.addEventListener(name, keepFromNotebook);
     el.append(this.root);
@@ -218,7 +211,6 @@ export class Card {
     if (message.id !== undefined && !String(message.id).startsWith(`${this.id}.`)) return undefined;
     const focused = this.root.getRootNode().activeElement;
     const here = this.root.contains(focused);
-    if (message.type === "done" && message.comparison) this.tries.compared(message.comparison);
     if (message.type === "heard") this.heard(message.id);
     else if (message.type === "snapshot") this.open(message);
     else if (["done", "panel", "earlier"].includes(message.type)) this.settle(message.id, undefined, message);
@@ -288,16 +280,9 @@ export class Card {
     this.agent.textContent = frame.agent;
     // Write only what has changed, because a screen reader announces every write.
     if (changed("state", "tone", "since", "recorded")) this.showState();
-    if (changed("lead", "news")) this.notice.replaceChildren(make("b", {}, frame.lead), ` ${frame.news}`);
     this.box.offerStop(frame.stop);
     this.cancel.hidden = !frame.cancel;
-    this.tries.show(frame.cell);
-    this.fork.hidden = this.banner.hidden = !frame.fork;
-    this.back.hidden = !frame.original;
-    if (changed("fork", "experiment") || !before.title) [this.fork.textContent, this.experiment.textContent] = [frame.fork ?? "", frame.experiment ?? ""];
-    if (changed("state", "ended")) this.tries.refresh();
-    this.newRun.hidden = !frame.new_run;
-    this.news.hidden = !(frame.lead || frame.news || frame.new_run);
+    this.tries.show(frame, before);
     this.summary.textContent = frame.summary;
   }
 

@@ -15,22 +15,40 @@ export function formField({ label, text, is_json: isJson, hint, choices }) {
   return { row, control, changed };
 }
 
-// The "Edit and fork" `button` of an entry, and its `form`. The button's label is in the style sheet, so that it is not
+const FORK_NOTE =
+  "A fork repeats the run with this change. It asks the model, and holds new calls that have effects. " +
+  "If you change nothing, this call is made again.";
+
+// The "Edit and fork" `button` of a call, and its `form`. The button's label is in the style sheet, so that it is not
 // copied with a message.
 export class Forker {
-  constructor(entry, send) {
-    this.send = (message, done) => send({ entry, ...message }, done);
+  constructor(position, send) {
+    this.send = (message, done) => send({ position, tab: this.tab, ...message }, done);
     const onclick = (event) => event.detail > 1 || (this.form.hidden ? this.open() : this.close());
-    this.button = make("button", { type: "button", class: "ab-fork", "aria-label": "Edit and fork", "aria-expanded": "false", onclick });
+    const labelled = { "aria-label": "Edit and fork", "aria-expanded": "false" };
+    this.button = make("button", { type: "button", class: "ab-fork", ...labelled, onclick });
     this.form = make("div", { class: "ab-forking", hidden: true });
     this.form.addEventListener("keydown", (event) => event.key === "Escape" && this.close());
+  }
+
+  // The form edits what the panel shows: the instructions on a request, and the call's outcome on every other tab.
+  follow(tab) {
+    const isOtherValue = (tab === "request") !== (this.tab === "request");
+    this.tab = tab;
+    if (isOtherValue && !this.form.hidden) this.open();
   }
 
   open() {
     this.form.hidden = false;
     this.button.setAttribute("aria-expanded", true);
-    this.form.replaceChildren(make("span", { class: "ab-dim" }, "Loading…"));
-    this.send({ type: "edit" }, (error, reply) => (error ? this.form.replaceChildren(wrong(error)) : this.show(reply.field)));
+    this.form.replaceChildren(dim("Loading…"));
+    const done = (error, reply) => {
+      if (this.awaited !== done) return;
+      if (error) this.form.replaceChildren(wrong(error));
+      else this.show(reply);
+    };
+    this.awaited = done;
+    this.send({ type: "edit" }, done);
   }
 
   close() {
@@ -39,31 +57,35 @@ export class Forker {
     this.button.focus();
   }
 
-  show(described) {
-    const { row, control, changed } = formField({ ...described, hint: described.is_json ? "JSON" : "" });
+  show({ field, refusal }) {
+    const editor = field && formField({ ...field, hint: field.is_json ? "JSON" : "" });
     const request = viewName(); // a repeated request opens the same fork
     let sending = false;
-    const fork = () => {
+    const onclick = () => {
       if (sending) return;
       sending = true;
       this.form.querySelector(".ab-wrong")?.remove();
-      this.send({ type: "fork", request, value: changed() }, (error) => {
+      this.send({ type: "fork", request, value: editor?.changed() }, (error) => {
         sending = false;
         if (error) this.form.append(wrong(error));
       });
     };
-    const buttons = [make("button", { type: "button", class: "ab-primary", onclick: fork }, "Fork"), make("button", { type: "button", onclick: () => this.close() }, "Cancel")];
-    const note = "A fork repeats the run with this change. It asks the model, and holds new calls that have effects. If you change nothing, this call is made again.";
-    this.form.replaceChildren(row, ...buttons, make("span", { class: "ab-dim" }, note));
-    control.focus();
+    const fork = make("button", { type: "button", class: "ab-primary", onclick }, "Fork");
+    const cancel = make("button", { type: "button", onclick: () => this.close() }, "Cancel");
+    if (editor) this.form.replaceChildren(editor.row, fork, cancel, dim(FORK_NOTE));
+    else this.form.replaceChildren(fork, cancel, dim(`The fork makes this call again. ${refusal}`));
+    editor?.control.focus();
   }
 }
 
-// The "Sample 20×" `button` of a model call. Its `form` shows the cost first, and sends nothing until that is confirmed.
+// The "Sample 20×" `button` of a model call. Its `form` shows the cost, and sends nothing until that is confirmed.
 export class Sampler {
-  constructor(entry, send) {
-    // Quiet, because sampling takes long although the kernel is not busy.
-    this.ask = (type, show) => send({ type, entry }, (error, reply) => this.form.replaceChildren(...(error ? [wrong(error)] : show(reply.text))), type === "sample");
+  constructor(position, send) {
+    this.ask = (type, show) => {
+      const done = (error, reply) => this.form.replaceChildren(...(error ? [wrong(error)] : show(reply.text)));
+      // Quiet, because sampling takes long although the kernel is not busy.
+      send({ type, position }, done, type === "sample");
+    };
     const onclick = (event) => event.detail > 1 || this.toggle();
     this.button = make("button", { type: "button", "aria-expanded": "false", onclick }, "Sample 20×");
     this.form = make("div", { class: "ab-forking", role: "status", hidden: true });
@@ -74,7 +96,9 @@ export class Sampler {
     this.button.setAttribute("aria-expanded", !this.form.hidden);
     if (this.form.hidden) return;
     this.form.replaceChildren(dim("Loading…"));
-    this.ask("estimate", (cost) => [make("button", { type: "button", class: "ab-primary", onclick: () => this.sample() }, "Send the requests"), dim(`${cost}. No tool runs, and earlier samples are reused.`)]);
+    const confirm = make("button", { type: "button", class: "ab-primary", onclick: () => this.sample() });
+    confirm.textContent = "Send the requests";
+    this.ask("estimate", (cost) => [confirm, dim(`${cost}. No tool runs, and earlier samples are reused.`)]);
   }
 
   sample() {

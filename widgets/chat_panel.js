@@ -14,6 +14,7 @@ export class Panel {
     this.tabs = new Tabs("Details of the call", (name, label) => {
       this.body.setAttribute("aria-label", label);
       this.body.replaceChildren(...inert(this.contents.get(name)));
+      this.forker.follow(name);
     });
     const loading = make("div", { class: "ab-label" }, "Loading… If a cell is running, this loads when it finishes.");
     this.body = make("div", { class: "ab-pane", role: "tabpanel", "aria-label": "Preview" }, ...preview, loading);

@@ -1,72 +1,111 @@
-// What a card shows about its cell: the switch between the cell's runs, and the notices of `agentbook/views/cell_changes.py`.
+// A card's tries: the switch between them, the bar that starts another, and the comparison of two.
+// `agentbook/views/cell_changes.py` describes a frame's `cell`.
 
-import { bdi, confirming, make } from "./dom.js";
+import { bdi, confirming, inert, make } from "./dom.js";
 
-const COMPARISON_TAGS = new Set("b bdi del details div ins small span summary".split(" "));
-
-// The kernel has already escaped the comparison's text. As a second defence, copy only allowed elements.
-function comparisonNode(node) {
-  if (node.localName === "style") return "";
-  if (!COMPARISON_TAGS.has(node.localName)) return node.textContent;
-  return make(node.localName, { class: node.className || undefined }, ...[...node.childNodes].map(comparisonNode));
-}
+const AGENT_CHANGED = "The agent has changed since this run started.";
+const NO_CELL = { tries: [], unfinished: [], changes: [] };
 
 export class Tries {
-  // `send` sends a message to the kernel, and shows its error.
-  constructor(send) {
-    this.send = send;
-    const step = (label, sign, by) => {
-      const onclick = () => this.neighbour(by) && send({ type: "show_try", run: this.neighbour(by) });
-      return make("button", { type: "button", class: "ab-step", "aria-label": label, title: label, onclick }, sign);
+  // `root` belongs in the card's header, and `notices` and `comparison` below that.
+  constructor(send, showError) {
+    this.send = (message, done) => {
+      send(message, (error, reply) => {
+        showError(error);
+        done?.(error, reply);
+      });
     };
-    this.previous = step("Previous try", "‹", -1);
-    this.next = step("Next try", "›", 1);
+    this.previous = this.step("Previous try", "‹", -1);
+    this.next = this.step("Next try", "›", 1);
     this.position = make("span", { "aria-live": "polite" });
-    this.compare = make("button", { type: "button", "aria-expanded": "false", onclick: () => this.toggle() }, "Compare tries");
-    this.root = make("span", { class: "ab-tries", hidden: true }, this.previous, this.position, this.next, " ", this.compare);
-    this.comparison = make("div", { class: "ab-compared", role: "group", "aria-label": "comparison of two tries", hidden: true });
-    this.notices = make("div", { role: "status" });
+    this.steps = make("span", {}, this.previous, this.position, this.next);
+    const onclick = () => this.showComparison(this.comparison.hidden);
+    this.compare = make("button", { type: "button", "aria-expanded": "false", onclick }, "Compare");
+    this.root = make("span", { class: "ab-tries", hidden: true }, this.steps, " ", this.compare);
+    const region = { class: "ab-compared", role: "group", "aria-label": "Comparison", tabindex: 0, hidden: true };
+    this.comparison = make("div", region);
+
+    this.fork = this.action("Fork and compare", "fork_and_compare", () => this.showComparison(true));
+    this.fork.classList.add("ab-primary");
+    this.fork.title = "Tries your current code. A call with an effect gets its recorded result, or waits for approval.";
+    this.newRun = this.action("New run", "new_run");
+    this.newRun.title = "Starts again with your current code, and calls the model and every tool for real.";
+    this.back = this.action("Back to the original", "show_original", () => this.showComparison(false));
+    this.notice = make("div", { role: "status" });
+    this.bar = make("div", { class: "ab-bar ab-news", hidden: true }, this.notice, this.fork, this.back, this.newRun);
+    this.unfinished = make("div", { role: "status" });
+    this.notices = make("div", {}, this.bar, this.unfinished);
+  }
+
+  step(label, sign, by) {
+    const onclick = () => this.neighbour(by) && this.send({ type: "show_try", run: this.neighbour(by) });
+    return make("button", { type: "button", class: "ab-step", "aria-label": label, title: label, onclick }, sign);
+  }
+
+  action(label, type, then) {
+    const onclick = (event) => {
+      // After the first click of a double click, another button may be under the pointer.
+      if (this.sending || event.detail > 1) return;
+      this.sending = true;
+      this.send({ type }, (error) => {
+        this.sending = false;
+        if (!error) then?.();
+      });
+    };
+    return make("button", { type: "button", class: `ab-${type}`, onclick }, label);
   }
 
   neighbour(by) {
     return this.cell.tries[this.cell.number - 1 + by];
   }
 
-  toggle() {
-    this.comparison.hidden = !this.comparison.hidden;
-    this.compare.setAttribute("aria-expanded", !this.comparison.hidden);
-    this.refresh();
+  showComparison(isShown) {
+    this.comparison.hidden = !isShown;
+    this.compare.setAttribute("aria-expanded", isShown);
+    if (!isShown) return;
+    const done = (error, reply) => {
+      if (this.awaited === done) this.comparison.replaceChildren(...inert(error ? "" : reply.comparison));
+    };
+    this.awaited = done;
+    this.send({ type: "compare" }, done);
   }
 
-  // Compare this try with the previous one; the first try with the second.
-  refresh() {
-    const run = this.neighbour(-1) ?? this.neighbour(1);
-    if (run && !this.comparison.hidden) this.send({ type: "compare_try", run });
+  // `before` is the previous frame of the same run. Write only what differs: a screen reader announces every write.
+  show(frame, before) {
+    const differs = (name) => JSON.stringify(frame[name]) !== JSON.stringify(before[name]);
+    const changed = (...names) => !before.title || names.some(differs);
+    this.cell = frame.cell ?? NO_CELL;
+    const isEdited = this.cell.changes.length > 0;
+    if (changed("cell")) this.showCell(this.cell);
+    if (changed("cell", "lead", "news")) {
+      this.notice.replaceChildren(make("b", {}, frame.lead), ` ${frame.news}`);
+      if (isEdited) this.notice.prepend(make("b", {}, AGENT_CHANGED), ...this.cell.changes.map(changeRow));
+    }
+    this.root.hidden = this.steps.hidden && !frame.original;
+    this.fork.hidden = !isEdited || frame.tone === "busy";
+    this.back.hidden = !frame.original;
+    this.newRun.hidden = !frame.new_run;
+    this.bar.hidden = !(isEdited || frame.lead || frame.news || frame.new_run);
+    if (changed("state", "ended")) this.showComparison(!this.comparison.hidden && !this.root.hidden);
   }
 
-  compared(html) {
-    this.comparison.replaceChildren(...[...new DOMParser().parseFromString(html, "text/html").body.childNodes].map(comparisonNode));
-  }
-
-  show(cell = { tries: [], unfinished: [], changes: [] }) {
-    if (JSON.stringify(cell) === JSON.stringify(this.cell)) return;
-    this.cell = cell;
-    this.root.hidden = cell.tries.length < 2;
-    this.position.textContent = this.root.hidden ? "" : `try ${cell.number} of ${cell.tries.length}`;
+  showCell({ tries, number, unfinished, unsafe }) {
+    this.steps.hidden = tries.length < 2;
+    this.position.textContent = this.steps.hidden ? "" : `try ${number} of ${tries.length}`;
     // Not `disabled`, which would take the focus away.
     this.previous.setAttribute("aria-disabled", !this.neighbour(-1));
     this.next.setAttribute("aria-disabled", !this.neighbour(1));
-    const notice = (...children) => make("div", { class: "ab-notice" }, ...children);
-    const changed = notice(make("b", {}, "The agent has changed since this run started."), ...cell.changes.map(changeRow));
-    const unfinished = cell.unfinished.map(([run, sentence]) => {
+    this.newRun.textContent = unsafe ? `New run (may call ${unsafe} again)` : "New run";
+    const notices = unfinished.map(([run, sentence]) => {
       const cancel = confirming("Cancel that run", () => this.send({ type: "cancel_try", run }));
-      return notice(sentence, " ", cancel);
+      return make("div", { class: "ab-notice" }, sentence, " ", cancel);
     });
-    this.notices.replaceChildren(...(cell.changes.length > 0 ? [changed] : []), ...unfinished);
+    this.unfinished.replaceChildren(...notices);
   }
 }
 
 function changeRow({ part, pieces }) {
-  const marked = pieces.map(([text, change]) => (change ? make(change === "del" ? "del" : "ins", {}, text) : text));
-  return make("div", { class: "ab-change" }, bdi(part), " ", make("bdi", {}, ...(marked.length > 0 ? marked : ["changed"])));
+  const marked = pieces.map(([text, change]) => (["del", "ins"].includes(change) ? make(change, {}, text) : text));
+  const difference = marked.length > 0 ? make("bdi", {}, ...marked) : bdi("changed");
+  return make("div", { class: "ab-change" }, bdi(part), " ", difference);
 }

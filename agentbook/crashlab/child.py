@@ -8,17 +8,19 @@ import json
 import os
 import pickle
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from pydantic import TypeAdapter
 
-from agentbook import system
+from agentbook import failpoints, system
 from agentbook.authoring import Runnable
 from agentbook.book import open as open_book
 from agentbook.book.notebook_origin import acting_for
 from agentbook.book.starting import check_startable
 from agentbook.crashlab.faults import Fault, install
+from agentbook.crashlab.trial_worker import user_function
 from agentbook.runs.snapshots import Origin
 from agentbook.settings import Settings
 
@@ -45,6 +47,8 @@ def _work(config: dict[str, Any]) -> None:
         record()
     if config["fault"] is not None:
         install(Fault(**config["fault"]))
+    if config["effects"] is not None:
+        failpoints.set_substitute(partial(_note_effect, Path(config["effects"])))
     with open_book(config["url"], settings=settings, engine=config["engine"]) as book:
         if not (config["origin"] and config["origin"]["turn"]):  # the child of a %%turn executes only that run
             book.register(*served)
@@ -52,6 +56,14 @@ def _work(config: dict[str, Any]) -> None:
             book.start(served[0], config["input"], run_id=config["start"], conversation=config["conversation"])
         # Returns when the parent closes the pipe or dies.
         os.read(parent, 1)
+
+
+def _note_effect(effects: Path, function: object, call: Any, prefix: str, role: str) -> object:
+    name, read_only = user_function(function, call, prefix, role) or ("", True)
+    if not read_only:
+        with effects.open("a", encoding="utf-8") as file:
+            print(f"{name}.{role}" if role else name, file=file)
+    return function
 
 
 def _load(reference: dict[str, str]) -> Runnable:

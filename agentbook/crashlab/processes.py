@@ -185,6 +185,7 @@ def holder(
     input: object = None,  # noqa: A002 - the standard term
     conversation: bool = False,
     environment: dict[str, str] | None = None,
+    effects: Path | None = None,
 ) -> HolderProcess:
     """Start a child process that executes runs until it is killed.
 
@@ -199,6 +200,7 @@ def holder(
         input: The input of that run. It must be JSON-serializable.
         conversation: Whether that run waits for follow-ups.
         environment: Additional environment variables for the child.
+        effects: A file to which the child adds a name whenever it starts a tool or step that is not read-only.
 
     Raises:
         ConfigError: An item in `serves` cannot be pickled, or the child would have nothing to do.
@@ -226,6 +228,7 @@ def holder(
         "settings": {**asdict(settings), "dir": str(settings.dir.absolute())},
         "url": url,
         "fault": None if fault is None else asdict(fault),
+        "effects": effects and str(effects.absolute()),
         "start": start,
         "input": input,
         "conversation": conversation,
@@ -409,20 +412,16 @@ def two_holders(
         >>> pair.run.timeline  # doctest: +SKIP
     """
     fault = parse_fault(at, "stall") if isinstance(at, str) else replace(at, kind="stall")
-    pair = begin(what, input, fault, new_run_id() if run_id is None else run_id, current() if book is None else book)
+    runnable = check_startable(what)
+    run_id = new_run_id() if run_id is None else check_run_id(run_id)
+    book = current() if book is None else book
+    book.unregister(runnable)
+    settings, url = joining(book)
+    first = holder(runnable, settings=settings, url=url, engine=False, fault=fault, start=run_id, input=input)
+    pair = TwoHolders(Run(book, run_id), first, runnable)
     try:
         pair.first.wait_stalled()
     except TimeoutError:
         pair.end()
         raise
     return pair
-
-
-def begin(runnable: Runnable | ForeignAgent, run_input: object, fault: Fault, run_id: str, book: Book) -> TwoHolders:
-    """Start a run in a child process with `fault` armed, without waiting for the fault."""
-    runnable = check_startable(runnable)
-    check_run_id(run_id)
-    book.unregister(runnable)
-    settings, url = joining(book)
-    first = holder(runnable, settings=settings, url=url, engine=False, fault=fault, start=run_id, input=run_input)
-    return TwoHolders(Run(book, run_id), first, runnable)

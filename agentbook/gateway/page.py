@@ -29,7 +29,7 @@ from agentbook.gateway.streams import Chunks, EventStream, encode_event
 from agentbook.gateway.tokens import Right
 from agentbook.live.chat_actions import act, act_on_book, sample
 from agentbook.live.followers import LiveRuns
-from agentbook.live.fork_actions import edit_or_fork
+from agentbook.live.fork_actions import compare_tries, edit_or_fork
 from agentbook.live.presenters import (
     CardPresenter,
     DashboardPresenter,
@@ -37,6 +37,7 @@ from agentbook.live.presenters import (
     Send,
     read_now,
 )
+from agentbook.runs import storage
 from agentbook.views import chat_display, widget_sources
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.html import stylesheet
@@ -51,7 +52,7 @@ _BEHIND_SECONDS = 30.0
 _MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}  # Windows may guess others
 
 _RIGHTS: dict[str, Right] = {
-    "earlier": "read", "panel": "read",
+    "earlier": "read", "panel": "read", "compare": "read",
     "say": "talk", "withdraw": "talk", "answer": "talk", "approve": "talk", "deny": "talk", "stop": "talk",
     "resolve": "run", "rule": "run", "raise": "run", "resume": "run", "retry": "run", "cancel": "run",
     "edit_arguments": "run", "pretend": "run", "edit": "run", "fork": "run", "estimate": "run", "sample": "run",
@@ -127,6 +128,10 @@ class Pages:
             return await self._query(run, message)
         if message.type in ("estimate", "sample"):
             return await sample(await handle(self._book, run), message.model_dump())
+        if message.type == "compare":
+            fork = (await storage.require(self._book.connection, run)).snapshot.fork
+            comparison = await compare_tries(await handle(self._book, run), fork and fork.of)
+            return {**chat_display.done(message.id), "comparison": comparison._repr_html_()}  # pyright: ignore[reportPrivateUsage]
         if message.type in ("edit", "fork"):
             return await edit_or_fork(await handle(self._book, run), message.model_dump(), by)
         if await act(await handle(self._book, run), message.model_dump(), by):
@@ -182,7 +187,7 @@ def page() -> Response:
 def page_file(name: str) -> Response:
     """Return a front-end module or style sheet. ``views.css`` is the style shared with static views."""
     if name == "views.css":
-        return Response(stylesheet("chat", "timeline", "graph"), media_type="text/css")
+        return Response(stylesheet("chat", "comparison", "graph", "timeline"), media_type="text/css")
     for file in widget_sources.folder().iterdir():
         if file.name == name and file.suffix in _MEDIA_TYPES:
             return FileResponse(file, media_type=_MEDIA_TYPES[file.suffix])
@@ -245,8 +250,8 @@ async def page_message(run: str, message: ViewMessage, book: TheBook, pages: The
             422, "invalid_request", f"Invalid message type: expected one of {', '.join(_RIGHTS)}.", "Reload the page."
         )
     require(caller, right)
-    if message.type == "fork":
-        require(caller, "run", "*")
+    if message.type in ("fork", "compare"):  # these involve a second run
+        require(caller, _RIGHTS[message.type], "*")
     if message.type in ("answer", "resolve", "edit_arguments", "pretend", "fork"):  # these fields may be parsed as JSON
         for field in ("text", "value", "changes"):
             check_values(str(getattr(message, field, "")).encode())

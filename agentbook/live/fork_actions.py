@@ -1,9 +1,9 @@
-"""The card's "Edit and fork" and "Fork from here": what the user may edit of a call, and the fork that results."""
+"""The card's forks: what the user may edit of a call, the fork that results, and its comparison."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
@@ -12,6 +12,7 @@ from pydantic import JsonValue
 from agentbook import codec
 from agentbook.book import Run, operations
 from agentbook.errors import UsageError
+from agentbook.experiments.compare import Comparison, compare_named
 from agentbook.experiments.forks import ForkChange, fork_id
 from agentbook.experiments.originals import check_point
 from agentbook.history.calls import Call
@@ -68,6 +69,18 @@ async def edit_or_fork(run: Run, message: Mapping[str, object], by: str | None =
         change = replace(change, value=_with_images(editable.value, editable.images))
     await operations.fork(run.book, run.id, change, elsewhere=by is not None)
     return {**done, "run": change.run_id}
+
+
+async def compare_tries(run: Run, original: str | None, tries: Sequence[str] = ()) -> Comparison:
+    """Compare a fork with its original, and any other try with the one before it (the first with the second)."""
+    if original is not None:
+        named = {"Original": original, "Fork": run.id}
+    elif len(tries) > 1:
+        number = max(tries.index(run.id), 1)
+        named = {f"Try {number}": tries[number - 1], f"Try {number + 1}": tries[number]}
+    else:
+        raise UsageError(f"Run {run.id} has no other try to compare it with.")
+    return await asyncio.to_thread(compare_named, {label: Run(run.book, name) for label, name in named.items()})
 
 
 def _form(editable: _Editable) -> Message:

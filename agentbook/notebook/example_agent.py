@@ -31,11 +31,11 @@ async def find_order(customer: str) -> dict[str, int]:
     return {"order": 42, "cents": 5900}
 
 
-async def _refund(bank: Path | None, keyed: bool, order: int, cents: int, call: ToolCall) -> str:
+async def _refund(bank: Path | None, keyed: bool, seconds: float, order: int, cents: int, call: ToolCall) -> str:
     """Refund an order."""
     if bank is not None:
         _transfer(bank, call.key, deduplicate=keyed)
-    await asyncio.sleep(0.2)
+    await asyncio.sleep(seconds)
     return f"refunded {cents} cents of order {order}"
 
 
@@ -52,13 +52,16 @@ def _answer(request: ModelRequest) -> str:
     return "Your order is refunded."
 
 
-def example_clerk(declaration: str = "unsafe", bank: Path | None = None) -> Agent:
-    """Return the clerk with one of the `DECLARATIONS`. Each refund adds a line to the file `bank`."""
-    refund = partial(_refund, bank, declaration == "keyed")
+def example_clerk(declaration: str = "unsafe", bank: Path | None = None, seconds: float = 0.3) -> Agent:
+    """Return the clerk with one of the `DECLARATIONS`. Each refund adds a line to the file `bank`.
+
+    A refund and a model call each take `seconds`.
+    """
+    refund = partial(_refund, bank, declaration == "keyed", seconds)
     script = [ToolCall("find_order", {"customer": "ada"}), ToolCall("refund", {"order": 42, "cents": 5900}), _answer]
     return Agent(
         "example-clerk",
-        model=ScriptedModel(script, delay=0.3),
+        model=ScriptedModel(script, delay=seconds),
         tools=[find_order, tool(replay="unsafe" if declaration == "unsafe" else "safe", name="refund")(refund)],
         instructions="You are a billing clerk.",
     )
@@ -71,11 +74,14 @@ clerk = example_clerk()
 class ClerkExperiment:
     """An experiment with the clerk, and the number of refunds that the user has predicted, if any."""
 
-    run: str
-    fault: Fault
+    fault: Fault | None
     declaration: str
     bank: Path
     prediction: int | None
+
+    @property
+    def refunds(self) -> int:
+        return len(self.bank.read_text("utf-8").split())
 
 
 class Goals:
@@ -93,8 +99,8 @@ class Goals:
 
     def judge(self, experiment: ClerkExperiment) -> str:
         """Count the refunds of a finished experiment, advance if it meets the goal, and return the verdict."""
-        paid, fault = len(experiment.bank.read_text("utf-8").split()), experiment.fault
-        sentences = [f"The bank made {paid} refund{'' if paid == 1 else 's'}."]
+        paid, fault = experiment.refunds, experiment.fault
+        sentences: list[str] = []
         if experiment.prediction is not None:
             right = experiment.prediction == paid
             sentences.append("✓ Your prediction was right." if right else f"✗ You predicted {experiment.prediction}.")

@@ -1,47 +1,34 @@
-# pyright: basic
-"""The ``%crash`` magic's faults, and the crash laboratory widget.
+"""The ``%crash`` magic's faults, and the processes of the crash laboratory.
 
 After ``%crash``, the next ``%%turn`` runs in a child process, which is killed or stalled at the failpoint.
 """
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections import Counter
 from dataclasses import replace
+from typing import Any
 
 import agentbook
 from agentbook.authoring import BaseAgent
-from agentbook.book import Book, Run
-from agentbook.crashlab import Fault, HolderProcess, TwoHolders, failpoints, holder
+from agentbook.book import Book, Run, operations
+from agentbook.book.run import execute
+from agentbook.crashlab import Fault, HolderProcess, failpoints, holder
 from agentbook.crashlab.faults import place
-from agentbook.crashlab.processes import begin, temporary_file
-from agentbook.errors import AgentbookError, RunNotFound, UsageError
+from agentbook.crashlab.processes import joining, temporary_file
+from agentbook.errors import AgentbookError, RunNotFound
 from agentbook.ids import new_run_id
-from agentbook.notebook.example_agent import DECLARATIONS, ClerkExperiment, Goals, clerk, example_clerk
-from agentbook.notebook.widgets import CardWidget, LiveWidget, RunCard
 from agentbook.notices import echo
-from agentbook.runs import storage
 from agentbook.runs.snapshots import TERMINAL
-from agentbook.views.crash_laboratory import Experiment, Process
-from agentbook.views.dashboard import line_of
-from agentbook.views.messages import Message
+from agentbook.views.untrusted_text import visible
 
 _START_SECONDS = 30.0
 _WOKEN_SECONDS = 10.0
 _POLL_SECONDS = 0.05
 _STATUS_POLL_SECONDS = 0.5
 _ACTIVE = ("running", "rolling_back")
-
-_EXPERIMENT_POLL_SECONDS = 0.15
-_TRACK = (
-    "before_claim", "after_claim", "inside_model", "after_model", "after_intent", "inside_tool", "after_result",
-    "after_commit", "after_event",
-)  # fmt: skip
-"""The failpoints of an agent's turn, in execution order."""
 
 
 class Laboratory:
@@ -65,15 +52,7 @@ class Laboratory:
         book.service.call(_release, book, run_id, agent.name)
         previous_owner = _owner(book, run_id)
         child = holder(agent, engine=False, fault=fault, start=run_id, input=run_input, conversation=conversation)
-        deadline, expired = time.monotonic() + _START_SECONDS, False
-        while _owner(book, run_id) == previous_owner:
-            if expired:
-                child.end()
-                reason = child.fatal_error or "another process holds the run"
-                raise AgentbookError(f"Process {child.pid} could not start run {run_id}: {reason}")
-            time.sleep(_POLL_SECONDS)
-            # Check for exit before reading the owner: the child may take the run and die between two polls.
-            expired = child.process.poll() is not None or time.monotonic() > deadline
+        _await_owner(Run(book, run_id), child, previous_owner)
         self._children[run_id], book.last_run = child, run_id
         how = "will be killed (SIGKILL)" if fault.kind == "crash" else "will be stopped (SIGSTOP)"
         echo(f"Process {child.pid} is executing run {run_id}, and {how} at {place(fault)}.")
@@ -113,16 +92,11 @@ class Laboratory:
         return [self._wake(run, child) for run, child in list(self._children.items()) if child.state == "stalled"]
 
     def _wake(self, run_id: str, child: HolderProcess) -> str:
-        refusals = agentbook.current().refusals
-        before = len(refusals.of(run_id))
-        child.wake()
-        deadline = time.monotonic() + _WOKEN_SECONDS
-        while not (refused := refusals.of(run_id)[before:]):
-            if time.monotonic() > deadline:
-                return f"Process {child.pid} woke up and continues run {run_id}: no other process had taken it over."
-            time.sleep(_POLL_SECONDS)
+        outcome = _wake_until_fenced(Run(agentbook.current(), run_id), child)
+        if outcome is None:
+            return f"Process {child.pid} woke up and continues run {run_id}: no other process had taken it over."
         self.end(run_id)
-        return f"Process {child.pid} woke up: {_fenced_write(refused[0].what)}, because run {run_id} has a newer claim."
+        return f"Process {child.pid} woke up: {outcome}, because run {run_id} has a newer claim."
 
     def end_all(self) -> None:
         for run_id in list(self._children):
@@ -165,170 +139,117 @@ def _describe_outcome(run: str, child: HolderProcess, fault: Fault) -> str:
             return f"Run {run} did not reach {place(fault)}, so process {child.pid} was not interrupted."
 
 
-def _fenced_write(write: str | None) -> str:
+def _await_owner(run: Run, child: HolderProcess, previous_owner: str | None) -> None:
+    """Wait until a child has taken a run, or raise `AgentbookError` with the child's last error."""
+    deadline, expired = time.monotonic() + _START_SECONDS, False
+    while _owner(run.book, run.id) == previous_owner:
+        if expired:
+            child.end()
+            reason = child.fatal_error or "another process holds the run"
+            raise AgentbookError(f"Process {child.pid} could not start run {run.id}: {reason}")
+        time.sleep(_POLL_SECONDS)
+        # Check for exit before reading the owner: the child may take the run and die between two polls.
+        expired = child.process.poll() is not None or time.monotonic() > deadline
+
+
+def _wake_until_fenced(run: Run, child: HolderProcess) -> str | None:
+    """Wake a child, and describe how the fence stopped it. Return None if the fence did not."""
+    refusals = run.book.refusals
+    before = len(refusals.of(run.id))
+    child.wake()
+    deadline = time.monotonic() + _WOKEN_SECONDS
+    while len(refusals.of(run.id)) == before:
+        if time.monotonic() > deadline:
+            return None
+        time.sleep(_POLL_SECONDS)
+    write = refusals.of(run.id)[before].what
     return f"{write} was rejected by the fence" if write else "it found itself fenced"
 
 
-class LaboratoryWidget(LiveWidget):
-    """The crash laboratory. Starting an experiment ends the processes of the previous one."""
+class Experiment:
+    """One run of the crash laboratory, and the processes that execute it in turn. All methods block.
 
-    def __init__(self, book: Book, agents: Callable[[], Mapping[str, BaseAgent]]) -> None:
-        super().__init__(book, "crashlab", ["crashlab"])
+    Attributes:
+        is_struck: Whether a process has been killed or frozen.
+    """
+
+    def __init__(self, book: Book, agent: BaseAgent, text: str, fault: Fault | None) -> None:
+        self.run = Run(book, f"crash-{new_run_id()[-6:]}")
+        self.is_struck = False
         self._book = book
-        self._agents = agents
-        self._pair: TwoHolders | None = None
-        self._fault = Fault("inside_tool")
-        self._timeline = ""
-        self._woken = False
-        self._goals = Goals()
-        self._to_judge: ClerkExperiment | None = None
-        self._verdict = ""
-        self._shown = Experiment(goal=self._goals.current)
-        self._polling: asyncio.Task[None] | None = None
+        self._agent = agent
+        self._fault = fault
+        self._effects = temporary_file(self)
+        self._processes: list[HolderProcess] = []
+        self._woken = ""
+        book.unregister(agent)  # or this kernel would compete for the run
+        self._start_process(fault=fault, start=self.run.id, input=text)
+        _await_owner(self.run, self._processes[0], None)
 
-    def __repr__(self) -> str:
-        return "<crash laboratory>"
+    def act(self, action: str) -> None:
+        """Execute one of `actions`. Ignore any other, such as the second click on a button."""
+        if action not in self.actions():
+            return
+        self.is_struck, self._fault = True, None
+        if action == "kill":
+            self._processes[-1].end()
+        elif action == "freeze":
+            self._processes[-1].stall()
+            self._processes[-1].wait_changed()
+        elif action == "take_over":
+            self._start_process()
+            # Not `Run.resume`, which would register the notebook's agent here and compete with that process.
+            execute(self.run, operations.resume, force=True, remote=True)
+        else:
+            self._wake(self._frozen()[-1])
 
-    def show(self) -> None:
-        self.display(self._shown._repr_mimebundle_())
+    def actions(self) -> list[str]:
+        """Return what the user can do now. The list is empty once the experiment is over."""
+        wake = ["wake"] if self._frozen() else []
+        if self.run.status in TERMINAL:
+            return wake
+        return ["kill", "freeze", *wake] if self._processes[-1].state == "running" else ["take_over", *wake]
 
-    async def _answer(self, message: dict[str, object]) -> None:
-        match message.get("type"):
-            case "snapshot":
-                agents = [_offered(name, agent) for name, agent in self._agents().items()]
-                track = [{"name": name, "meaning": failpoints()[name]} for name in _TRACK]
-                choices = {"agents": agents, "failpoints": track, "declarations": DECLARATIONS}
-                self.send({"type": "snapshot", "id": str(message.get("id")), **choices})
-                self.send(self._state())
-            case "begin":
-                await self._begin(message)
-            case "take_over":
-                await asyncio.to_thread(self._current().take_over)
-                self._ensure_polling()
-            case "wake":
-                self._current().first.wake()
-                self._woken = True
-                self._ensure_polling()
-            case _:
-                pass
+    def describe(self) -> str:
+        """Say what has happened to the processes, which the journal cannot know."""
+        process, fault = self._processes[-1], self._fault
+        at = f" at {place(fault)}: {failpoints()[fault.failpoint]}" if fault else ""
+        if process.state == "stalled":
+            return f"The process is frozen (SIGSTOP){at}. It still believes that it holds the run."
+        if process.state == "killed":
+            return f"The process was killed (SIGKILL){at}."
+        if process.state == "ended":
+            return f"The process exited unexpectedly: {process.fatal_error}"
+        if self._frozen():
+            return "Another process has taken over. Wake the frozen one, and see the fence reject its write."
+        if fault and self.run.status in TERMINAL:
+            return f"The run ended without reaching {place(fault)}."
+        return self._woken
 
-    async def _begin(self, message: dict[str, object]) -> None:
-        agent = self._agents().get(str(message.get("agent")))
-        if agent is None:
-            raise UsageError("This notebook no longer defines that agent. Run %crash again.")
-        kind = "stall" if message.get("how") == "stall" else "crash"
-        self._fault = Fault(str(message.get("failpoint")), kind, tool=str(message.get("tool") or "") or None)
-        self._to_judge, self._verdict = None, ""
-        if self._pair is not None:
-            await asyncio.to_thread(self._pair.end)
-        text = str(message.get("text") or "").strip() or "refund my order"
-        self._woken, self._timeline = False, ""
-        run = f"crash-{new_run_id()[-6:]}"
-        if agent is clerk:
-            declaration, prediction = str(message.get("declaration") or "unsafe"), message.get("prediction")
-            predicted = prediction if isinstance(prediction, int) else None
-            self._to_judge = ClerkExperiment(run, self._fault, declaration, temporary_file(self), predicted)
-            agent = example_clerk(declaration, self._to_judge.bank)
-        self._pair = await asyncio.to_thread(begin, agent, text, self._fault, run, self._book)
-        self._ensure_polling()
+    def effects(self) -> str:
+        """List the calls that the processes have started, except read-only ones. The journal is not consulted."""
+        started = Counter(self._effects.read_text("utf-8").splitlines())
+        return ", ".join(f"{visible(name)} ×{count}" for name, count in started.items()) or "nothing"
 
-    def _judge(self, pair: TwoHolders) -> None:
-        """Judge the clerk's ended run, once its first process can no longer pay."""
-        may_pay = self._woken and self._fault.failpoint == "after_intent" and not self._fenced(pair)
-        if self._to_judge and self._to_judge.run == pair.run.id and pair.first.state != "stalled" and not may_pay:
-            self._verdict, self._to_judge = self._goals.judge(self._to_judge), None
+    def end(self) -> None:
+        for process in self._processes:
+            process.end()
 
-    def _current(self) -> TwoHolders:
-        if self._pair is None:
-            raise UsageError("No experiment is running. Start one first.")
-        return self._pair
+    def _start_process(self, **options: Any) -> None:
+        settings, url = joining(self._book)
+        # One task at a time, so that a frozen process has no open pull that could receive the takeover task.
+        settings = replace(settings, concurrency=1)
+        process = holder(self._agent, settings=settings, url=url, engine=False, effects=self._effects, **options)
+        self._processes.append(process)
 
-    def _ensure_polling(self) -> None:
-        if self._polling is None or self._polling.done():
-            self._polling = asyncio.create_task(self._follow(), name="crash laboratory")
-            self._polling.add_done_callback(lambda done: self._failed({}, done))
+    def _frozen(self) -> list[HolderProcess]:
+        return [process for process in self._processes if process.state == "stalled"]
 
-    async def _follow(self) -> None:
-        while (pair := self._pair) is not None:
-            found = await storage.load(self._book.connection, pair.run.id)
-            ended = found is not None and found.snapshot.status in TERMINAL
-            if found is not None and not self._timeline:
-                self._timeline = CardWidget(RunCard(Run(self._book, pair.run.id))).model_id
-            if ended:
-                self._judge(pair)
-            shown = replace(self._experiment(pair, ended), goal=self._goals.current, verdict=self._verdict)
-            if found is not None and not shown.can and line_of(found.snapshot).person:
-                shown = replace(shown, headline="the run needs your decision: see %pending in another cell")
-            if shown != self._shown:
-                self._shown = shown
-                self.send(self._state())
-            first_stopped = pair.first.state != "running" or self._fenced(pair)
-            if first_stopped and (ended or pair.second is None):
-                # Otherwise they would keep executing other runs.
-                unneeded = [child for child in (pair.first, pair.second) if child and child.state == "running"]
-                for child in unneeded if ended else ():
-                    await asyncio.to_thread(child.end)
-                break
-            await asyncio.sleep(_EXPERIMENT_POLL_SECONDS)
-        await self._save_result()
-
-    async def _save_result(self) -> None:
-        assert self._pair is not None
-        with suppress(RunNotFound):
-            timeline = await asyncio.to_thread(lambda run: run.timeline, self._pair.run)
-            self.save(replace(self._shown, can=(), timeline=timeline)._repr_mimebundle_())
-
-    def _fenced(self, pair: TwoHolders) -> bool:
-        return self._woken and bool(self._book.refusals.of(pair.run.id))
-
-    def _experiment(self, pair: TwoHolders, ended: bool) -> Experiment:
-        first, struck = self._first(pair, ended)
-        second = None
-        actions: list[str] = []
-        if pair.second is not None:
-            description = "finished the run" if ended else "claimed the run and resumed it"
-            second = Process(f"process {pair.second.pid}", "done" if ended else "running", description)
-        elif struck:
-            actions.append("take_over")
-        if pair.first.state == "stalled" and pair.second is not None:
-            actions.append("wake")
-        return Experiment(pair.run.id, _headline(first, second, actions), first, second, tuple(actions))
-
-    def _first(self, pair: TwoHolders, ended: bool) -> tuple[Process, bool]:
-        name, meaning = f"process {pair.first.pid}", failpoints()[self._fault.failpoint]
-        at = self._fault.failpoint + (f" of {self._fault.tool}" if self._fault.tool else "")
-        match pair.first.state:
-            case "killed":
-                return Process(name, "killed", f"was killed (SIGKILL) at {at}: {meaning}"), True
-            case "stalled":
-                description = f"is stalled (SIGSTOP) at {at}: {meaning}. It still believes that it holds the run"
-                return Process(name, "stalled", description), True
-            case "ended":
-                return Process(name, "killed", f"exited unexpectedly: {pair.first.fatal_error}"), True
-            case _ if self._fenced(pair):
-                write = self._book.refusals.of(pair.run.id)[-1].what
-                return Process(name, "fenced", f"woke up: {_fenced_write(write)}"), True
-            case _ if ended and pair.second is None:
-                return Process(name, "done", f"finished the run without reaching {at}"), False
-            case _:
-                description = "woke up" if self._woken else f"is executing the run, up to {at}"
-                return Process(name, "running", description), False
-
-    def _state(self) -> Message:
-        return {"type": "state", "experiment": self._shown.to_json(), "timeline": self._timeline}
-
-
-def _offered(name: str, agent: BaseAgent) -> dict[str, object]:
-    """Describe an agent for the laboratory's form. Unsafe tools sort last, as the form preselects the last tool."""
-    tools = sorted(agent.replays, key=lambda tool: agent.replays[tool] != "safe")
-    return {"name": name, "tools": tools, "own": agent is not clerk}
-
-
-def _headline(first: Process, second: Process | None, can: list[str]) -> str:
-    if "take_over" in can:
-        return "now take the run over with another process"
-    if "wake" in can and second is not None and second.state == "done":
-        return "now wake the first process, and see which write the fence rejects"
-    if second is None:
-        return "the run is in progress" if first.state == "running" else first.description
-    return "the timeline shows which calls were not repeated" if second.state == "done" else "the run has resumed"
+    def _wake(self, process: HolderProcess) -> None:
+        if process is self._processes[-1]:
+            process.wake()
+            self._woken = "The process woke up and continued: no other process had taken over."
+            return
+        outcome = _wake_until_fenced(self.run, process) or "the fence had nothing to reject"
+        process.end()
+        self._woken = f"The frozen process woke up: {outcome}."

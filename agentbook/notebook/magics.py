@@ -33,7 +33,8 @@ from agentbook.errors import AgentbookError, ConfigError, RunNotFound
 from agentbook.jetstream import embedded
 from agentbook.notebook.example_agent import clerk
 from agentbook.notebook.journal_table import shown_in_short
-from agentbook.notebook.laboratory import LaboratoryWidget, laboratory
+from agentbook.notebook.laboratory import laboratory
+from agentbook.notebook.laboratory_widget import LaboratoryWidget
 from agentbook.notebook.magic_lines import Arguments, usage_of
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turn_magic import TurnCell, last_run, trail
@@ -216,7 +217,15 @@ class TurnMagics(AgentbookMagics):
         run, found = turn.named_run(args.run, again=args.again) if args.run else turn.own_run(again=args.again)
         self.assign(run, args.o)
         new_run = None if args.run else lambda: self.assign(turn.new_run(self.agent_of(args.agent)), args.o)
-        card = RunCard(run, found=found, tab="timeline" if args.timeline else "chat", new_run=new_run, cell=turn.facts)
+        turn.resume_forks()
+        card = RunCard(
+            run,
+            found=found,
+            tab="timeline" if args.timeline else "chat",
+            new_run=new_run,
+            fork=lambda shown: turn.fork(shown, self.agent_of(args.agent)),
+            cell=turn.facts,
+        )
         return shown_until_it_ends(run, card, waits=found is not None) if args.wait else _ShownRun(card)
 
     @magic(expands=False)
@@ -605,7 +614,7 @@ class CrashMagics(AgentbookMagics):
     def crash(self, line: str) -> Exploration | None:
         """Kill the next run's process at a failpoint: ``%crash FAILPOINT[@ITERATION][:TOOL] [--stall] [--kernel]``.
 
-        Without arguments it opens the laboratory, where you choose a failpoint and watch both processes.
+        Without arguments it opens the laboratory, where you kill or freeze a run's process with a button.
 
         The next %%turn runs in a child process, which receives a real SIGKILL at the failpoint. Then recover the run
         with %resume RUN, or by executing the cell again. The crash happens once, and affects nothing else. In Python:
@@ -631,7 +640,7 @@ class CrashMagics(AgentbookMagics):
             if args.stall or args.kernel:
                 arguments.error("the following arguments are required: FAILPOINT")
             first = self.agents() | {clerk.name: clerk}  # an agent of a later cell is offered, and not chosen
-            return LaboratoryWidget(agentbook.current(), lambda: first | self.agents()).show()
+            return LaboratoryWidget(agentbook.current(), lambda: first | self.agents()).show_empty()
         if args.failpoint == "off":
             laboratory.armed = None
             disarm()

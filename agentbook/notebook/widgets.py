@@ -25,11 +25,10 @@ from agentbook.book.base import BookBase
 from agentbook.book.book import WaitingList
 from agentbook.book.export import LoadedRun
 from agentbook.errors import RunNotFound, UsageError
-from agentbook.experiments.compare import compare_named
 from agentbook.journal.records import timestamp
 from agentbook.live.chat_actions import act, act_on_book, sample
 from agentbook.live.followers import LiveRuns, report
-from agentbook.live.fork_actions import edit_or_fork
+from agentbook.live.fork_actions import compare_tries, edit_or_fork
 from agentbook.live.presenters import (
     LINES,
     CardPresenter,
@@ -125,14 +124,18 @@ class CardWidget(LiveWidget):
     It pushes state without waiting for a request, because front-end messages queue behind a running cell.
     """
 
-    def __init__(self, card: RunCard, name: str = "card") -> None:
+    def __init__(self, card: RunCard | Book, name: str = "card") -> None:
+        """Show a run. Given only a book, the card is empty until `_switch_to`."""
+        handle = card if isinstance(card, Book) else card.run
         super().__init__(
-            card.run, name, ["chat", "comparison", "graph", "timeline"], ["timeline.css", "chat.css", "card.css"]
+            handle, name, ["chat", "comparison", "graph", "timeline"], ["timeline.css", "chat.css", "card.css"]
         )
+        self._displayed = False
+        self._presenter = None
+        if isinstance(card, Book):
+            return
         self._present(card, card.facts())
         self._made = timestamp(card.run.book.connection.clock.now())
-        self._displayed = False
-        self._forked: dict[str, RunCard] = {}
         self._service.submit(self._presenter.open()).add_done_callback(lambda done: self._failed({}, done))
 
     def __repr__(self) -> str:
@@ -157,7 +160,7 @@ class CardWidget(LiveWidget):
         card, frame = self._card, replace(self._views.chat.chat.frame, cell=self._facts)
         return for_execution(frame, card.found, self._made, tab=card.tab, new_run=card.new_run is not None)
 
-    def _present(self, card: RunCard, facts: CellFacts | None) -> None:
+    def _present(self, card: RunCard, facts: CellFacts) -> None:
         run = card.run
         self._card, self._facts, self._views = card, facts, _views_of(run)
         self._presenter = CardPresenter(self.send, self._views, self._frame)
@@ -173,34 +176,34 @@ class CardWidget(LiveWidget):
         if kind == "new_run":
             await self._start_new_run()
         elif kind == "show_try":
-            await self._switch_to(replace(self._card, run=self._try(message), found="finished"))
-        elif kind == "compare_try":
-            order = (self._facts or CellFacts()).tries.index
-            both = sorted([self._try(message), self._card.run], key=lambda run: order(run.id))
-            named = {f"Try {order(run.id) + 1}": run for run in both}
-            reply["comparison"] = await asyncio.to_thread(lambda: compare_named(named)._repr_html_())
+            await self._switch_to(self._card.showing(self._try(message).id))
+        elif kind == "fork_and_compare" and self._card.fork is not None:
+            fork = await asyncio.to_thread(self._card.fork, self._card.run)
+            await self._switch_to(self._card.showing(fork.id))
+        elif kind == "compare":
+            comparison = await compare_tries(self._card.run, self._frame().original, self._facts.tries)
+            reply["comparison"] = comparison._repr_html_()
         elif kind == "cancel_try":
             await act(self._try(message), {"type": "cancel"})
             await self._switch_to(self._card)
         elif kind in ("estimate", "sample"):
             reply = await sample(self._card.run, message)
         elif kind in ("edit", "fork"):
-            card = self._card
-            if "run" in (reply := await edit_or_fork(card.run, message)):
-                self._forked[card.run.id] = card
-                await self._switch_to(RunCard(Run(card.run.book, str(reply["run"]))))
+            reply = await edit_or_fork(self._card.run, message)
+            if "run" in reply:
+                await self._switch_to(self._card.showing(str(reply["run"])))
         elif kind == "show_original":
             if (original := self._frame().original) is not None:
                 run = Run(self._card.run.book, original)
                 await asyncio.to_thread(lambda: run.status)  # raises if the original was purged
-                await self._switch_to(self._forked.get(original) or RunCard(run))
+                await self._switch_to(self._card.showing(original))
         elif not await act(self._card.run, message):
             await self._presenter.answer(message)
             return
         self.send(reply)
 
     def _try(self, message: Mapping[str, object]) -> Run:
-        if (run := str(message.get("run"))) not in (self._facts or CellFacts()).tries:
+        if (run := str(message.get("run"))) not in self._facts.tries:
             raise UsageError(f"Run {run!r:.80} is not a try of this cell.")
         return Run(self._card.run.book, run)
 
@@ -218,8 +221,10 @@ class CardWidget(LiveWidget):
 
     async def _switch_to(self, card: RunCard) -> None:
         facts = await asyncio.to_thread(card.facts)
-        self._presenter.close()
-        self._made = timestamp(card.run.book.connection.clock.now()) if card.run.id != self._card.run.id else self._made
+        if self._presenter is not None:
+            self._presenter.close()
+        if self._presenter is None or card.run.id != self._card.run.id:
+            self._made = timestamp(card.run.book.connection.clock.now())
         self._present(card, facts)
         await read_now(self._views.timeline, self._views.chat)
         await self._presenter.open()
@@ -239,6 +244,8 @@ class RunCard:
         found: The state in which the cell found the run, or None if the cell only displays it.
         tab: The tab that is initially open.
         new_run: Starts a new run for the card. The "New run" button calls it in a thread.
+        fork: Forks a run with the current code. "Fork and compare" calls it in a thread.
+        visited: The runs that the card has shown. Without a `cell`, these are its tries.
         cell: Returns what the card shows about the cell of a run. It blocks.
     """
 
@@ -247,10 +254,20 @@ class RunCard:
     found: Found | None = None
     tab: TabName = "chat"
     new_run: Callable[[], Run] | None = None
+    fork: Callable[[Run], Run] | None = None
+    visited: tuple[str, ...] = ()
     cell: Callable[[Run], CellFacts] | None = None
 
-    def facts(self) -> CellFacts | None:
-        return self.cell and self.cell(self.run)
+    def facts(self) -> CellFacts:
+        if self.cell is not None:
+            return self.cell(self.run)
+        tries = self.visited or (self.run.id,)
+        return CellFacts(tries, tries.index(self.run.id) + 1)
+
+    def showing(self, run: str) -> RunCard:
+        """Return this card with another of its tries."""
+        visited = tuple(dict.fromkeys([*self.visited, self.run.id, run]))
+        return replace(self, run=Run(self.run.book, run), found="finished" if self.cell else None, visited=visited)
 
     def show(self) -> Future[None]:
         """Display the card. The future completes once the run is idle and the static copy is up to date."""

@@ -36,7 +36,7 @@ class Frame:
         cancel: whether to offer the "Cancel run" button.
         recorded: whether the run had ended before this execution of the cell, and nothing has run since.
         new_run: whether to offer the "New run" button.
-        fork: says of which run this one is a fork. `original` is that run's id, and `experiment` the notice.
+        original: the id of the run of which this one is a fork.
         cell: the other runs of the card's ``%%turn`` cell, and the changes to its agent.
     """
 
@@ -56,9 +56,7 @@ class Frame:
     recorded: bool = False
     new_run: bool = False
     halted: bool = False
-    fork: str | None = None
     original: str | None = None
-    experiment: str | None = None
     cell: CellFacts | None = None
 
 
@@ -98,14 +96,13 @@ def for_execution(frame: Frame, found: Found | None, at: str, *, tab: TabName, n
         new_run: whether the cell can start a new run.
     """
     if found == "purged":
-        return replace(frame, lead="", news=f"{words.PURGED} {words.NEW_RUN_WARNING}", new_run=new_run)
+        return replace(frame, lead="", news=words.PURGED, new_run=new_run)
     frame = replace(frame, tab=tab)
+    if frame.original is not None:
+        return replace(frame, new_run=new_run and frame.ended is not None)
     if found == "finished" and frame.ended is not None and frame.ended <= at:
-        news = f"{words.RECORDED_RESULT} {words.NEW_RUN_WARNING}" if new_run else words.RECORDED_RESULT
-        return replace(frame, lead="", news=news, recorded=bool(frame.ended), new_run=new_run)
+        return replace(frame, lead="", news=words.RECORDED_RESULT, recorded=bool(frame.ended), new_run=new_run)
     if found == "taken_up" and not frame.eventful:
         frame = replace(frame, lead="Resumed.", news="This run was started earlier. Completed calls are not repeated.")
     unsuccessful = frame.halted or (frame.ended is not None and frame.tone != "ok")
-    if new_run and unsuccessful:
-        frame = replace(frame, news=f"{frame.news} {words.NEW_RUN_WARNING}".lstrip(), new_run=True)
-    return frame
+    return replace(frame, new_run=new_run and unsuccessful)

@@ -98,8 +98,8 @@ def chat_of(
     if facts.fork is not None:
         answered = sum(call.is_copied for call in history.calls)
         free = f" The original run answered {words.plural(answered, 'call')}, at no cost." * bool(answered)
-        label = words.fork(facts.fork.of, facts.fork.at)
-        frame = replace(frame, fork=label, original=facts.fork.of, experiment=f"This is an experiment.{free}")
+        news = f"It is a {words.fork(facts.fork.of, facts.fork.at)}.{free}" if facts.fork.of else ""
+        frame = replace(frame, lead="This is an experiment.", news=news, original=facts.fork.of)
     entries = _asked_once(_failed_once(entries, asks), asks)
     return Chat(timeline.head, entries, tuple(inputs), tuple(asks), _box(facts, asks), frame)
 

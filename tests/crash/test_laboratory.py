@@ -16,7 +16,6 @@ from agentbook import crashlab, failpoints
 from agentbook.errors import ConfigError
 from agentbook.notebook.example_agent import ClerkExperiment, Goals, example_clerk
 from agentbook.system import is_suspended
-from agentbook.views.crash_laboratory import Experiment, Process
 
 
 def test_two_holders_of_one_run_and_the_fence_refuses_what_the_first_one_writes(new_book, tmp_path, monkeypatch):
@@ -47,14 +46,6 @@ def test_a_failpoint_strikes_in_its_block_and_nowhere_else():
         pass
 
 
-def test_an_experiment_can_be_read_without_its_widget():
-    first = Process("process 1", "killed", "was killed <b>here</b>")
-    shown = Experiment("r", "see below", first, None)._repr_mimebundle_()
-    assert "process 1: was killed" in shown["text/plain"]
-    assert "&lt;b&gt;here" in shown["text/html"]
-    assert "<b>here" not in shown["text/html"]
-
-
 def test_the_goals_are_met_in_order_and_only_by_the_right_experiments(tmp_path):
     goals, bank = Goals(), tmp_path / "bank"
     for failpoint, declaration, refunds, goal in [
@@ -67,7 +58,7 @@ def test_the_goals_are_met_in_order_and_only_by_the_right_experiments(tmp_path):
         ("after_intent", "keyed", 1, "All goals"),
     ]:
         bank.write_text("key\n" * refunds)
-        verdict = goals.judge(ClerkExperiment("r", crashlab.Fault(failpoint, tool="refund"), declaration, bank, 1))
+        verdict = goals.judge(ClerkExperiment(crashlab.Fault(failpoint, tool="refund"), declaration, bank, 1))
         assert (goals.current.startswith(goal), "✓" in verdict) == (True, refunds == 1)
 
 

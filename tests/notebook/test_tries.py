@@ -20,6 +20,19 @@ def poet_with(instructions):
 
 reader = Agent("reader", model=ScriptedModel([refuses]))
 payer = Agent("payer", model=ScriptedModel([asks("pay", "what"), refuses]), tools=[pay])
+pays_and_quotes = ScriptedModel([asks("pay", "what"), lambda request: "Paid. " + request.system])
+"""
+
+MEASURER = """
+@tool(read_only=True)
+def measure(what: str):
+    return what + " in {unit}"
+
+async def measures(request):
+    last = request.messages[-1]
+    return ToolCall("measure", dict(what=last.content)) if last.role == "user" else last.output
+
+measurer = Agent("measurer", model=measures, tools=[measure])
 """
 
 
@@ -61,13 +74,43 @@ def test_a_cell_keeps_its_tries_and_shows_how_the_agent_has_changed(kernel):
     ask(kernel, card, type="show_try", run=cell["tries"][0])
     first = chat(kernel, card, "completed")
     assert (first["entries"][-1]["text"], first["frame"]["cell"]["number"]) == ("Write in rhyme.", 1)
-    assert "<ins>prose</ins>" in ask(kernel, card, type="compare_try", run=cell["tries"][1])["comparison"]
+    assert "<ins>prose</ins>" in ask(kernel, card, type="compare")["comparison"]
     assert ask(kernel, card, type="show_try", run="any-other-run")["type"] == "error"
 
     row = f"book.runs().to_frame().loc[{cell['tries'][2]!r}]"
     assert kernel.value(f"{row}[['input', 'answer']].tolist()") == repr(["Violets", "Write in prose."])
     assert kernel.value(f"bool({row}.tokens == 77 and {row}.seconds > 0)") == "True"
     assert ">77<" in kernel.execute("%runs").result["text/html"]
+
+
+def test_fork_and_compare_adds_a_try_that_finishes_and_repeats_no_effect(kernel, ledger):
+    define = "cashier = Agent('cashier', model=pays_and_quotes, tools=[pay], instructions={!r})".format
+    kernel.execute(define("Be brief."))
+    kernel.execute("%%turn cashier --wait\nrent", cellId="fork")
+    kernel.execute(define("Be **kind**."))
+    for _ in range(2):  # the second execution finds the same fork
+        card = kernel.execute("%%turn cashier\nrent", cellId="fork").chat
+        assert chat(kernel, card, "completed")["frame"]["cell"]["unsafe"] == "pay"
+        assert ask(kernel, card, type="fork_and_compare")["type"] == "done"
+        cell = chat(kernel, card, "completed")["frame"]["cell"]
+        assert (cell["number"], len(cell["tries"]), cell["changes"]) == (2, 2, [])
+    comparison = ask(kernel, card, type="compare")["comparison"]
+    assert comparison.count("Paid.") == 2
+    assert comparison.index("<strong>kind</strong>") < comparison.index("instructions")
+    assert ledger.count("pay") == 1
+
+
+def test_fork_and_compare_runs_an_edited_tool_for_the_last_message(kernel):
+    kernel.execute(MEASURER.format(unit="cm"))
+    kernel.execute("%%turn measurer --wait --run sizes\ndoor", cellId="door")
+    kernel.execute("%%turn measurer --wait --run sizes\ndesk", cellId="desk")
+    kernel.execute(MEASURER.format(unit="inches"))
+    card = kernel.execute("%%turn measurer --run sizes\ndesk", cellId="desk").chat
+    assert ask(kernel, card, type="fork_and_compare")["type"] == "done"
+    kernel.until(lambda: "desk in inches" in str(chat(kernel, card, "completed")))
+    fork = chat(kernel, card, "completed")
+    assert [entry["text"] for entry in fork["entries"] if entry["kind"] == "agent"] == ["door in cm", "desk in inches"]
+    assert fork["frame"]["cell"]["number"] == 2
 
 
 def test_again_replaces_a_halted_run_that_made_no_unsafe_call(kernel):
