@@ -32,7 +32,7 @@ from agentbook.journal.records import (
 )
 from agentbook.views import chat_display
 from agentbook.views.chat import build as chat
-from agentbook.views.run_facts import LiveExecution, RunFacts
+from agentbook.views.run_facts import RunFacts
 
 FRONT_END = Path(__file__).parents[1] / "widgets" / "tests"
 
@@ -229,7 +229,7 @@ def quiet_turn_from(story: Story, iteration: int, start: int) -> None:
 def for_the_front_end() -> dict[str, dict]:
     """Messages that the tests of `widgets/` run on."""
     crash = killed_in_the_unsafe_tool()
-    facts = RunFacts(agent="billing", status="running", live=LiveExecution(crash.holder, 3, "model"), violations=0)
+    facts = RunFacts(agent="billing", status="running")
     return {
         "chat": chat_display.snapshot(chat(crash.records, replace(facts, input="refund order 42")), (), "v"),
     }

@@ -49,13 +49,13 @@ async def at_work(connection: Connection, run: RunSnapshot) -> RunFacts:
         return views.run_facts.RunFacts()
     answer = await ask_holder(connection, run.run, run.step_name)
     if isinstance(answer, Holder):
-        return views.run_facts.RunFacts(live=views.run_facts.LiveExecution(answer.claim, answer.position))
+        return views.run_facts.RunFacts()
     return views.run_facts.RunFacts(no_holder=answer is None, silent=answer is not None)
 
 
 def facts(book: BookBase, run: RunSnapshot, found: RunFacts) -> RunFacts:
     stored, refused = views.run_facts.facts_of(run), book.refusals.of(run.run)
-    return replace(stored, live=found.live, no_holder=found.no_holder, silent=found.silent, refused=refused)
+    return replace(stored, no_holder=found.no_holder, silent=found.silent, refused=refused)
 
 
 async def facts_now(book: BookBase, run: RunSnapshot, records: Sequence[Record]) -> RunFacts:

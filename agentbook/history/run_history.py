@@ -68,13 +68,11 @@ class _TurnPositions:
         taken: each call's position, by its step's name or by its recorded position.
         free: the next free position.
         renumbered: True once a step has a role; until then the recorded positions apply.
-        running: the positions of the calls that the newest claim has started and not finished.
     """
 
     taken: dict[str | int, int] = field(default_factory=dict[str | int, int])
     free: int = 0
     renumbered: bool = False
-    running: set[int] = field(default_factory=set[int])
 
     def assign(self, event: Event, call: str | int) -> None:
         unchanged = call if isinstance(call, int) and not self.renumbered else self.free
@@ -83,7 +81,6 @@ class _TurnPositions:
             return
         event.position = position = self.taken.setdefault(call, unchanged)
         self.free = max(self.free, position + 1)
-        (self.running.add if event.kind == "started" else self.running.discard)(position)
 
 
 class History:
@@ -125,7 +122,6 @@ class History:
         self._sleeps: list[tuple[str, int, Call]] = []  # a heap, by deadline
         self._continued: dict[str, str] = {}
         self._turns: dict[tuple[int, int], _TurnPositions] = {}
-        self._turn_of_claim: dict[str, _TurnPositions] = {}
         for record in records:
             self.add(record)
 
@@ -209,20 +205,13 @@ class History:
         index = bisect_right(self._fences, claim.seq - 1, key=_SEQ)
         return before if index and isinstance(before := self._fences[index - 1], Claim) else None
 
-    def cursor(self, claim: str, reported: int) -> tuple[str, int]:
-        """Convert the claim and call position that a worker reports to this history's numbering, which counts steps."""
-        claim = self._continued.get(claim, claim)
-        turn = self._turn_of_claim.get(claim)
-        return claim, min(turn.running, default=turn.free) if turn and turn.renumbered else reported
-
     def _read(self, record: Record) -> Event:
         event = Event(record, self._continued.get(record.claim, record.claim), usage=usage_in(record))
         if isinstance(record, StepSkipped):  # after a cancellation, the last holder writes it under a new claim id
             event.claim = next(reversed(self.claims), event.claim)
         turn = self._turns.get(event.turn) or self._turns.setdefault(event.turn, _TurnPositions())
-        self._turn_of_claim[event.claim] = turn
         if isinstance(record, Claim):
-            self._read_claim(event, record, turn)
+            self._read_claim(event, record)
         elif isinstance(record, Commit | Pause):
             self.endings[event.claim] = record
         elif isinstance(record, StepRuling) and record.ruling == "removed" and record.was:
@@ -265,14 +254,13 @@ class History:
         while self._sleeps and (ends_run or self._sleeps[0][0] <= record.at):
             heappop(self._sleeps)[2].elapsed = True
 
-    def _read_claim(self, event: Event, claim: Claim, turn: _TurnPositions) -> None:
+    def _read_claim(self, event: Event, claim: Claim) -> None:
         before = next(reversed(self.claims.values()), None)
         if claim.in_place and before is not None and before.dispatch == claim.dispatch:
             self._continued[claim.claim] = event.claim = before.claim
             event.hidden = True
             return
         self.claims[claim.claim] = claim
-        turn.running.clear()
         if before is not None and before.code != claim.code:
             self.changed_code.add(claim.claim)
 

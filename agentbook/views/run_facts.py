@@ -11,20 +11,6 @@ from agentbook.runs.snapshots import Fork, RunSnapshot, Status, StepSnapshot
 
 
 @dataclass(frozen=True, slots=True)
-class LiveExecution:
-    """The current holder's reply to a liveness request.
-
-    Attributes:
-        position: the position of the call that it is making or will make next.
-        call: the name of that call, or ``model`` for a model call; None if it is not reported.
-    """
-
-    claim: str
-    position: int
-    call: str | None = None
-
-
-@dataclass(frozen=True, slots=True)
 class RefusedWrite:
     """A write that the fence rejected. `what` is, for example, ``the result of refund``; empty if there was none."""
 
@@ -40,7 +26,6 @@ class RunFacts:
         run: the run id; taken from the records if empty.
         no_holder: whether the liveness request found no holder.
         silent: whether it found a holder that did not reply, because its process or event loop is blocked.
-        violations: the number of violations that the journal check found; None if it did not run.
         cause: why the run halted, failed, was cancelled or is rolling back.
         listens: whether the run's code reads messages. An agent does; a workflow does not.
         in_cell: whether a cell or script drives the run, which then waits for answers without pausing.
@@ -52,10 +37,8 @@ class RunFacts:
     run: str = ""
     agent: str | None = None
     status: Status | None = None
-    live: LiveExecution | None = None
     no_holder: bool = False
     silent: bool = False
-    violations: int | None = None
     refused: tuple[RefusedWrite, ...] = ()
     step: StepSnapshot = field(default_factory=StepSnapshot)
     saga: bool = False

@@ -11,8 +11,9 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
+from functools import partial
 from pathlib import Path
-from statistics import quantiles
+from statistics import median, quantiles
 
 import nats
 from kernels import Heard, Kernel
@@ -57,8 +58,9 @@ def lags(folder: Path, records: int, rate: int) -> dict[str, float]:
             widget = _execute(kernel, f"{begin}\n%timeline live").widget
             kernel.send(widget, {"type": "snapshot", "id": "view.1"})
             with _undisturbed():
-                kernel.until(_completed(kernel, widget), records / rate + 60)
-        journal = "json.dumps([[record.seq, record.at] for record in book.get('live').journal()])"
+                kernel.until(_completed(kernel, widget, records), records / rate + 60)
+            _execute(kernel, "book.get('live').wait()")
+        journal = "json.dumps(list(enumerate((record.at for record in book.get('live').journal()), 1)))"
         stored = json.loads(_execute(kernel, journal).result["text/plain"][1:-1])
         told = _summary("view", stored, _shown(kernel, widget))
         return told | _summary("floor", stored, zip((record for record, _ in stored), heard, strict=True))
@@ -101,6 +103,29 @@ def cell_latencies(folder: Path) -> dict[str, float]:
         server.stop()
 
 
+def timeline_latencies(folder: Path, calls: int, records: int) -> dict[str, float]:
+    """Return the milliseconds until the table of a long run arrives, and until the slider of another one follows."""
+    server = NatsServer(folder / "store").start()
+    kernel = Kernel(folder / "kernel").start()
+
+    def ask(widget: str, **request: object) -> None:
+        seen = len(kernel.heard)
+        kernel.send(widget, {"id": "view", **request})
+        kernel.until(lambda: any(told.get("type") == "table" for told, _ in _told(kernel.heard[seen:], widget)))
+
+    try:
+        _execute(kernel, SETUP.format(url=server.target.url))
+        for run, length in (("long", 2 * calls), ("short", records)):
+            _execute(kernel, f"book.start(ticking, [{length}, 1e9], run_id='{run}').wait()")
+        short = _execute(kernel, "%timeline short").widget
+        moves = [_milliseconds(partial(ask, short, type="table", record=records - back)) for back in range(20)]
+        opening = _milliseconds(lambda: ask(_execute(kernel, "%timeline long").widget, type="snapshot"))
+        return {"open": opening, "slider": median(moves)}
+    finally:
+        kernel.stop()
+        server.stop()
+
+
 def _milliseconds(action: Callable[..., object], *arguments: object) -> float:
     started = time.monotonic()
     action(*arguments)
@@ -123,7 +148,7 @@ def _undisturbed() -> Iterator[None]:
         gc.enable()
 
 
-def _completed(kernel: Kernel, widget: str) -> Callable[[], bool]:
+def _completed(kernel: Kernel, widget: str, records: int) -> Callable[[], bool]:
     """Tells whether the view was told of the end. It looks at each message once: their reader waits meanwhile."""
     seen = 0
 
@@ -131,7 +156,7 @@ def _completed(kernel: Kernel, widget: str) -> Callable[[], bool]:
         nonlocal seen
         news = kernel.heard[seen:]
         seen += len(news)
-        return any(told.get("head", {}).get("status") == "completed" for told, _ in _told(news, widget))
+        return any(told.get("records", 0) >= records for told, _ in _told(news, widget))
 
     return completed
 
@@ -139,15 +164,15 @@ def _completed(kernel: Kernel, widget: str) -> Callable[[], bool]:
 def _told(heard: Iterable[Heard], widget: str) -> Iterator[tuple[dict, float]]:
     """What the view was told, and when."""
     for each in heard:
-        if each.kind == "comm_msg" and each.content["comm_id"] == widget:
+        if each.kind == "comm_msg" and each.content["comm_id"] == widget.partition("/")[0]:
             yield each.content["data"].get("content", {}), each.at
 
 
 def _shown(kernel: Kernel, widget: str) -> Iterator[Shown]:
     """What the view was shown of the records, from its first delta on."""
     for told, at in _told(kernel.heard, widget):
-        if told.get("type") == "block":
-            yield told["block"]["last"], at
+        if told.get("type") == "table":
+            yield told["records"], at
 
 
 @contextmanager

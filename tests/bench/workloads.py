@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, median
 
-from bench.front_end import cell_latencies, lags
+from bench.front_end import cell_latencies, lags, timeline_latencies
 from bench.processes import Bench, Peer
 
 ROOT = Path(__file__).parents[2]
@@ -148,6 +148,12 @@ def w7(folder: Path, records: int, rounds: int) -> dict[str, Figures]:
     units = {"median": "ms to a view, half", "p99": "ms to a view, 99 of 100"}
     figures = {f"w7_{name}": Figures(unit, [each[f"view_{name}"] for each in told]) for name, unit in units.items()}
     return figures | {"w7_heard": Figures("ms to a subscriber, 99", [each["floor_p99"] for each in told])}
+
+
+def timeline(folder: Path, calls: int, records: int, rounds: int) -> dict[str, Figures]:
+    """Opening the timeline of a run with so many calls, and moving the slider near the end of so many records."""
+    measured = [timeline_latencies(folder / str(turn), calls, records) for turn in range(rounds)]
+    return {f"timeline_{name}": Figures("ms", [each[name] for each in measured]) for name in measured[0]}
 
 
 def w8(folder: Path, turns: Sequence[int], trials: int) -> dict[str, Figures]:
@@ -306,7 +312,8 @@ def _bytes(folder: Path) -> int:
 
 
 WORKLOADS = {
-    each.__name__: each for each in (w1, w2, w3, w4, w5, w5_new, w6, w7, w8, w9, w10, w11, w12, w13, w14, fork)
+    each.__name__: each
+    for each in (w1, w2, w3, w4, w5, w5_new, w6, w7, w8, w9, w10, w11, w12, w13, w14, fork, timeline)
 }
 
 QUICK: dict[str, dict] = {
@@ -325,6 +332,7 @@ QUICK: dict[str, dict] = {
     "w12": {"turns": 150, "rounds": 1},
     "w14": {"rounds": 1},
     "fork": {"calls": 200, "rounds": 1},
+    "timeline": {"calls": 2000, "records": 1000, "rounds": 1},
 }
 
 FULL: dict[str, dict] = {
@@ -344,4 +352,5 @@ FULL: dict[str, dict] = {
     "w13": {"runs": 2000, "rounds": 3},
     "w14": {"rounds": 5},
     "fork": {"calls": 200, "rounds": 5},
+    "timeline": {"calls": 10_000, "records": 1000, "rounds": 3},
 }

@@ -93,7 +93,7 @@ async def test_a_cell_killed_at_each_write_in_turn_repeats_nothing_that_is_unsaf
         assert handle.check()
         claims = [record for record in handle.journal() if isinstance(record, Claim)]
         assert len(claims) == (1 if dead[-1].kind == "commit" else 2), "a person's answer needs no claim of its own"
-        assert "replayed" in str(handle.timeline) or not done or dead[-1].kind == "commit"
+        assert "from the journal" in str(handle.timeline) or not done or dead[-1].kind == "commit"
         halts += halted
         ledger.path.unlink()
     assert nth > 10, "it was killed at fewer writes than there are"

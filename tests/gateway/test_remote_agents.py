@@ -144,7 +144,7 @@ def test_a_worker_whose_gateway_has_stopped_is_not_shown_as_dead(gateway):
     gateway.http.post(f"{task}/complete", json={"output": "done"})
     assert run.wait() == "done"
     assert [record.kind for record in run.journal()].count("claim") == 2
-    assert "taken over" not in str(run.timeline)
+    assert "fence" not in str(run.timeline)
 
 
 def test_a_run_of_a_python_object_does_not_go_to_a_remote_worker(remote):

@@ -52,7 +52,7 @@ def test_cell_resumes_after_kernel_is_killed_in_a_step(kernel, ledger, setup_cel
     assert "run.resolve(" in halted.errors[0] or ".resolve(" in halted.errors[0]
     assert (ledger.count("hold"), ledger.count("pay"), ledger.count("wait")) == (1, 1, 1)
     timeline = kernel.value("book.get('order').timeline")
-    for word in ("replayed when called", f"taken over by kernel {kernel.pid}"):
+    for word in ("↺ from the journal", "took over"):
         assert word in timeline
 
     kernel.open_gate("gate")
@@ -73,7 +73,7 @@ def test_finished_steps_replay_after_kernel_is_killed_between_steps(kernel, ledg
     cell = kernel.execute("seen = await cell(gate='gate')\n" + added + "[*seen, more]")
     assert cell.result["text/plain"] == "['held', 'paid', 'gate', 'paid']"
     assert (ledger.starts() - before).total() == 1, "only the step that was added ran"
-    assert "↺ replayed" in kernel.value("book.get('order').timeline")
+    assert "↺ from the journal" in kernel.value("book.get('order').timeline")
 
 
 WAYS = {

@@ -27,7 +27,7 @@ def test_the_next_turn_dies_at_the_failpoint_and_resume_repeats_nothing_that_fin
     assert "was killed (SIGKILL) at inside_tool of pay: the tool's effect has happened" in died
     # The payment has been made, but not recorded.
     assert (ledger.count("pay"), kernel.value("book.get('victim').status")) == (1, "'running'")
-    assert "† died here: the run has no holder" in kernel.value("book.get('victim').timeline")
+    assert "process 1 (lost)" in kernel.value("book.get('victim').timeline")
     assert f"kernel {kernel.pid}" not in claims(kernel, "victim")
 
     kernel.open_gate("victim")
@@ -40,8 +40,7 @@ def test_the_next_turn_dies_at_the_failpoint_and_resume_repeats_nothing_that_fin
     assert ledger.count("pay") == 1
     assert f"kernel {kernel.pid}" in claims(kernel, "victim")
     timeline = kernel.value("book.get('victim').timeline")
-    taken = f"taken over by kernel {kernel.pid}"
-    for words in ("↺ replayed · 0 requests", "⚡ may have happened: not run again", taken):
+    for words in ("↺ from the journal", "? outcome unknown", "took over"):
         assert words in timeline
 
     # The fault triggers once: the next run executes in this kernel.
@@ -60,7 +59,7 @@ def test_a_stalled_holder_is_fenced_and_writes_nothing_when_it_wakes(kernel):
     # Either its heartbeat or its next record may hit the fence first.
     woken = output(kernel.execute("%crash wake"))
     assert re.search("woke up: (the result of pay was rejected by the fence|it found itself fenced)", woken), woken
-    assert "⊘ woke up" in kernel.value("book.get('asleep').timeline")
+    assert "process 1 (stalled)" in kernel.value("book.get('asleep').timeline")
     assert "No process is stalled" in output(kernel.execute("%crash wake"))
 
 

@@ -195,13 +195,12 @@ def test_runs_are_a_table_and_a_list(asking, name):
     assert "Invalid status 'sleepy'" in asking.execute("%runs --status sleepy").text
 
 
-@pytest.mark.parametrize("magic", ["gantt", "costs"])
-def test_gantt_and_costs_match_the_run_methods(asking, name, magic):
+def test_costs_match_the_run_method(asking, name):
     asking.open_gate(name)
     asking.execute(f"%%turn holder --run {name} --wait -o run\n{name}")
-    shown = asking.execute(f"%{magic} run -o kept").result
-    assert shown == asking.execute(f"run.{magic}()").result
-    assert asking.value(f"type(kept) is type(run.{magic}())") == "True"
+    shown = asking.execute("%costs run -o kept").result
+    assert shown == asking.execute("run.costs()").result
+    assert asking.value("type(kept) is type(run.costs())") == "True"
 
 
 def test_agents_runs_and_questions_complete(completer, name):

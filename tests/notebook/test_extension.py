@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 MAGICS = [
-    "agentbook", "answer", "approve", "attach", "cancel", "chat", "check", "costs", "deny", "followup", "gantt",
+    "agentbook", "answer", "approve", "attach", "cancel", "chat", "check", "costs", "deny", "followup",
     "graph", "inputs", "journal", "pending", "prove", "resolve", "resume", "retry", "runs", "steer", "stop",
     "timeline", "withdraw", "compare",
 ]  # fmt: skip

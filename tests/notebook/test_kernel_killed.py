@@ -27,7 +27,7 @@ def test_new_kernel_resumes_the_run_of_a_killed_one(kernel, ledger, setup_cell):
     assert {entry.pid for entry in ledger.entries() if entry.name == "hold"} == {first(ledger), kernel.pid}
 
     timeline = kernel.value("book.get('order').timeline")
-    for word in ("↺ replayed", "↻ ran again", f"taken over by kernel {kernel.pid}"):
+    for word in ("↺ from the journal", "↻ ran again", "took over"):
         assert word in timeline
     assert kernel.value("bool(book.get('order').check())") == "True"
     ran, replayed = eval(kernel.value("(lambda result: (result.ran, result.replayed))(book.get('order').result())"))

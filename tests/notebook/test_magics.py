@@ -142,7 +142,7 @@ def test_help_names_the_python_call_of_a_magic(kernel):
         "%runs": ".runs(", "%resume": "run.resume()", "%retry": "run.retry()", "%cancel": "run.cancel(",
         "%fail": "run.fail(", "%stop": "run.stop()", "%fork": "run.fork(",
         "%pending": ".pending()", "%answer": "run.answer(", "%approve": "run.approve(", "%deny": "run.deny(",
-        "%resolve": "run.resolve(", "%gantt": "run.gantt()", "%costs": "run.costs()",
+        "%resolve": "run.resolve(", "%costs": "run.costs()",
     }.items():  # fmt: skip
         assert call in kernel.value(f"get_ipython().find_magic({magic.lstrip('%')!r}, '{kind(magic)}').__doc__")
 
@@ -159,7 +159,7 @@ def test_fork_repeats_a_run_with_an_edited_call(done):
 
 def test_a_magic_takes_the_name_of_a_handle_too(done):
     done.execute("named = book.get('done')")
-    assert done.execute("%timeline named").displays[0]["data"]["text/plain"] == "<Run done>"
+    assert "done · " in done.execute("%timeline named").displays[1]["data"]["text/plain"]
     assert "is sound" in value_of(done.execute("%check named"))
 
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from itertools import count
 
-import pytest
-
 numbers = count()
 
 
@@ -23,25 +21,6 @@ def ask(kernel, comm, **question):
     return answer
 
 
-def whole(kernel, comm):
-    """Return the snapshot if it shows the completed run. A snapshot may lag, in which case a delta follows."""
-    answer = ask(kernel, comm, type="snapshot")
-    return answer if answer["timeline"]["head"]["status"] == "completed" else None
-
-
-def states(timeline):
-    return [chip["state"] for block in timeline["blocks"] for row in block["rows"] for chip in row["chips"]]
-
-
-def test_timeline_snapshot_has_all_blocks_and_labels(kernel):
-    kernel.open_gate("whole")
-    cell = start(kernel, "whole")
-    answer = kernel.until(lambda: whole(kernel, cell.widget))
-    assert len(answer["timeline"]["blocks"]) == 3
-    assert set(states(answer["timeline"])) <= set(answer["words"]["states"])
-    assert answer["words"]["terms"]["fence"]
-
-
 def test_a_widget_brings_its_code_and_its_whole_style(kernel):
     cell = start(kernel, "style")
     kernel.open_gate("style")
@@ -51,35 +30,24 @@ def test_a_widget_brings_its_code_and_its_whole_style(kernel):
         if each.kind == "comm_open" and each.content["comm_id"] == cell.chat
     ]
     assert "export default" in state["_esm"]
-    for part in ("ab-chip", "ab-open", "ab-toggle"):
+    for part in ("ab-fenced", "ab-slider"):
         assert part in state["_css"]
 
 
-def test_deltas_arrive_while_the_run_is_in_flight(kernel):
-    cell = start(kernel, "deltas")
-    comm = cell.widget
-    running = kernel.until(lambda: holding(ask(kernel, comm, type="snapshot")["timeline"]))
-    assert running["state"] == "running"
-    seen = len(kernel.told(comm))
-    kernel.open_gate("deltas")
-    told = kernel.until(lambda: completed(kernel.told(comm)[seen:]))
-    assert {each["type"] for each in told} <= {"block", "head"}
-    # Deltas alone produce the same state as a snapshot.
-    blocks = {each["block"]["id"]: each["block"] for each in kernel.told(comm) if each["type"] == "block"}
-    snapshot = ask(kernel, comm, type="snapshot")["timeline"]
-    for block in snapshot["blocks"][1:]:
-        assert blocks[block["id"]] == block
-    heads = [each["head"] for each in kernel.told(comm) if each["type"] == "head"]
-    assert heads[-1] == snapshot["head"]
-
-
-def holding(timeline):
-    chips = [chip for block in timeline["blocks"] for row in block["rows"] for chip in row["chips"]]
-    return next((chip for chip in chips if chip["name"] == "hold"), None)
-
-
 def completed(told):
-    return told if any(each["type"] == "head" and each["head"]["status"] == "completed" for each in told) else None
+    return any('data-position="3.0"' in each["html"] for each in told)
+
+
+def test_the_slider_of_an_exported_run_equals_that_of_the_live_one(kernel):
+    kernel.open_gate("exported")
+    live = kernel.execute("%%turn holder --run exported --wait\nexported").widget
+    loaded = kernel.execute("import agentbook\nagentbook.load(book.get('exported').export('run.jsonl'))").widget
+    table = ask(kernel, loaded, type="table", record=3)
+    assert "outcome unknown" in table["html"]
+    assert table["html"] == ask(kernel, live, type="table", record=3)["html"]
+    assert "pay" in ask(kernel, loaded, type="panel", position=table["position"])["title"]
+    for comm in (live, loaded):
+        assert ask(kernel, comm, type="table", record="1; drop")["type"] == "error"
 
 
 def test_nothing_is_sent_before_a_view_asks(kernel):
@@ -88,36 +56,6 @@ def test_nothing_is_sent_before_a_view_asks(kernel):
     kernel.value("await book.get('unasked')")
     kernel.until(lambda: [each for each in kernel.heard if each.kind == "update_display_data"])
     assert kernel.told(cell.widget) == []
-
-
-def test_a_chosen_chip_gets_its_record(kernel):
-    kernel.open_gate("record")
-    cell = start(kernel, "record")
-    timeline = kernel.until(lambda: whole(kernel, cell.widget))["timeline"]
-    (paid,) = [chip for chip in timeline["blocks"][0]["rows"][0]["chips"] if chip["name"] == "pay"]
-    answer = ask(kernel, cell.widget, type="record", seq=paid["seq"])
-    assert (answer["type"], answer["seq"]) == ("record", paid["seq"])
-    assert answer["record"]["kind"] == "tool.result"
-    assert answer["record"]["run"] == "record"
-
-
-@pytest.mark.parametrize("seq", [999_999, "1; drop", None, [1]])
-def test_a_record_that_is_not_there_is_answered_with_an_error(kernel, seq):
-    kernel.open_gate("missing")
-    cell = start(kernel, "missing")
-    answer = ask(kernel, cell.widget, type="record", seq=seq)
-    assert answer["type"] == "error"
-    assert f"Record {seq} is not" in answer["message"]
-
-
-def test_a_chosen_chip_gets_its_record_with_no_snapshot_before(kernel):
-    """A new front end may request a record through a widget whose previous view is gone."""
-    kernel.open_gate("cold")
-    start(kernel, "cold")
-    kernel.value("await book.get('cold')")
-    seq = int(kernel.value("book.get('cold').journal()[-1].seq"))
-    comm = kernel.execute("%timeline cold").widget
-    assert ask(kernel, comm, type="record", seq=seq)["record"]["kind"] == "commit"
 
 
 def test_two_views_of_a_run_both_receive_updates(kernel):
@@ -137,7 +75,7 @@ def test_nonsense_from_a_front_end_breaks_nothing(kernel):
     mark = len(kernel.heard)
     for content in ({}, {"type": "unheard-of", "id": 1}, {"type": None}, {"type": "snapshot"}):
         kernel.send(cell.widget, content)
-    assert ask(kernel, cell.widget, type="snapshot")["type"] == "snapshot"
+    assert ask(kernel, cell.widget, type="snapshot")["type"] == "table"
     assert not [each for each in kernel.heard[mark:] if each.kind in ("stream", "error")]
 
 

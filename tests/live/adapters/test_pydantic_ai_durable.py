@@ -226,7 +226,7 @@ async def test_a_person_may_have_it_started_again_which_no_view_calls_safe(book)
     del shop.paying
     book.get("order").retry("pay-1.1")
     assert await shop.run() == "go, paid"
-    assert "ran again after an error" in str(book.get("order").timeline.to_json())
+    assert "↻ ran again" in str(book.get("order").timeline.to_json())
 
 
 async def test_a_run_that_its_caller_left_is_listed_with_its_agent_and_how_it_goes_on(book):

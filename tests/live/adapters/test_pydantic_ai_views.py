@@ -54,13 +54,13 @@ def theirs():
 
 
 async def shown(run):
-    chips = [chip for block in run.timeline.blocks for row in block.rows for chip in row.chips if chip.kind != "input"]
+    rows = [row for row in run.timeline.rows() if row.position[-1:].isdigit()]
     return {
         "chat": [
             (each.kind, each.who, each.text, each.call, each.state, each.error and each.error[:19])
             for each in run.chat.entries
         ],
-        "timeline": [(chip.kind, chip.call, chip.result, chip.declared, chip.state) for chip in chips],
+        "timeline": [(row.position, row.label, row.result, row.unsafe, row.cells) for row in rows],
         "head": (run.timeline.head.agent, run.timeline.head.check),
         "costs": (run.costs().total, len(run.costs().by_turn), run.result().usage),
         "graph": [line for line in str(run.graph()).replace("clerk/", "").splitlines() if line[0].isdigit()],
@@ -114,8 +114,7 @@ async def test_an_agent_in_a_cell_can_be_steered_from_its_chat_and_says_when_it_
         timeline = handle.timeline
         handle.answer("sure", "yes")
         await asking
-    assert timeline.head.headline == timeline.blocks[0].rows[0].chips[-1].note == "needs your answer"
-    assert timeline.blocks[0].headline == "waiting for an answer"
+    assert timeline.head.headline == timeline.rows()[-1].notes[0].text == "needs your answer"
 
 
 def test_a_denied_call_is_shown_as_a_call(book):

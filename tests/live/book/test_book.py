@@ -194,7 +194,6 @@ class Calls:
             "check": run.check,
             "graph": run.graph,
             "frame": run.frame,
-            "gantt": run.gantt,
             "costs": run.costs,
             "calls": run.calls,
             "prove": run.prove,

@@ -170,7 +170,7 @@ async def test_close_releases_the_run_and_the_next_book_resumes_it(new_book, ste
     assert (steps.starts, handle.status) == (["a", "b"], "running")
     assert len(claims(handle)) == 2
     assert handle.check()
-    assert "replayed" in str(handle.timeline)
+    assert "from the journal" in str(handle.timeline)
 
 
 @pytest.mark.rule("a-cell-owns-its-run")

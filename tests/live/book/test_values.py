@@ -54,7 +54,7 @@ def halted(run, why=None):
 
 
 def look_at(run):
-    for view in (run.chat, run.timeline, run.graph(), run.gantt(), run.book.pending()):
+    for view in (run.chat, run.timeline, run.graph(), run.book.pending()):
         str(view).encode()
 
 
@@ -433,7 +433,7 @@ def test_printed_run_data_cannot_control_a_terminal_or_forge_a_line(book):
     for run in (trip, *(book.start(raises, kind) for kind in ("failed", "parked", "unknown"))):
         with pytest.raises(agentbook.AgentbookError) as stopped:
             run.wait(until="pause")
-        shown += [stopped.value, run.info, run.timeline, run.chat, run.graph(), run.gantt(), run.costs()]
+        shown += [stopped.value, run.info, run.timeline, run.chat, run.graph(), run.costs()]
         shown += [typed("show", run.id, "--full"), typed("journal", "show", run.id)]
     shown += [typed("runs"), typed("pending"), typed("inputs", trip.id), listed := typed("pending", "--json")]
     shown += [*book.pending(), *(each._repr_mimebundle_()["text/plain"] for each in (book.runs(), book.pending()))]

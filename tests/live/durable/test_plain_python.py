@@ -536,8 +536,7 @@ def test_a_finally_block_around_a_wait_runs_once_after_the_wait(new_book, clock,
         clock.advance(timedelta(seconds=60))
     run.wait()
     assert told == [told[0]] * 2
-    shown = {chip.state for block in run.timeline.blocks for row in block.rows for chip in row.chips}
-    assert not shown & {"replayed", "reran"}
+    assert {call.origin for call in run.calls()} == {"ran"}
 
 
 LEAVES = """

@@ -17,10 +17,6 @@ def ask(prompt):
     return {"text": f"About {prompt}.", "usage": {"prompt_tokens": 90, "completion_tokens": 10, "cost": 0.25}}
 
 
-def chips(run):
-    return [(chip.kind, chip.call or chip.name, chip.state) for chip in run.timeline.blocks[-1].rows[-1].chips]
-
-
 def test_every_view_and_an_export_show_such_steps_as_calls(book, tmp_path):
     go = threading.Event()
 
@@ -37,10 +33,7 @@ def test_every_view_and_an_export_show_such_steps_as_calls(book, tmp_path):
     run.wait()
     assert run.result().usage == {"prompt_tokens": 180, "completion_tokens": 20, "cost": 0.5}
     for each in (run, agentbook.load(run.export(tmp_path / "run.jsonl"))):
-        assert chips(each) == [
-            ("model", "model", "ran"), ("tool", "look(1)", "ran"), ("tool", "pay(42)", "ran"),
-            ("model", "model", "ran"),
-        ]  # fmt: skip
+        assert [row.label for row in each.timeline.rows()] == ["model", "look(1)", "pay(42)", "model"]
         assert [entry.text or entry.result[:4] for entry in each.chat.entries] == [
             "About tea.", "true", "xxxx", "About milk.",
         ]  # fmt: skip

@@ -329,8 +329,8 @@ def test_a_tool_of_pydantic_ai_that_needs_an_approval_is_asked_about_once_and_on
 def test_views_and_proofs_say_what_was_not_executed(book, ledger):
     run = finished(book, ledger)
     (fork := run.fork(**CHEAPER, pretend=PRETEND)).wait()
-    chips = {chip.name: chip for block in fork.timeline.blocks for row in block.rows for chip in row.chips}
-    notes = [chips[name].note.partition(" · ")[0] for name in ("find_order", "reserve", "refund")]
+    rows = {row.label.partition("(")[0]: row for row in fork.timeline.rows()}
+    notes = [rows[name].notes[0].text for name in ("find_order", "reserve", "refund")]
     assert notes == ["edited", "from original#3", "pretended"]
     assert fork.timeline.head.detail.startswith("fork of original at call 1")
     assert "from original#3" in repr(fork.calls())

@@ -209,7 +209,7 @@ async def test_views_streams_and_exports_show_each_step_of_a_group(book, tmp_pat
     assert "step.values" in [record.kind for record in run.journal()]
     assert [event.value async for event in run.stream() if event.name in NAMES] == NAMES
     for each in (run, agentbook.load(run.export(tmp_path / "run.jsonl"))):
-        assert [chip.name for chip in each.timeline.blocks[-1].rows[-1].chips] == NAMES
+        assert [row.position for row in each.timeline.rows()] == NAMES
         assert list({entry.id: entry.result for entry in each.chat.entries}.values()) == NAMES
         assert list(each.frame()["value"])[1:-1] == NAMES
         assert each.check()

@@ -8,7 +8,7 @@ import threading
 from deadlines import DEADLINE
 from processes import wait_until
 
-from agentbook import Agent, Image, ScriptedModel, ToolCall, handler
+from agentbook import Agent, Image, ScriptedModel, ToolCall, handler, sub_agent, tool
 from agentbook.book.live_facts import facts_now
 from agentbook.live.followers import LiveChat, LiveRun, LiveTimeline
 
@@ -61,11 +61,34 @@ def test_every_chat_shows_the_content_of_large_messages(book):
         ]
 
 
+def test_the_live_timeline_follows_the_calls_of_a_sub_agent(book):
+    gate = threading.Event()
+
+    @tool(replay="safe")
+    def hold() -> bool:
+        """Wait for the test."""
+        return gate.wait(DEADLINE)
+
+    async def origins():
+        await view.ready()
+        return {row.position: row.cells[1].text for row in view.timeline.rows()}
+
+    clerk = sub_agent(
+        "ask", "Ask the clerk.", Agent("clerk", model=ScriptedModel([ToolCall("hold"), "ok"]), tools=[hold])
+    )
+    boss = Agent("boss", model=ScriptedModel([ToolCall("ask", {"input": "Hold."}), "done"]), tools=[clerk])
+    view = LiveTimeline(LiveRun(book, book.start(boss, "Go.").id))
+    wait_until(lambda: book.service.call(origins).get("1.1/1.1") == "⋯ started")
+    gate.set()
+    wait_until(lambda: view.timeline.head.status == "completed")
+    assert book.service.call(origins)["1.1/1.1"] == "● ran"
+
+
 def test_call_to_an_unknown_tool_is_shown_as_neither_safe_nor_unsafe(book):
     run = book.start(Agent("typist", model=ScriptedModel([ToolCall("serach"), "Sorry."])), "Search.")
     run.wait()
-    chip = run.timeline.blocks[0].rows[0].chips[-1]
-    assert (chip.name, chip.state, chip.declared) == ("serach", "error", None)
+    row = run.timeline.rows()[1]
+    assert (row.label, row.cells[1].text, row.unsafe) == ("serach()", "● ran, failed", False)
 
 
 def test_a_failed_liveness_probe_does_not_apply_once_the_journal_has_grown(book, new_book):

@@ -92,10 +92,8 @@ def test_the_card_of_a_halted_workflow_shows_both_calls_and_settles_them(book, b
     assert (run.wait(), bank.paid) == ([output], paid)
     with raises_reason(OperationRejected, "moved_on"):
         click(run, first, "added")
-    rows = [row for block in run.timeline.blocks for row in block.rows]
-    assert [(row.holder, len(row.chips)) for row in rows if row.state == "operator"] == [("ada", 1)] * len(rulings)
-    assert ("pay" in [chip.name for chip in rows[-1].chips]) == ("removed" not in rulings)
-    assert "dead" not in [row.state for row in rows]
+    assert sum(": ada " in row.label for row in run.timeline.rows()) == len(rulings)
+    assert "fence" not in str(run.timeline)
     assert ("ada confirmed that the code no longer calls it" in str(run.timeline)) == ("removed" in rulings)
 
 

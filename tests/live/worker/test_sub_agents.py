@@ -315,8 +315,7 @@ def test_the_views_show_the_tree(book):
     passed = sub_agent("pass", "-", middle)
     run = book.start(boss(ScriptedModel([calls("pass", "x"), "done"]), passed), "go", run_id="r")
     run.wait()
-    chip = run.timeline.blocks[0].rows[0].chips[1]
-    assert (chip.kind, chip.name, chip.declared, chip.child) == ("agent", "pass", None, CHILD)
+    assert {"1.1", "1.1/1.1", "1.1/1.1/1.0"} <= {row.position for row in run.timeline.rows()}
     assert "sub-agent pass" in str(run.timeline)
     graph = run.graph()
     assert [cluster.parent for cluster in graph.clusters] == [None, "c0"]

@@ -29,7 +29,7 @@ from agentbook.views.card import for_execution
 from agentbook.views.chat import SIGNS, build, written
 from agentbook.views.chat_display import Chat
 from agentbook.views.chat_types import Ask, InputStatus
-from agentbook.views.run_facts import LiveExecution, RunFacts
+from agentbook.views.run_facts import RunFacts
 from agentbook.views.words import input_note
 
 HOSTILE = "<img src=x onerror=alert(1)></div><script>"
@@ -66,7 +66,7 @@ def test_transcript_has_the_prompt_the_calls_and_the_answer() -> None:
 
 def test_after_a_crash_each_call_shows_how_its_result_was_obtained() -> None:
     story = killed_in_the_unsafe_tool()
-    chat = build(story.records, replace(FACTS, live=LiveExecution(story.holder, 3, "model")))
+    chat = build(story.records, FACTS)
     assert calls(chat) == [
         ("search_orders", "ran · 41 ms"), ("get_invoice", "replayed"), ("refund", "may have happened: not run again"),
     ]  # fmt: skip

@@ -28,7 +28,7 @@ from agentbook.journal.records import (
 from agentbook.runs.snapshots import StepSnapshot
 from agentbook.views import chat, timeline
 from agentbook.views.chat import Transcript
-from agentbook.views.run_facts import LiveExecution, RefusedWrite, RunFacts
+from agentbook.views.run_facts import RefusedWrite, RunFacts
 
 BOOM = {"type": "Boom", "message": "no"}
 
@@ -42,7 +42,6 @@ def facts_of(story, knows):
     return RunFacts(
         agent="billing",
         status=("running", "waiting", "completed", "failed")[knows % 4],
-        live=LiveExecution(newest.claim, getattr(newest, "position", 0) + knows % 2, "model") if knows & 8 else None,
         no_holder=bool(knows & 16),
         refused=tuple(RefusedWrite(claim, "a result") for claim in sorted(refused)),
         step=StepSnapshot(

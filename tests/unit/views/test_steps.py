@@ -126,8 +126,9 @@ def test_run_that_exceeded_a_limit_shows_the_cause():
 def test_cancelled_run_shows_the_reason():
     run = RunSnapshot(
         run="r", what="handler", type="w", status="cancelled", created="2030-01-01T00:00:00Z",
+        final=Final(status="cancelled", reason="the order was withdrawn"), step=StepSnapshot(),
     )  # fmt: skip
-    timeline = build([], facts_of(run))
+    assert build([], facts_of(run)).head.headline == "cancelled · the order was withdrawn"
 
 
 def test_a_handler_that_opened_a_journal_in_a_later_turn_counts_as_journaled():
