@@ -135,4 +135,4 @@ $(REAL_MODEL)/smol.gguf: tests/real_model/to_gguf.py | $(INSTALLED)
 
 SHOTS ?= build/pictures
 pictures: setup ## Save screenshots of the card in build/pictures, and update the README's images.
-	AGENTBOOK_SHOTS=$(SHOTS) $(BIN)/python -m pytest $(ARGS) tests/e2e/card_pictures.py tests/e2e/both_agents_pictures.py
+	AGENTBOOK_SHOTS=$(SHOTS) $(BIN)/python -m pytest $(ARGS) tests/e2e/card_pictures.py

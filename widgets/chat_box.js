@@ -103,7 +103,8 @@ export class Queue {
 
   message(input) {
     const by = make("div", { class: input.by ? "ab-by" : "ab-spoken" }, bdi(input.by ?? "you"), ":");
-    const delivery = make("div", { class: "ab-delivery" }, `${input.delivery} `, input.open ? this.withdraw(input) : "");
+    const state = `${input.mode.replace("_", "-")}, ${input.delivery} `;
+    const delivery = make("div", { class: "ab-delivery" }, state, input.open ? this.withdraw(input) : "");
     const text = make("div", { class: "ab-text" }, input.text);
     return make("div", { class: `ab-entry ab-person ab-said ab-${input.mode}` }, by, text, delivery);
   }

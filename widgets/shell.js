@@ -20,6 +20,7 @@ class Shell {
     const look = () => (kernel.isDisposed || kernel.status === "dead") && this.lose("The kernel was shut down.");
     if (kernel) this.looking = window.setInterval(look, LOOK_AT_KERNEL);
     reconnect(model);
+    this.stopSaving = keepSaved(model);
     this.view = new View(this.forView(), el);
   }
 
@@ -62,6 +63,7 @@ class Shell {
     this.model.off("comm_live_update", this.restarted);
     window.clearInterval(this.looking);
     this.redrawn?.disconnect();
+    this.stopSaving();
     this.hiding.remove();
     this.view.close();
   }
@@ -78,6 +80,39 @@ async function reconnect(model) {
     // Without `inner`, this front end does not expose its models.
     inner?.comm?.on_msg(({ content: { data } }) => void (data.method === "custom" && inner.trigger("msg:custom", data.content, [])));
   }
+}
+
+// After a reload, JupyterLab ignores the kernel's updates of earlier outputs, and would save an outdated static copy.
+// So write the copy into the notebook whenever it lags.
+function keepSaved(model) {
+  const notebook = model.widget_manager?.context?.model;
+  if (!notebook?.cells) return () => {};
+  const check = () => {
+    const copy = savedCopy(notebook, model.get("key"));
+    if (copy && copy.number < model.get("saves")) model.send({ type: "saved" });
+  };
+  const write = ({ type, data }) => {
+    const copy = type === "saved" && savedCopy(notebook, model.get("key"));
+    if (copy) copy.outputs.set(copy.index, { output_type: "display_data", data, metadata: {} });
+  };
+  model.on("change:saves", check);
+  model.on("msg:custom", write);
+  check();
+  return () => {
+    model.off("change:saves", check);
+    model.off("msg:custom", write);
+  };
+}
+
+function savedCopy(notebook, key) {
+  const marker = new RegExp(`^<div class="agentbook-saved agentbook-of-${key} agentbook-save-(\\d+)`);
+  for (const { outputs } of notebook.cells) {
+    for (let index = 0; index < (outputs?.length ?? 0); index += 1) {
+      const found = marker.exec(outputs.get(index).data["text/html"]);
+      if (found) return { outputs, index, number: Number(found[1]) };
+    }
+  }
+  return undefined;
 }
 
 // Remove the signs of activity, and disable the buttons that need the kernel. Typed text is kept.

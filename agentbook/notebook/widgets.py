@@ -63,6 +63,7 @@ class LiveWidget(anywidget.AnyWidget):
 
     run = traitlets.Unicode().tag(sync=True)
     key = traitlets.Unicode().tag(sync=True)
+    saves = traitlets.Int().tag(sync=True)
     # Declared here: anywidget drops a `_css` that is only passed to it.
     _esm = traitlets.Unicode().tag(sync=True)
     _css = traitlets.Unicode().tag(sync=True)
@@ -78,6 +79,7 @@ class LiveWidget(anywidget.AnyWidget):
         if not isinstance(handle, LoadedRun):
             self._service = handle.service if isinstance(handle, Book) else handle.book.service
         self._cell = copy_context()
+        self._saved: dict[str, object] = {}
         self.on_msg(self._on_message)
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, object]:
@@ -91,22 +93,28 @@ class LiveWidget(anywidget.AnyWidget):
     def display(self, saved: Mapping[str, object]) -> None:
         """Display the widget, followed by `saved`, a static MIME bundle that is hidden while the widget is live."""
         display(self)
-        display(self._marked(saved), raw=True, display_id=self.key)
+        display(self._marked(saved, self.saves), raw=True, display_id=self.key)
         # Updates go to the cell named by the context, and the task that follows the run may predate this cell.
         self._cell = copy_context()
 
     def save(self, saved: Mapping[str, object]) -> None:
         """Update the static copy of the widget, which is what a saved notebook shows."""
-        self._cell.run(display, self._marked(saved), raw=True, display_id=self.key, update=True)
+        self._saved = self._marked(saved, self.saves + 1)
+        self._cell.run(display, self._saved, raw=True, display_id=self.key, update=True)
+        self.saves += 1  # a reloaded page ignores the update, and then requests the copy (`keepSaved` in shell.js)
 
-    def _marked(self, saved: Mapping[str, object]) -> dict[str, object]:
+    def _marked(self, saved: Mapping[str, object], number: int) -> dict[str, object]:
         inside = f"<style>{_IN_JUPYTERLAB}</style>{saved['text/html']}"
-        return {**saved, "text/html": f'<div class="{_SAVED} agentbook-of-{self.key}">{inside}</div>'}
+        classes = f"{_SAVED} agentbook-of-{self.key} agentbook-save-{number}"
+        return {**saved, "text/html": f'<div class="{classes}">{inside}</div>'}
 
     def _on_message(self, _: object, message: dict[str, object], __: object) -> None:
         # The kernel may call this on any thread.
-        future = self._service.submit(self._answer(message))
+        future = self._service.submit(self._send_saved() if message.get("type") == "saved" else self._answer(message))
         future.add_done_callback(lambda done: self._failed(message, done))
+
+    async def _send_saved(self) -> None:
+        self.send({"type": "saved", "part": "saved", "data": self._saved})
 
     async def _answer(self, message: dict[str, object]) -> None:
         """Handle a front-end message on the service loop."""

@@ -180,6 +180,7 @@ class Transcript:
         self._status = ""
         self._no_holder = False
         self._origins: dict[int, dict[Call, Origin]] = defaultdict(dict)  # as last shown, by iteration
+        self._first_calls: dict[int, int] = {}  # sequences, by iteration
         self._open: set[Call] = set()
         self._handovers: dict[int, Handover] = {}
         self._failed: dict[tuple[int, int], int] = {}
@@ -207,8 +208,11 @@ class Transcript:
             event = events[index]
             self._changed(event)
             # A claim, its first record and its end can change the origin of every call in their turn.
-            if event.call is None or event.resolution or events[index - 1].call is None:
-                iterations.add(event.record.iteration)
+            pair = (events[index - 1], event)
+            if any(each.call is None or each.resolution for each in pair):
+                iterations.update(each.record.iteration for each in pair)
+            if event.of in _ROWS and not event.hidden:
+                self._first_calls.setdefault(event.record.iteration, event.seq)
         self._read = len(events)
         for handover in self._history.handovers[len(self._handovers) :]:
             self._handovers[handover.claim.seq] = handover
@@ -250,7 +254,7 @@ class Transcript:
     def _handover(self, handover: Handover) -> Iterator[Entry]:
         """Yield the line between two processes, unless the run merely changed workers between two turns."""
         claim = handover.claim
-        is_within_turn = any(call.events[0].seq < claim.seq for call in self._origins[claim.iteration])
+        is_within_turn = self._first_calls.get(claim.iteration, claim.seq) < claim.seq
         if is_within_turn or handover.is_takeover:
             text = words.handover(handover, len(self._history.replayed_at(handover)))
             tone = "bad" if handover.is_takeover else "quiet"

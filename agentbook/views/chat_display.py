@@ -269,7 +269,10 @@ def render_text(chat: Chat) -> str:
     waiting = [queued for queued in chat.queue if queued.open or queued.state == "refused"]
     if waiting:
         lines += ["", "not read yet:"]
-        lines += [f"  “{_one_line(queued.text)}” {queued.sign} {queued.delivery}" for queued in waiting]
+        lines += [
+            f"  {queued.mode.replace('_', '-')} “{_one_line(queued.text)}” {queued.sign} {queued.delivery}"
+            for queued in waiting
+        ]
     return printable("\n".join(line.rstrip() for line in lines))
 
 

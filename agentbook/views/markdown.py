@@ -1,20 +1,85 @@
-"""Renders untrusted Markdown. Embedded HTML is shown as text, and no external resource is loaded."""
+"""Renders untrusted Markdown. Embedded HTML is shown as text, and no external resource is loaded.
+
+Formulas become MathML, which browsers typeset. A notebook's MathJax never gets them: TeX can define macros, links and
+styles for the whole page.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
 from functools import lru_cache
-from html import escape
+from html import escape, unescape
+from xml.etree.ElementTree import Element
 
 from markdown_it import MarkdownIt
+from markdown_it.rules_block import StateBlock
+from markdown_it.rules_inline import StateInline
 from markdown_it.token import Token
 from pydantic_core import from_json
 
 from agentbook.views.untrusted_text import prose
 
+_WIDE = '<div class="ab-md-table" tabindex="0">'
 _ADDRESS = re.compile("https?://|mailto:", re.IGNORECASE)
 _SITE = re.compile("https?:/+(?P<user>[^/?#]*@)?(?P<host>[^/?#]*)|mailto:(?P<mailbox>[^?]*)", re.IGNORECASE)
+
+_DISPLAYED = re.compile(r"\$\$([^$]{1,1000})\$\$|\\\[((?:(?!\\\[).){1,1000}?)\\\]", re.DOTALL)
+# As in Pandoc, dollars must touch their formula, and no digit may follow. So "$5 and $6" are prices.
+_INLINE = re.compile(r"(?<!\w)\$(?![\s,.)])([^$`\n]{1,300})(?<![\s(*/-])\$(?!\w)|\\\((.{1,300}?)\\\)")
+_DEFINITION = re.compile(r"\\(def|newcommand|newenvironment|DeclareMathOperator)")  # macros can expand exponentially
+_MATH_TAGS = re.compile("m(frac|i|n|o|over|root|sqrt|sub|subsup|sup|table|td|text|tr|under|underover)")
+_MATH_ATTRIBUTES = ("accent", "linethickness", "stretchy")
+
+
+def _inline_formula(state: StateInline, silent: bool) -> bool:
+    found = _DISPLAYED.match(state.src, state.pos, state.posMax) or _INLINE.match(state.src, state.pos, state.posMax)
+    if found is None:
+        return False
+    if not silent:
+        state.push("html_inline", "", 0).content = _formula(found[1] or found[2], "inline")
+    state.pos = found.end()
+    return True
+
+
+def _block_formula(state: StateBlock, line: int, end: int, silent: bool) -> bool:
+    found = _DISPLAYED.match(state.src, state.bMarks[line] + state.tShift[line], state.eMarks[end - 1])
+    if found is None:
+        return False
+    last = line + found[0].count("\n")
+    if state.src[found.end() : state.eMarks[last]].strip():
+        return False
+    if not silent:
+        tex = state.getLines(line, last + 1, state.blkIndent, keepLastLF=False).strip()[2:-2]
+        state.push("html_block", "", 0).content = f"{_WIDE}{_formula(tex, 'block')}</div>"
+        state.line = last + 1
+    return True
+
+
+@lru_cache(maxsize=512)
+def _formula(tex: str, display: str) -> str:
+    from latex2mathml.converter import convert_to_element  # lazy: it reads its table of symbols
+
+    source = f"<code>{escape(tex)}</code>"
+    if _DEFINITION.search(tex):
+        return source
+    try:
+        typeset = _mathml(convert_to_element(tex.replace("{aligned}", "{align*}"), display=display)[0])
+    except Exception:  # noqa: BLE001 - the library's errors have no common base
+        return source
+    # Where a sanitizer removes MathML's tags, the annotation shows what the remaining symbols mean.
+    annotation = f"<annotation> ({escape(tex)})</annotation>"
+    return f'<math display="{display}"><semantics>{typeset}{annotation}</semantics></math>'
+
+
+def _mathml(element: Element) -> str:
+    """Serialize a formula. The library's own serializer escapes no text, and keeps links and styles."""
+    if element.tag == "mspace":
+        return "<mtext>&nbsp;</mtext>"
+    tag = element.tag if _MATH_TAGS.fullmatch(element.tag) else "mrow"
+    attributes = "".join(f' {name}="{escape(value)}"' for name, value in element.items() if name in _MATH_ATTRIBUTES)
+    content = escape(unescape(element.text or "")) + "".join(map(_mathml, element))
+    return f"<{tag}{attributes}>{content}</{tag}>"
 
 
 class _Parser(MarkdownIt):
@@ -25,6 +90,8 @@ class _Parser(MarkdownIt):
 # Images are disabled, because an image URL could exfiltrate what the model has read. Nesting is limited as in
 # CommonMark mode, because each level costs another pass over a string of brackets.
 _parser = _Parser("js-default", {"html": False, "breaks": True, "maxNesting": 20}).disable("image")
+_parser.inline.ruler.before("escape", "formula", _inline_formula)
+_parser.block.ruler.before("fence", "formula", _block_formula, {"alt": ["paragraph"]})
 
 
 @lru_cache(maxsize=512)
@@ -37,7 +104,7 @@ def render(text: str) -> str:
     for token in tokens:
         _fit(token)
     html: str = _parser.renderer.render(tokens, _parser.options, {})
-    html = html.replace("<table>", '<div class="ab-md-table"><table>').replace("</table>", "</table></div>")
+    html = html.replace("<table>", f"{_WIDE}<table>").replace("</table>", "</table></div>")
     # A character entity may have encoded a direction mark.
     return prose(html, len(html))
 

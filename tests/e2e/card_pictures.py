@@ -1,23 +1,30 @@
 """Pictures of the card for people to look at: `make soak NAME=pictures`. Not a part of the suite.
 
-Its seven states, at three widths and in both themes, as contact sheets in `AGENTBOOK_SHOTS`; and the README's pictures.
+Each state has a sheet in `AGENTBOOK_SHOTS`, with every tab at two widths and in both themes. Each picture is also
+checked with axe. The README's pictures are updated.
 """
 
 from __future__ import annotations
 
 import os
 from base64 import b64encode
+from collections import defaultdict
+from itertools import product
 from pathlib import Path
 
 import pytest
 from jupyter_lab import ROOT
 from playwright.sync_api import expect
 
-pytestmark = [pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.timeout(900)]
 
 AGENTS = '''
 import asyncio
-from agentbook import Agent, ScriptedModel, ToolCall, tool
+import pandas as pd
+import pydantic_ai
+from matplotlib.figure import Figure
+from pydantic_ai.models.test import TestModel
+from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 %load_ext agentbook
 book = %agentbook up --durability process
 
@@ -40,8 +47,31 @@ async def slowly(request):
     await asyncio.sleep(3600)
 
 
+@tool(replay="safe")
+async def write_receipt(order: int) -> str:
+    """Writes the receipt."""
+    return "sent"
+
+
+@tool(read_only=True)
+def report() -> pd.DataFrame:
+    """Lists and plots the refunds."""
+    figure = Figure(figsize=(5, 1.5))
+    figure.subplots().barh(["tea", "cups"], [590, 240])
+    ToolCall.show(figure)
+    return pd.DataFrame({"item": ["tea", "cups"], "cents": [590, 240]})
+
+
+@workflow()
+async def checkout(run, order):
+    await run.step("reserve", lambda: "2 items", replay="safe")
+    await run.sleep("cool off", 0.01)
+    await run.step("refund", refund, order, 590)
+    await run.step("ship", lambda: {}["address"], replay="safe")
+
+
 def agent(name, *replies, approve=False):
-    tools = [find_order, tool(replay="unsafe", approve=approve)(refund)]
+    tools = [find_order, write_receipt, report, tool(replay="unsafe", approve=approve)(refund)]
     return Agent(name, model=ScriptedModel([*replies]), tools=tools)
 
 
@@ -50,24 +80,32 @@ TABLE = "Done:\\n\\n| item | paid back |\\n|---|--:|\\n| tea | 590 cents |"
 working = agent("working", finds, ToolCall("find_order", {"customer": "ben"}))
 streaming = agent("streaming", finds, slowly)
 asking = agent("asking", finds, pays, approve=True)
-MORE = "\\n\\n- see [the order](https://example.org)\\n\\n```sh\\nshop show 42\\n```"
-finished = agent("finished", finds, pays, TABLE + MORE)
-recorded = agent("recorded", finds, pays, TABLE)
+FORMULA = r"$$\\bar{x} = \\frac{1}{n} \\sum_{i=1}^n x_i = 415$$"
+finished = agent("finished", ToolCall("report", {}), f"Refunds are between $2 and $6. Their mean in cents:\\n{FORMULA}")
+recorded = agent("recorded", finds, pays, TABLE + "\\n\\n```sh\\nshop show 42\\n```")
 UNSURE = "Your refund of **590 cents** may have gone through already. I did not send it again."
-billing = agent("billing", finds, pays, UNSURE)
+unsure = agent("unsure", finds, pays, UNSURE)
+both = [pays, ToolCall("write_receipt", {"order": 42})]
+billing = agent("billing", finds, both, "I have refunded **590 cents**, and sent the receipt.")
+adapted = pydantic_ai.Agent(TestModel(custom_output_text="It is refunded."), name="adapted", tools=[refund])
 '''
 
 STATES = {
-    "working": ("working", "running find_order"),
-    "streaming": ("streaming", "paying back"),
-    "needs you": ("asking", "needs you"),
-    "finished": ("finished", "Done:"),
-    "recorded": ("recorded", "This is the recorded result"),
-    "taken over": ("billing", "I did not send it again"),
+    "working": ("%%turn working", "will be read"),
+    "streaming": ("%%turn streaming", "paying back"),
+    "asking": ("%%turn asking", "needs you"),
+    "finished": ("%%turn finished", "Their mean"),
+    "recorded": ("%%turn recorded", "This is the recorded result"),
+    "adapter": ("%%turn adapted", "It is refunded."),
+    "workflow": ("book.start(checkout, 42)", "KeyError"),
+    "unknown": ("%%turn unsure", "I did not send it again"),
+    "recovered": ("%%turn billing", "sent the receipt"),
 }
+CRASHES = {"unknown": "%crash inside_tool:refund", "recovered": "%crash inside_tool:write_receipt"}
+TABS = {"Chat": ".ab-entries", "Timeline": ".ab-tab:not([hidden]) table", "Graph": ".ab-tab svg"}
 
 FLAWS = """(card) => {
-  const seen = (node) => node.checkVisibility() && !node.closest('.ab-spoken');
+  const seen = (node) => node.checkVisibility() && !node.closest('.ab-spoken, .ab-named');
   const wide = [card, ...card.querySelectorAll('*')].filter(
     (node) => seen(node) && getComputedStyle(node).overflowX !== 'visible' && node.scrollWidth > node.clientWidth + 1);
   const flaws = wide.map((node) => `too wide: ${node.className}`);
@@ -84,52 +122,63 @@ FLAWS = """(card) => {
 }"""
 
 
-def looks(page):
-    for theme in ("Dark", "Light"):
-        page.theme(theme)
-        expect(page.page.locator("#jupyterlab-splash")).to_have_count(0)
-        for width in (420, 900, 1400):
-            page.page.set_viewport_size({"width": width, "height": 1800})
-            page.page.wait_for_function("(width) => jupyterapp.shell.currentWidget.node.clientWidth < width", arg=width)
-            yield theme.lower(), width
+def resize(page, width):
+    page.page.set_viewport_size({"width": width, "height": 900})
+    page.page.wait_for_function("(width) => jupyterapp.shell.currentWidget.node.clientWidth < width", arg=width)
 
 
-def test_the_card_in_each_state_width_and_theme(open_cells, browser):
-    *cells, last = (f"%%turn {agent}\nRefund my order." for agent, _ in STATES.values())
-    page = open_cells(*cells, "%crash inside_tool:refund", last)
+def start_runs(open_cells):
+    cells = [f"{cell}\nRefund my order." if cell.startswith("%%") else cell for cell, _ in STATES.values()]
+    page = open_cells(*cells, *CRASHES.values())
     page.command("application:toggle-left-area")
-    page.run_all()
-    page.await_all()
-    for agent, stands in (("recorded", "finished"), ("billing", "interrupted")):
-        page.chat(f"%%turn {agent}").locator(".ab-top", has_text=stands).wait_for()
-        page.run_cell(f"%%turn {agent}")
-    page.cells.first.locator(".jp-InputPrompt").click()
-    page.page.mouse.move(0, 0)
-    sheets, flaws = {}, []
+    page.run_cell("import asyncio")
+    for state, (cell, says) in STATES.items():
+        if state in CRASHES:
+            page.run_cell(CRASHES[state])
+        page.run_cell(cell)
+        card = page.chat(cell)
+        if state in CRASHES or state == "recorded":
+            expect(card.locator(".ab-top")).to_contain_text("interrupted" if state in CRASHES else "finished")
+            page.run_cell(cell)
+        if state == "working":
+            expect(card).to_contain_text("ben")
+            card.get_by_role("textbox").fill("Only half of it")
+            card.get_by_role("button", name="Steer").click()
+        expect(card).to_contain_text(says)
+    return page
 
-    def take(look, state, agent, says):
-        card = page.chat(f"%%turn {agent}")
-        expect(card).to_contain_text(says, timeout=30_000)
+
+def test_each_tab_in_each_state_width_and_theme(open_cells, browser):
+    page = start_runs(open_cells)
+    folder = Path(os.environ["AGENTBOOK_SHOTS"])
+    sheets = defaultdict(list)
+    flaws = []
+
+    def take(card, state, look):
         card.evaluate("(card) => card.scrollIntoView({ block: 'center' })")
-        picture = f'<img src="data:image/png;base64,{b64encode(card.screenshot()).decode()}">'
-        sheets.setdefault(look, []).append(f'<div style="break-inside:avoid"><p>{state}</p>{picture}</div>')
+        picture = b64encode(card.screenshot(path=folder / state / f"{look}.png")).decode()
+        sheets[state].append((look, f'<img src="data:image/png;base64,{picture}">'))
         flaws.extend(f"{state} {look}: {flaw}" for flaw in card.evaluate(FLAWS) + page.violations(card))
 
-    for look in looks(page):
-        for state, shown in STATES.items():
-            take(look, state, *shown)
-        if look[1] == 900:
-            page.cell("%%turn billing").screenshot(path=ROOT / f".github/run-{look[0]}.png")
-    page.chat("%%turn working").get_by_role("textbox").fill("Please hurry")
+    for theme in ("dark", "light"):
+        page.theme(theme.title())
+        expect(page.page.locator("#jupyterlab-splash")).to_have_count(0)
+        for width in (420, 1400):
+            resize(page, width)
+            for state, tab in product(STATES, reversed(TABS)):
+                card = page.chat(STATES[state][0])
+                card.get_by_role("tab", name=tab).dispatch_event("click")
+                card.locator(TABS[tab]).first.wait_for()
+                take(card, state, f"{tab.lower()}-{theme}-{width}")
+        resize(page, 900)
+        page.cell("%%turn unsure").screenshot(path=ROOT / f".github/run-{theme}.png")
     page.restart()
-    for look in looks(page):
-        take(look, "kernel gone", "working", "The kernel was restarted")
+    take(page.chat("%%turn working").filter(has_text="The kernel was restarted"), "restarted", "chat-light-900")
 
-    sheet = browser.new_page()
-    for (theme, width), pictures in sheets.items():
-        columns = {420: 4, 900: 2, 1400: 1}[width]
-        sheet.set_viewport_size({"width": columns * (width - 60), "height": 400})
-        style = f"<style>:root{{color-scheme:{theme}}}body{{columns:{columns};font:13px sans-serif}}</style>"
-        sheet.set_content(f"<!doctype html>{style}{''.join(pictures)}")
-        sheet.screenshot(path=Path(os.environ["AGENTBOOK_SHOTS"], f"card-{width}-{theme}.png"), full_page=True)
+    sheet = browser.new_page(viewport={"width": 3200, "height": 300})
+    style = "body{display:grid;grid-template-columns:repeat(4,auto);gap:12px;background:gray}"
+    for state, pictures in sheets.items():
+        images = "".join(image for _, image in sorted(pictures))
+        sheet.set_content(f"<!doctype html><style>{style}</style>{images}")
+        sheet.screenshot(path=folder / f"{state}.png", full_page=True)
     assert not flaws, "\n".join(flaws)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import pytest
 from deadlines import DEADLINE
 from jupyter_lab import ROOT
 from playwright.sync_api import expect
@@ -31,7 +30,6 @@ def kill_in_the_laboratory(page):
     expect(laboratory.locator(".ab-interrupted:visible")).to_contain_text("refund")
 
 
-@pytest.mark.rule("a-kernel-restart-is-survived")
 def test_the_quickstarts_cells_survive_a_restart_and_pay_once(lab, open_notebook, shoot):
     quickstart = (ROOT / "docs/tutorial/quickstart.md").read_text("utf-8")
     first, agent, turn = re.findall(r"```ipython\n(.*?)```", quickstart, re.DOTALL)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from functools import reduce
+from html import unescape
 from itertools import count
 
 import pytest
@@ -111,7 +113,8 @@ def chat(kernel, comm):
 
 
 def texts(chat):
-    return [entry["text"] for entry in chat["entries"] if entry["text"]]
+    messages = (re.search('class="ab-(?:text|md)">(.*?)</div>', entry["html"], re.DOTALL) for entry in chat["entries"])
+    return [unescape(re.sub("<.*?>", "", message[1])).strip() for message in messages if message]
 
 
 def until_chat(kernel, comm, condition):
@@ -120,15 +123,14 @@ def until_chat(kernel, comm, condition):
 
 def is_holding(now):
     """Return whether the second tool is running. A steer that is sent during the first one would be read at once."""
-    return any((entry.get("who"), entry.get("state")) == ("hold", "running") for entry in now["entries"])
+    return any("hold(" in entry["html"] and "⋯ running" in entry["html"] for entry in now["entries"])
 
 
-def test_chat_snapshot_has_the_transcript_and_labels(talk):
+def test_chat_snapshot_has_the_transcript(talk):
     comm = start(talk, "greeter", "opened")
     found = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
     assert texts(found) == ["opened", "You said: opened"]
     answer = ask(talk, comm, type="snapshot")
-    assert answer["words"]["states"]["replayed"]["meaning"]
     assert answer["hidden"] == 0
 
 
@@ -155,7 +157,7 @@ def test_steer_is_read_by_the_next_model_call(talk):
     assert ask(talk, comm, **message)["type"] == "done"
     (queued,) = until_chat(talk, comm, lambda now: now["queue"])["queue"]
     assert (queued["text"], queued["open"]) == ("be brief", True)
-    assert queued["delivery"] == "queued · read by the next model call"
+    assert queued["delivery"] == "queued · will be read at the next turn, after this turn's tool calls"
     talk.open_gate("steered")
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
     assert ended["queue"][0]["delivery"] == "read by the model of turn 3, position 0"
@@ -202,12 +204,12 @@ def test_model_text_streams_word_by_word_and_is_replaced_by_the_record(talk):
     for shown, word in enumerate(("one", "two", "three"), 1):
         talk.until(lambda shown=shown: len(drafts(talk, comm)) == shown)
         talk.open_gate(f"spoken-{word}")
-    assert reduce(with_piece, drafts(talk, comm), "") == "<p>one two three</p>\n"
+    assert "<p>one two three</p>" in reduce(with_piece, drafts(talk, comm), "")
     talk.open_gate("spoken-end")
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
     assert texts(ended)[-1] == "one two three four"
     told = talk.told(comm)
-    said = [each["type"] == "entry" and each["entry"]["text"] == "one two three four" for each in told]
+    said = [each["type"] == "entry" and "one two three four" in each["entry"]["html"] for each in told]
     recorded = said.index(True)
     gone = next(at for at, each in enumerate(told) if each["type"] == "drafts")
     assert told[gone]["ids"] == []
@@ -241,14 +243,14 @@ def test_a_call_is_approved_or_denied_in_the_chat(talk):
 
 
 @pytest.mark.parametrize(
-    ("answer", "state", "said"),
+    ("answer", "said"),
     [
-        ({"outcome": "happened", "text": '{"receipt": 7}'}, "recorded", "{'receipt': 7}"),
-        ({"outcome": "happened", "text": "seen it"}, "recorded", "seen it"),
-        ({"outcome": "failed", "text": "no credit"}, "error", "no credit"),
+        ({"outcome": "happened", "text": '{"receipt": 7}'}, "{'receipt': 7}"),
+        ({"outcome": "happened", "text": "seen it"}, "seen it"),
+        ({"outcome": "failed", "text": "no credit"}, "no credit"),
     ],
 )
-def test_halted_call_is_resolved_in_the_chat(talk, answer, state, said):
+def test_halted_call_is_resolved_in_the_chat(talk, answer, said):
     run = f"halted{next(numbers)}"
     comm = start(talk, "sender", run)
     (asked,) = until_chat(talk, comm, lambda now: now["asks"])["asks"]
@@ -259,7 +261,7 @@ def test_halted_call_is_resolved_in_the_chat(talk, answer, state, said):
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
     assert said in texts(ended)[-1]
     (call,) = [entry for entry in ended["entries"] if entry["kind"] == "call"]
-    assert call["state"] in (state, "replayed")
+    assert "✓ resolved" in call["html"]
 
 
 def test_message_answers_the_open_question(talk):
@@ -297,7 +299,7 @@ def test_raising_an_exhausted_budget_in_the_chat_resumes_the_run(talk):
 
 
 def test_message_queued_behind_a_blocking_cell_is_handled_afterwards(talk):
-    """The view stays live, and reports that its own messages are queued (widgets/chat.js)."""
+    """The view stays live, and reports that its own messages are queued (widgets/card.js)."""
     comm = start(talk, "holder", "blocked")
     until_chat(talk, comm, is_holding)
     cell = talk.begin("book.get('blocked').wait()")
@@ -316,7 +318,7 @@ def test_chat_is_updated_while_a_cell_blocks_the_kernel(talk):
     comm = talk.until(lambda: len(cell.displays) == 2 and cell.chat)
     opened = talk.until(lambda: [each for each in talk.told(comm) if each["type"] == "snapshot"])[0]
     assert "id" not in opened
-    talk.until(lambda: any("'who': 'hold'" in str(each) for each in talk.told(comm)))
+    talk.until(lambda: any("hold(" in str(each) for each in talk.told(comm)))
     talk.open_gate("unasked-chat")
     cell.wait()
 

@@ -38,30 +38,34 @@ const write = (el, text) => {
 };
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const halt = { kind: "halt", subject: "order-42.agent.1.2", title: "refund may or may not have happened.", detail: "Look.", choices: [], wanted: "", do: "" };
-const entry = (seq, text, more = {}) => ({ id: String(seq), seq, kind: "agent", who: "billing", where: "turn 2", text, note: "", ...more });
+const entry = (seq, text, more = {}) => {
+  const html = `<div><div class="ab-text">${text}</div></div>`;
+  return { id: String(seq), seq, kind: "agent", position: null, html, ...more };
+};
+const row = (seq, text) => {
+  const html = `<div><details class="ab-opens"><summary>${text}</summary><pre>preview</pre></details></div>`;
+  return entry(seq, "", { kind: "call", position: `1.${seq}`, html });
+};
+const toggled = (el) => new Promise((resolve) => el.querySelector(".ab-opens").addEventListener("toggle", resolve));
 
-test("a view asks for a snapshot when it renders, and shows what was said, called and how it was obtained", () => {
+test("a tab starts when it is first opened, also by the arrow keys", () => {
   const { model, el } = open();
-  assert.deepEqual(model.sent.map(({ type, part }) => [type, part]), [["snapshot", undefined], ["snapshot", "timeline"]]);
-  assert.match(el.querySelector(".ab-person").textContent, /you.*refund order 42/);
-  const calls = [...el.querySelectorAll(".ab-call summary")].map((one) => one.textContent);
-  assert.deepEqual(calls, [
-    'search_orders() → "ok" 41 ms',
-    'get_invoice() → "ok" not repeated · 38 ms',
-    "refund(order=42, cents=5900) ⚡ may have happened: not run again",
-  ]);
-  assert.match(el.querySelector(".ab-note").textContent, /taken over by kernel 4188/);
-  assert.match(el.querySelector(".ab-how.ab-is-interrupted").title, /not run again/);
+  assert.equal(model.sent.length, 1);
+  press(button(el, "Chat"), "ArrowLeft");
+  button(el, "Chat").click();
+  button(el, "Graph").click();
+  assert.deepEqual(model.sent.map(({ part }) => part), [undefined, "graph"]);
+  assert.equal(el.querySelector(".ab-tab:not([hidden])").getAttribute("aria-label"), "Graph");
 });
 
 test("what a model, a tool or a person wrote is text", () => {
   const asks = [{ ...halt, title: HOSTILE, detail: HOSTILE }];
   const queue = [{ id: "r", mode: "steer", text: HOSTILE, state: "queued", sign: "⋯", delivery: HOSTILE, by: HOSTILE, open: true, unread: true }];
-  const entries = [entry(1, HOSTILE), entry(3, "", { html: `${HOSTILE}<a href="javascript:go()" onclick="go()">a</a>` }), entry(2, "", { kind: "call", call: HOSTILE, how: HOSTILE, error: HOSTILE, state: "ran", arguments: HOSTILE, result: HOSTILE })];
+  const entries = [entry(1, `${HOSTILE}<a href="javascript:go()" onclick="go()">a</a>`)];
   const { model, el } = open({ asks, queue, entries, box: { mode: "steer", hint: HOSTILE } });
-  model.tell({ type: "draft", draft: { id: "agent", where: HOSTILE, text: HOSTILE }, at: 0 });
+  model.tell({ type: "draft", draft: { id: "agent", text: HOSTILE }, at: 0 });
   model.tell({ type: "frame", frame: { title: HOSTILE, state: HOSTILE, lead: HOSTILE, news: HOSTILE, summary: HOSTILE } });
-  assert.equal(el.querySelectorAll("img, [href], [onclick]").length, 0);
+  assert.equal(el.querySelectorAll("[src], [onerror], [href], [onclick]").length, 0);
   assert.equal(dom.window.hacked, undefined);
   assert.ok(el.textContent.includes(HOSTILE));
 });
@@ -73,31 +77,33 @@ test("an entry replaces the one of its id, and stands in the order of its record
   assert.deepEqual([...el.querySelectorAll(".ab-text")].map((one) => one.textContent), ["five, again", "seven", "nine"]);
 });
 
-test("a call that the reader opened stays open when it changes", () => {
-  const { model, el } = open({ entries: [entry(2, "", { kind: "call", state: "running", arguments: "1" })] });
-  const call = el.querySelector("details");
-  call.open = true;
-  call.dispatchEvent(new dom.window.Event("toggle"));
-  model.tell({ type: "entry", entry: entry(2, "", { kind: "call", state: "ran", arguments: "1", result: "2" }) });
-  assert.equal(el.querySelector("details").open, true);
-  assert.equal(el.querySelector(".ab-pane").textContent, "2");
+test("a call that the reader opened stays open when it changes, and when the page reconnects", async () => {
+  const { model, el } = open({ entries: [row(2, "running")] });
+  el.querySelector(".ab-opens").open = true;
+  model.tell({ type: "entry", entry: row(2, "ran") });
+  await toggled(el);
+  const { chat: parts } = read("chat");
+  model.tell({ type: "snapshot", chat: { ...parts, entries: [row(2, "ran")] }, hidden: 0, drafts: [] });
+  assert.match(el.querySelector("[open] .ab-pane").textContent, /^preview/);
 });
 
-test("a panel loads when its call opens, and keeps only harmless markup", () => {
-  const { model, el } = open({ entries: [entry(2, "", { kind: "call", opens: true }), entry(3, "", { kind: "call" })] });
-  assert.deepEqual(model.sent.filter(({ type }) => type === "panel").map(({ entry }) => entry), ["2"]);
+test("a panel loads when its call opens, and keeps only harmless markup", async () => {
+  const { model, el } = open({ entries: [row(2, "ran"), row(3, "ran")] });
+  el.querySelector(".ab-opens").open = true;
+  await toggled(el);
+  assert.deepEqual(model.sent.filter(({ type }) => type === "panel").map(({ position }) => position), ["1.2"]);
   const png = "data:image/png;base64,AAAA";
   const html = `${HOSTILE}<img src="data:image/svg+xml;base64,AAAA"><svg onload="go()"></svg><img src="${png}" onload="go()">`;
   model.tell({ type: "panel", id: model.last("panel").id, tabs: [["result", "Result", html], ["printed", "Printed", "<pre>hi</pre>"]] });
-  assert.equal(el.querySelector(".ab-pane").innerHTML, `<img src="${png}" alt="">`);
-  press(el.querySelector("[role=tab]"), "ArrowRight");
-  assert.equal(el.querySelector("[aria-selected=true]").textContent + el.querySelector(".ab-pane").textContent, "Printedhi");
+  assert.equal(el.querySelector(".ab-pane").innerHTML, `<img><img><img src="${png}">`);
+  press(el.querySelector(".ab-panel [role=tab]"), "ArrowRight");
+  assert.equal(el.querySelector(".ab-panel [aria-selected=true]").textContent + el.querySelector(".ab-pane").textContent, "Printedhi");
 });
 
 test("text that comes is put together, said twice does no harm, and a gap is shown", () => {
   const { model, el } = open();
-  const piece = (text, at) => model.tell({ type: "draft", draft: { id: "agent", where: "turn 2 · live", text }, at });
-  const shown = () => el.querySelector(".ab-draft .ab-md").firstChild.data;
+  const piece = (text, at) => model.tell({ type: "draft", draft: { id: "agent", text }, at });
+  const shown = () => el.querySelector(".ab-drafts").textContent;
   piece("I could ", 0);
   piece("not 🙂 ", 8);
   piece("not 🙂 ", 8);
@@ -109,14 +115,7 @@ test("text that comes is put together, said twice does no harm, and a gap is sho
   piece("again", 0);
   assert.equal(shown(), "again");
   model.tell({ type: "drafts", ids: [] });
-  assert.equal(el.querySelector(".ab-draft"), null);
-});
-
-test("the draft of a later call takes the place of the one before", () => {
-  const { model, el } = open();
-  model.tell({ type: "draft", draft: { id: "agent", where: "turn 2 · live", text: "old" }, at: 0 });
-  model.tell({ type: "draft", draft: { id: "agent", where: "turn 3 · live", text: "new" }, at: 0 });
-  assert.deepEqual([...el.querySelectorAll(".ab-draft")].map((one) => one.textContent), ["billing:new▍"]);
+  assert.equal(el.querySelector(".ab-drafts > *"), null);
 });
 
 test("what comes before the snapshot is shown after it", () => {
@@ -180,7 +179,7 @@ test("a text that was refused stays, with why, and is the same message when it i
   assert.notEqual(model.last("say").id, first.id);
   model.tell({ type: "done", id: model.last("say").id });
   write(el, "something else");
-  button(el, "Send as follow-up").click();
+  button(el, "Follow up").click();
   assert.notEqual(model.last("say").request, first.request);
   assert.equal(model.last("say").mode, "follow_up");
 });
@@ -377,7 +376,7 @@ test("a message that nobody has read can be withdrawn", () => {
   ];
   const { model, el } = open({ queue });
   const cards = [...el.querySelectorAll(".ab-said")];
-  assert.deepEqual(cards.map((one) => one.textContent), ["you:and email mewaiting Withdraw"]);
+  assert.deepEqual(cards.map((one) => one.textContent), ["you:and email mefollow-up, waiting Withdraw"]);
   cards[0].querySelector("button").click();
   assert.equal(model.last("withdraw").request, "b");
   model.tell({ type: "error", id: model.last("withdraw").id, message: "UsageError: too late" });

@@ -13,7 +13,6 @@ from views_stories import (
     before_the_kill,
     given_up,
     halted,
-    killed_after_the_result,
     killed_in_the_unsafe_tool,
     many_turns,
     quiet_turn,
@@ -22,7 +21,7 @@ from views_stories import (
 )
 
 from agentbook import Image, codec
-from agentbook.journal.records import Answer, ErrorInfo, FailedRequest, Question, Resolution, StepValue, Wait
+from agentbook.journal.records import Answer, ErrorInfo, FailedRequest, Question, StepValue, Wait
 from agentbook.runs.snapshots import StepSnapshot
 from agentbook.views import chat_display, markdown
 from agentbook.views.card import for_execution
@@ -64,29 +63,37 @@ def test_transcript_has_the_prompt_the_calls_and_the_answer() -> None:
     assert [entry.where for entry in chat.entries] == ["", "turn 1", "turn 1", "turn 2"]
 
 
-def test_after_a_crash_each_call_shows_how_its_result_was_obtained() -> None:
-    story = killed_in_the_unsafe_tool()
-    chat = build(story.records, FACTS)
-    assert calls(chat) == [
-        ("search_orders", "ran · 41 ms"), ("get_invoice", "replayed"), ("refund", "may have happened: not run again"),
-    ]  # fmt: skip
-    assert chat.head.headline == "running model · replayed 0–2, now live at position 3"
+def rows(chat: Chat) -> list[str]:
+    return [f"{row.position} {row.note}" if row.panel else row.text for row in chat.rows if row.kind != "agent"][1:]
 
 
-def test_takeover_entry_is_in_order_and_names_the_new_holder() -> None:
-    chat = build(killed_in_the_unsafe_tool().records, FACTS)
-    assert chat.entries[-1].text == "taken over by kernel 4188"
-    assert "kernel 4121 can no longer write" in chat.entries[-1].note
-    assert [entry.text for entry in build(three_holders().records, FACTS).entries if entry.kind == "note"] == [
-        "taken over by kernel 2", "taken over by kernel 3",
-    ]  # fmt: skip
+def test_after_a_crash_each_row_shows_its_position_and_origin() -> None:
+    assert rows(build(killed_in_the_unsafe_tool().records, FACTS))[1:] == [
+        "1.1 41 ms",
+        "2.0 ↺ from the journal",
+        "2.1 ↺ from the journal",
+        "2.2 ? outcome unknown, not started again",
+        "Process 1 was lost. Process 2 took over and replayed 2 calls.",
+    ]
+
+
+def test_a_call_that_ran_again_is_listed_once_below_the_takeover() -> None:
+    shown = rows(build(three_holders().records, FACTS))
+    assert [row for row in shown if row.startswith("1.1")] == ["1.1 ↻ ran again (safe)"]
+    assert shown[shown.index("1.1 ↻ ran again (safe)") - 1].startswith("Process 2 was lost. Process 3 took over")
+
+
+def test_an_open_call_is_running_only_while_a_process_holds_the_run() -> None:
+    records = before_the_kill().records
+    assert rows(build(records, FACTS))[-1] == "2.2 ⋯ running"
+    assert rows(build(records, replace(FACTS, no_holder=True)))[-1] == "2.2 ? outcome unknown"
 
 
 def test_entries_of_a_failed_attempt_are_marked_as_past() -> None:
     chat = build(two_attempts().records, FACTS)
     past = {entry.where for entry in chat.entries if entry.past}
     assert past == {"turn 1"}
-    assert ("charge", "reused from attempt 1") in calls(chat)
+    assert ("charge", "↺ from the journal") in calls(chat)
     assert "failed: TimeoutError: too slow · may be retried" in [entry.text for entry in chat.entries]
     ended = build(two_attempts().records, replace(FACTS, status="failed"))
     assert "failed: TimeoutError: too slow" in [entry.text for entry in ended.entries]
@@ -99,7 +106,7 @@ def test_input_shows_its_sender_and_the_call_that_read_it() -> None:
     spoken(story, 0, "Yes.")
     person = build(story.records, FACTS).entries[1]
     assert (person.who, person.where, person.text) == ("you", "turn 1 · steer", "be brief")
-    assert person.note == "read by the model of turn 1, position 0"
+    assert person.note == "steer, read at turn 1"
     record = story.records[1].model_copy(update={"by": "a mail"})
     assert build([story.records[0], record], FACTS).entries[1].who == "a mail"
 
@@ -119,12 +126,10 @@ def test_a_question_and_its_answer_and_an_approval() -> None:
 
 
 def test_timed_out_question_and_timeout_are_not_shown_as_sleeps() -> None:
-    notes = [entry.text for entry in build(given_up().records, FACTS).entries if entry.kind == "note"]
-    assert notes == [
-        "“Refund it?” · timed out: the run continued without an answer at 2026-01-01 00:00:00 UTC",
-        "timer nap · set for 2026-01-02 00:00:00 UTC: the code continues meanwhile",
-        "timer decide · set for 2026-01-04 00:00:00 UTC: the code continues meanwhile",
-    ]
+    text = chat_display.render_html(build(given_up().records, FACTS))
+    assert "timed out: the run continued without an answer at 2026-01-01 00:00:00 UTC" in text
+    assert "nap: timer for 2026-01-02 00:00:00 UTC" in text
+    assert "sleep" not in text
 
 
 def test_call_with_an_open_question_is_waiting_not_unknown() -> None:
@@ -136,13 +141,13 @@ def test_call_with_an_open_question_is_waiting_not_unknown() -> None:
     story.pause("question", wait={"questions": ["order-42.agent.0.1/q"]})
     chat = build(story.records, replace(FACTS, status="waiting"))
     (call,) = [entry for entry in chat.entries if entry.kind == "call"]
-    assert (call.state, call.note) == ("waiting", "waiting")
+    assert call.note == "waiting"
 
 
 def test_halt_asks_for_a_resolution() -> None:
     chat = build(halted().records, replace(FACTS, status="halted"))
     assert chat.entries[-1].text == "halted: resolve the unknown outcome of a call"
-    assert calls(chat)[-1] == ("refund", "started, no result: resolve its outcome")
+    assert calls(chat)[-1] == ("refund", "? outcome unknown")
 
 
 def test_output_that_no_model_message_contains_gets_an_entry() -> None:
@@ -214,10 +219,10 @@ def test_messages_never_become_markup() -> None:
 def test_text_view_is_complete() -> None:
     said = InputStatus("r", "follow_up", "and email me", "queued", "⋯", input_note("follow_up", "queued"), open=True)
     text = str(build(killed_in_the_unsafe_tool().records, FACTS, [said], [QUESTION]))
-    assert "  refund unsafe · ⚡ may have happened: not run again" in text
-    assert "── taken over by kernel 4188" in text
+    assert "  2.2 refund unsafe · ? outcome unknown, not started again" in text
+    assert "── Process 1 was lost." in text
     assert "‖ Which one?" in text
-    assert "follow-up “and email me” ⋯ queued · starts a turn after the next final answer" in text
+    assert "follow-up “and email me” ⋯ queued · will be read after this answer" in text
 
 
 @pytest.mark.parametrize(
@@ -314,54 +319,57 @@ def test_image_is_replaced_by_a_placeholder():
     assert written(said) == '["What is it?","(image)","(image https://x.example/a.png)"]'
 
 
-def called_anew() -> Story:
-    story = killed_in_the_unsafe_tool()
-    story.model(3)
-    story.tool(4, "refund", "unsafe")
-    return story
+def test_a_takeover_of_a_long_workflow_is_one_update() -> None:
+    story = Story()
+    story.claim("kernel 1", "a1")
+    for number in range(300):
+        story.add(StepValue(name=f"s{number}", value=number))
+    before = build(story.records, FACTS)
+    story.claim("kernel 2", "b2")
+    after = build(story.records, FACTS)
+    assert rows(after)[0] == "s0 ↺ from the journal"
+    assert [message["type"] for message in chat_display.changes(before, after)] == ["snapshot"]
 
 
-def not_decided_yet() -> Story:
-    story = before_the_kill()
-    story.claim("kernel 4188", "b20c")
-    return story
+@pytest.mark.parametrize("text", ["$x^2$", r"so \(x^2\).", "$$x^2$$", "So:\n\\[\nx^2\n- 1\n=\n0\n\\]", "$5, or $x^2$"])
+def test_formulas_are_typeset(text: str) -> None:
+    assert "<msup><mi>x</mi><mn>2</mn></msup>" in markdown.render(text)
+
+
+@pytest.mark.parametrize("text", ["$5 and $6", "$5-$6", "**$5** or **$.50**", "5$ or 6$", "`$x$`", "$HOME/$USER"])
+def test_prices_and_code_are_not_formulas(text: str) -> None:
+    assert markdown.render(text).count("$") == 2
 
 
 @pytest.mark.parametrize(
-    ("story", "lead", "news"),
+    "tex",
     [
-        (
-            killed_in_the_unsafe_tool,
-            "Resumed in kernel 4188.",
-            "Outcome unknown, not run again: refund.",
-        ),
-        (not_decided_yet, "Resumed in kernel 4188.", "Not repeated: search_orders, get_invoice, 2 model responses"),
-        (called_anew, "Resumed in kernel 4188.", "However, the run later made a new call to refund."),
-        (three_holders, "Resumed in kernel 3.", "Ran again: search."),
-        (killed_after_the_result, "Resumed in kernel 2.", "if it was in flight: 1 model response."),
+        rf"\text{{{HOSTILE}}}",
+        r"\href{javascript:go()}{x}",
+        r"\style{position:fixed}{x}",
+        r"\def\a{\a\a}\a",
+        r"\left<img>",
     ],
 )
-def test_card_reports_what_the_journal_knows_about_a_takeover(story, lead, news) -> None:
-    frame = build(story().records, FACTS).frame
-    assert (frame.lead, frame.unfolded) == (lead, False)
-    assert news in frame.news
+def test_a_formula_is_inert(tex: str) -> None:
+    tags = set(re.findall("<([^/][^>]*)>", markdown.render(rf"\({tex}\)")))
+    assert tags <= {"p", "code", 'math display="inline"', "semantics", "annotation", "mrow", "mi", "mtext"}
 
 
-@pytest.mark.parametrize(("write_behind", "unseen"), [(False, "s20."), (True, "s20, s21, s22, s23 and 12 more.")])
-def test_each_safe_step_whose_value_may_be_lost_is_named(write_behind, unseen) -> None:
+def test_a_saved_copy_keeps_the_newest_pictures_once_and_within_its_limit() -> None:
+    picture = codec.encode(Image(url="data:image/png;base64,iVBORw0KGgoA" + "A" * 900_000))
     story = Story()
-    story.claim("kernel 1", "a1", write_behind=write_behind)
-    for n in range(40):
-        if n == 20:
-            story.claim("kernel 2", "b2")
-        story.add(StepValue(name=f"s{n}", value=n))
-    assert build(story.records, FACTS).frame.news.endswith(f"if it was in flight: {unseen}")
+    story.claim("kernel 1", "a1")
+    for number in range(6):
+        story.add(StepValue(name=f"plot{number}", value=picture))
+    older, _, newer = chat_display.render_html(build(story.records, FACTS)).partition("plot3")
+    assert (older.count("<img"), older.count("omitted"), newer.count("<img")) == (0, 3, 3)
 
 
 def test_recorded_result_notice_disappears_once_something_runs() -> None:
     def news(status, cell_ran):
         frame = build(many_turns(1).records, replace(FACTS, status=status)).frame
-        return for_execution(frame, "finished", cell_ran, timeline=False, new_run=True).news
+        return for_execution(frame, "finished", cell_ran, tab="chat", new_run=True).news
 
     assert news("completed", "2027-01-01T00:00:00Z").startswith("This is the recorded result")
     assert news("running", "2027-01-01T00:00:00Z") == news("completed", "2025-01-01T00:00:00Z") == ""
@@ -406,24 +414,6 @@ def test_truncated_markdown_never_loads_or_executes_anything() -> None:
 
 def test_an_empty_code_block_is_omitted() -> None:
     assert markdown.render("An example:\n\n```json\n") == "<p>An example:</p>\n"
-
-
-def test_a_replayed_call_says_how_long_it_ran() -> None:
-    assert "not repeated · 38 ms" in chat_display.render_html(build(killed_in_the_unsafe_tool().records, FACTS))
-
-
-@pytest.mark.parametrize(("holder", "lead"), [("kernel 2", "Resumed in kernel 2."), ("kernel 4121", "")])
-@pytest.mark.parametrize("resolved", [False, True])
-def test_resuming_a_released_run_in_another_process_is_a_takeover(holder, lead, resolved) -> None:
-    story = before_the_kill()
-    refund = story.records[-1]
-    story.pause("left")
-    if resolved:
-        story.claim("terminal 7", "cccc")
-        story.add(Resolution(of=refund.seq, outcome="did_not_happen", by="ann"))
-        story.pause("left")
-    story.claim(holder, "dddd")
-    assert build(story.records, FACTS).frame.lead == lead
 
 
 def test_an_error_that_repeats_is_shown_once():

@@ -40,7 +40,7 @@ def test_chunks_are_concatenated() -> None:
     drafts = drafts_of(claimed())
     assert drafts.receive(piece("I could "))
     assert drafts.receive(piece("not", 8))
-    assert drafts.shown() == (Draft("agent", "turn 1 · live", "I could not"),)
+    assert drafts.shown() == (Draft("agent", "1.0", "I could not"),)
 
 
 def test_duplicate_chunk_is_ignored() -> None:
