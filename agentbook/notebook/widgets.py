@@ -36,11 +36,12 @@ from agentbook.live.presenters import (
     RunViews,
     read_now,
 )
-from agentbook.views import chat_display, messages
+from agentbook.views import chat_display, graph, messages
 from agentbook.views.card import Found, Frame, TabName, for_execution
 from agentbook.views.cell_changes import CellFacts
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.html import stylesheet
+from agentbook.views.timeline import Timeline
 from agentbook.views.widget_sources import module
 
 _SAVED = "agentbook-saved"
@@ -51,7 +52,9 @@ _IN_JUPYTERLAB = (
     f"{_OUTPUT}:not(:has(.agentbook-run)):has(+ {_OUTPUT} .{_SAVED}){{display:none}}"
     ".jp-RenderedHTMLCommon:has(.agentbook-run){padding-right:0}"
 )
+_NOT_DRAWN = '<div class="ab-talk ab-dim">The graph is saved once the run waits or ends.</div>'
 
+_drawings: dict[asyncio.Task[None], RunViews] = {}
 _live: WeakKeyDictionary[Book, LiveRuns] = WeakKeyDictionary()
 
 
@@ -139,6 +142,8 @@ class CardWidget(LiveWidget):
             handle, name, ["chat", "comparison", "graph", "timeline"], ["timeline.css", "chat.css", "card.css"]
         )
         self._displayed = False
+        self._drawing = asyncio.Lock()
+        self._graph: dict[object, str] = {}  # the latest drawing, by the state that it shows
         self._presenter = None
         if isinstance(card, Book):
             return
@@ -153,15 +158,36 @@ class CardWidget(LiveWidget):
         self._service.call(read_now, self._views.timeline, self._views.chat)
         self.display(self._static())
         self._displayed = True
+        if self._frame().tone != "busy":  # tools that execute notebooks drop the updates of a cell that has ended
+            self._service.call(self._save_with_graph)
         return self._keep_saved()
 
     def _keep_saved(self) -> Future[None]:
-        return _submit(self._card.run, self._views.chat.on_idle(lambda: self.save(self._static())))
+        run = self._card.run
+        return _submit(run, _until_drawn(run, self._views.chat.on_idle(self._save_soon)))
+
+    def _save_soon(self) -> None:
+        """Update the static copy now, and again with the graph, which takes a while to draw."""
+        self.save(self._static())
+        task = asyncio.create_task(self._save_with_graph(), name=f"saved graph {self._card.run.id}")
+        _drawings[task] = self._views
+        task.add_done_callback(_drawings.pop)
+        task.add_done_callback(report)
+
+    async def _save_with_graph(self) -> None:
+        async with self._drawing:
+            timeline = self._views.timeline.timeline
+            state = _state_of(timeline)
+            if state not in self._graph:
+                self._graph = {state: await asyncio.to_thread(lambda: graph.of_run(timeline).to_html())}
+                self.save(self._static())
 
     def _static(self) -> dict[str, object]:
-        chat, timeline = replace(self._views.chat.chat, frame=self._frame()), self._views.timeline.timeline
+        chat = replace(self._views.chat.chat, frame=self._frame())
+        timeline = self._views.timeline.timeline
         text = f"{chat}\n\n{timeline}" if chat.frame.tab == "timeline" or chat.frame.eventful else str(chat)
-        tabs = {"timeline": timeline.to_html(head=False)}
+        drawing = self._graph.get(_state_of(timeline), _NOT_DRAWN)
+        tabs = {"timeline": timeline.to_html(head=False), "graph": drawing}
         return {"text/html": chat_display.render_html(chat, tabs), "text/plain": text}
 
     def _frame(self) -> Frame:
@@ -292,7 +318,18 @@ class RunCard:
 def settle(run: Run) -> Future[None]:
     """Return a future that completes once the run has stopped and the static copies of its widgets are up to date."""
     shown = _views.get(run.book, {}).get(run.id)
-    return _submit(run, asyncio.sleep(0) if shown is None else shown.live.over())
+    return _submit(run, asyncio.sleep(0) if shown is None else _until_drawn(run, shown.live.over()))
+
+
+async def _until_drawn(run: Run, idle: Coroutine[Any, Any, None]) -> None:
+    await idle
+    tasks = [task for task, views in _drawings.copy().items() if views is _views_of(run)]
+    if tasks:
+        await asyncio.wait(tasks)
+
+
+def _state_of(timeline: Timeline) -> object:
+    return timeline.head.run, timeline.head.status, timeline.head.journal
 
 
 def _submit(run: Run, work: Coroutine[Any, Any, None]) -> Future[None]:

@@ -211,6 +211,8 @@ class Transcript:
             pair = (events[index - 1], event)
             if any(each.call is None or each.resolution for each in pair):
                 iterations.update(each.record.iteration for each in pair)
+            if event.call and event.call.events[0].claim != event.claim:
+                iterations.add(event.call.iteration)
             if event.of in _ROWS and not event.hidden:
                 self._first_calls.setdefault(event.record.iteration, event.seq)
         self._read = len(events)

@@ -57,7 +57,7 @@ QUESTION = "Which region had the highest revenue in the last quarter?"
 TURN = "%%turn analyst"
 
 
-def calling(name, **arguments):
+def calling(name, /, **arguments):
     return Answer(calls=(Call(name, arguments),))
 
 

@@ -95,7 +95,7 @@ test("a panel loads when its call opens, and keeps only harmless markup", async 
   const png = "data:image/png;base64,AAAA";
   const html = `${HOSTILE}<img src="data:image/svg+xml;base64,AAAA"><svg onload="go()"></svg><img src="${png}" onload="go()">`;
   model.tell({ type: "panel", id: model.last("panel").id, tabs: [["result", "Result", html], ["printed", "Printed", "<pre>hi</pre>"]] });
-  assert.equal(el.querySelector(".ab-pane").innerHTML, `<img><img><img src="${png}">`);
+  assert.equal(el.querySelector(".ab-pane").innerHTML, `<img><img><svg></svg><img src="${png}">`);
   press(el.querySelector(".ab-panel [role=tab]"), "ArrowRight");
   assert.equal(el.querySelector(".ab-panel [aria-selected=true]").textContent + el.querySelector(".ab-pane").textContent, "Printedhi");
 });
