@@ -306,7 +306,7 @@ class Transcript:
             case QuestionClosed():
                 return self._note(event, "quiet", f"{visible(event.name)} · {words.unanswered(record.at)}")
             case Resolution() if event.resolution:
-                text = f"{visible(self._history.name_at(record.of))}: {words.resolved(record, 'says')}"
+                text = f"{visible(self._history.name_at(record.of))}: {words.resolved(record)}"
                 evidence = f" · {sentence(record.evidence, 200)}" if record.evidence else ""
                 return self._note(event, "quiet", text + evidence)
             case StepRuling():
