@@ -112,6 +112,11 @@ def call_key(run: str, step: str, iteration: int, call: int) -> str:
     return f"{run}.{step}.{iteration}.{call}"
 
 
+def call_position(turn: int, index: int | str, attempt: int = 1) -> str:
+    """Return the position by which people name a call: ``2.1`` in turn 2, or ``2.1·3`` in that turn's third attempt."""
+    return f"{turn}.{index}" if attempt == 1 else f"{turn}.{index}·{attempt}"
+
+
 def step_key(run: str, step: str, name: str) -> str:
     """Return the key of a named step, unique within its book (durable/README.md, step)."""
     return f"{run}.{step}.@{name}"
@@ -136,5 +141,5 @@ def outside_key(book: str, key: str) -> str:
 def subject_of(typed: str, run: str) -> str:
     """Strip the optional book id from a key that the user typed, giving the key as the journal stores it."""
     if not isinstance(typed, str):  # pyright: ignore[reportUnnecessaryIsInstance] - the caller may be untyped
-        raise ConfigError(f"Expected a call's key or a question's name, such as item.subject, not {typed!r:.80}.")
+        raise ConfigError(f"Expected a string, such as the position '2.1' or item.subject, not {typed!r:.80}.")
     return re.sub(rf"\A(approve:)?{BOOK_PREFIX}(?={re.escape(root_of(run))}[.~])", r"\1", typed)

@@ -40,7 +40,7 @@ class Forking(Starting):
 
         Example:
             >>> def investigate(book, kinder):
-            ...     return book.fork(agentbook.load("order-42.jsonl"), at=3, code=kinder).wait()
+            ...     return book.fork(agentbook.load("order-42.jsonl"), at="2.1", code=kinder).wait()
         """
         source = original.id if isinstance(original, Run) else original
         source = load(str(source)) if isinstance(source, PathLike) else source
@@ -74,15 +74,14 @@ class Forking(Starting):
         """Return the settings of a fork, and its serialized list of the original's calls."""
         histories = {run.id: History(run.filled()) for run in (original, *original.below.values())}
         calls = views.call_list.CallList(original.id, call_tree(histories[original.id], histories.get))
-        at = getattr(change.at, "number", change.at)
-        point = None if at is None else calls.find(at + len(calls) if isinstance(at, int) and at < 0 else at)
+        point = None if change.at is None else calls.find(change.at)
         fork = fork_of_nothing(self.redactor, change.live, change.pretend).model_copy(update={"of": original.id})
         given, value = [] if change.value is NO_VALUE else [change.value], list[JsonValue]()
         if point is not None:
             originals.check_point(point)
             of_agent = point.run != original.id or original.snapshot.what == "agent"
             value = [self.redactor.value(originals.stored_value(point, v, of_agent=of_agent)) for v in given]
-            where = {"at": point.number, "place": originals.place_of_call(point), "change": codec.digest(value)}
+            where = {"at": point.position, "place": originals.place_of_call(point), "change": codec.digest(value)}
             fork = fork.model_copy(update=where)
         fork = fork.model_copy(update={"instructions": self._instructions(original.snapshot, point, change)})
         frozen = originals.original_of(list(histories.values()), point, value, change.outdated)

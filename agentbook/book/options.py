@@ -105,7 +105,7 @@ class TypedFork(Options):
     """The options of ``agentbook fork`` and ``%fork``."""
 
     id: str | None = _option("The fork's id. The same command with it resumes the fork.")
-    at: str | None = _option("The number, key or name of the call at which to fork.", "CALL")
+    at: str | None = _option("The position, key or name of the call at which to fork.", "CALL")
     value: str | None = _option("The outcome of that call, as JSON or a string.")
     input: str | None = _option("Another input, as JSON or a string.", "VALUE")
     live: list[str] | None = _option("A tool or step that runs for real.", "NAME…")

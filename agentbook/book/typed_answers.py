@@ -27,8 +27,9 @@ class TypedText:
 
     @property
     def call(self) -> int | str:
-        """The text as a reference to a call: its number, or its key or name."""
-        return int(self.text) if self.text.removeprefix("-").isdecimal() and len(self.text) < 10 else self.text
+        """The text as a reference to a call: a negative index, or its position, key or name."""
+        is_index = self.text.startswith("-") and self.text[1:].isdecimal() and len(self.text) < 10
+        return int(self.text) if is_index else self.text
 
 
 def json_or_text(value: str) -> object:

@@ -15,7 +15,7 @@ from agentbook.cli.output import AsJson, Folder, as_json, bad_news, say, say_lin
 from agentbook.errors import ConfigError, InvalidProof, UsageError
 from agentbook.proofs import keys, verification
 
-_CALL = "The call's number, key or name. Without it, the end of the run is proved."
+_CALL = "The call's position, key or name. Without it, the end of the run is proved."
 _ARGUMENTS = 'Also verify a step\'s arguments: a JSON list, or {"args": [...], "kwargs": {...}}.'
 _ARGUMENTS_MATCH = "\n✓ the step had these arguments"
 

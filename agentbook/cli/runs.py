@@ -124,17 +124,17 @@ def show(
 
 def calls(
     run: Run,
-    call: Annotated[str | None, typer.Argument(help="A call's number, key or name.", show_default=False)] = None,
+    call: Annotated[str | None, typer.Argument(help="A call's position, key or name.", show_default=False)] = None,
     json: AsJson = False,
 ) -> None:
     """List a run's calls, or show one in full. A model call shows the request that was sent."""
     found = run.calls()
     if call is None:
         return as_json([_call_fields(each) for each in found]) if json else say_lines(repr(found))
-    one = found.find(int(call) if call.isdecimal() else call)
+    one = found.find(TypedText(call).call)
     if json:
         return as_json({**_call_fields(one), "request": one.request})
-    say(f"call {one.number}: {one.kind} {visible(one.name)}, {one.status}", "bold")
+    say(f"call {visible(one.position)}: {one.kind} {visible(one.name)}, {one.status}, {one.origin}", "bold")
     if one.kind == "model":
         say_lines(one.request or "The code that called the model did not report its request.")
     for name in ("input", "output", "error"):
@@ -144,7 +144,8 @@ def calls(
 
 
 def _call_fields(call: history.Call) -> dict[str, object]:
-    names = ("number", "run", "kind", "name", "key", "status", "input", "output", "usage", "at", "ms")
+    names = ("position", "run", "kind", "name", "key", "replay", "origin", "status")
+    names += ("input", "output", "usage", "at", "ms")
     return {**{name: getattr(call, name) for name in names}, "error": call.error and call.error.model_dump()}
 
 

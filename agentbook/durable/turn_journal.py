@@ -61,7 +61,7 @@ from agentbook.journal import replay_by_position
 from agentbook.journal.checkpoints import copied
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import Fold
-from agentbook.journal.model_requests import digest_of, parts_of
+from agentbook.journal.model_requests import RequestPart, digest_of, parts_of
 from agentbook.journal.records import (
     Action,
     Commit,
@@ -118,7 +118,7 @@ class SubAgentsPort(AgentsPort, Protocol):
     async def claim_open(self, journal: TurnJournal) -> None: ...
     async def end_left(self, journal: TurnJournal) -> None: ...
     async def close_interrupted_calls(self) -> None: ...
-    async def record_known(self) -> None: ...
+    async def record_known(self, *, by_stop: bool = False) -> None: ...
     def stop(self, signal: Signal | None) -> None: ...
     def writers(self) -> list[Writer]: ...
 
@@ -173,6 +173,7 @@ class TurnJournal:
         self._busy = False
         self._undoing = False
         self._unanswered: FailedRequest | None = None
+        self._cancelled_requests: list[tuple[FailedRequest, Sequence[RequestPart]]] = []
         self._tools = False
         self._working = 0
         self._saga_failed: Callable[[], bool] | None = None
@@ -331,6 +332,7 @@ class TurnJournal:
             except BaseException:
                 self.position = position
                 raise
+            request = partial(self._send, name, parts, position, request)
             if self.slots.limit(name):
                 request = partial(self._in_slot, name, request)
             self.report(CallProgress(position, "model", name, "started"))
@@ -363,6 +365,28 @@ class TurnJournal:
             failpoint("after_model", record.iteration, name)
             self.report(CallProgress(position, "model", name, "ran"))
             return cast("Response", codec.decode(copied(record.response)))
+
+    async def _send(
+        self, model: str, parts: Sequence[RequestPart], position: int, request: Callable[[], Awaitable[Response]]
+    ) -> Response:
+        started = time.perf_counter()
+        try:
+            return await request()
+        except asyncio.CancelledError:
+            self.note_cancelled_request(model, parts, ms_since(started), position=position)
+            raise
+
+    def note_cancelled_request(
+        self, model: str, parts: Sequence[RequestPart], ms: float, *, position: int = 0, step: str | None = None
+    ) -> None:
+        """Keep a request that was in flight when the run was released, in case that a stop is the reason."""
+        if not self.stopped:
+            return
+        error = ErrorInfo(type="Stopped", message="the user stopped the answer before this request finished")
+        record = FailedRequest(
+            position=position, name=step, model=model, error=error, retriable=True, stopped=True, ms=ms
+        )
+        self._cancelled_requests.append((record, parts))
 
     async def _in_slot(self, model: str, request: Callable[[], Awaitable[Response]]) -> Response:
         async with self.slots.held(model):
@@ -621,10 +645,18 @@ class TurnJournal:
         """Record the outcomes of cancelled calls: a ``Cancelled`` error for a safe call, unknown for an unsafe one."""
         await self.runner.close_interrupted_calls()
 
-    async def record_known(self) -> None:
-        """Before the run is released, record what only this holder knows: results, and calls that never started."""
-        if self.writer.ended_by is None:
-            await self.runner.record_known()
+    async def record_known(self, *, by_stop: bool = False) -> None:
+        """Before the run is released, record what only this holder knows: results, and calls that never started.
+
+        If it is released `by_stop`, that includes the cancelled model requests, which the provider may bill.
+        """
+        if self.writer.ended_by is not None:
+            return
+        await self.runner.record_known()
+        while by_stop and self._cancelled_requests and self.writer.fold.closed_by is None:
+            record, parts = self._cancelled_requests.pop(0)
+            record = record.model_copy(update=self.writer.fold.request_fields(parts))
+            await self.writer.append(record, what=f"a stopped request of {record.model}")
 
     async def block(self, signals: Sequence[Paused]) -> Paused:
         """Record one pause for the signals of blocked calls. Return the strongest signal, linked to that pause."""

@@ -75,7 +75,7 @@ class Comparison:
 
     Attributes:
         summary: One sentence that names the first difference. With more than two runs, one line for each further run.
-        diverges_at: The number of the first call that differs in the second run, as `Run.fork` takes it for the first
+        diverges_at: The position of the first call that differs in the second run, as `Run.fork` takes it for the first
             run. None if the runs make the same calls, or if the second only adds calls at the end.
     """
 
@@ -83,7 +83,7 @@ class Comparison:
         self._runs = runs
         self._views, self._points = zip(*(_side_by_side(runs[0], other) for other in runs[1:]), strict=True)
         self.summary: str = "\n".join(view.summary for view in self._views)
-        self.diverges_at: int | None = self._points[0]
+        self.diverges_at: str | None = self._points[0]
 
     def __repr__(self) -> str:
         return self._views[0].text() if len(self._views) == 1 else tables.text(*self._table())
@@ -112,7 +112,7 @@ class Comparison:
             for run, point, summary in zip(self._runs, [None, *self._points], summaries, strict=True)
         ]
         columns = ["run", "status", "output", "calls", "tokens", "cost", "seconds", "diverges_at", "summary"]
-        types = {"calls": "int64", "tokens": "Float64", "cost": "float64", "seconds": "float64", "diverges_at": "Int64"}
+        types = {"calls": "int64", "tokens": "Float64", "cost": "float64", "seconds": "float64"}
         return pd.DataFrame(rows, columns=columns, dtype=object).astype(types).set_index("run")
 
     def _table(self) -> tuple[Sequence[str], tables.Rows]:
@@ -137,7 +137,7 @@ def compare(*runs: Comparable) -> Comparison:
 
     Example:
         >>> print(agentbook.compare(run, run.fork(code=kinder)).summary)  # doctest: +SKIP
-        The runs diverge at call 2 (turn 2): the model's reply is ‘refund(cents=590)’ in the first, and ...
+        The runs diverge at call 2.0: the model's reply is ‘refund(cents=590)’ in the first, and ...
     """
     if wrong := [run for run in runs if not hasattr(run, "_loaded")]:
         raise UsageError(
@@ -186,7 +186,7 @@ def _depth_first(calls: Iterable[Call]) -> Iterator[Call]:
         yield from _depth_first(call.children)
 
 
-def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, int | None]:
+def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, str | None]:
     setup = [
         Pair(f"{label} of {agent}" if agent else label, old.get(label), new.get(label))
         for agent, old in sorted(first.setup.items())
@@ -201,8 +201,8 @@ def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, int | 
     result, point = Pair("result", first.result, second.result), None
     changed = next((at for at, pair in enumerate(pairs) if not pair.same and not pair.moved), None)
     if changed is not None:
-        point = next((left.number for left, _ in calls[changed:] if left), None)
-        summary = _divergence(*calls[changed], has_turns=any(call.iteration for call in first.calls + second.calls))
+        point = next((left.position for left, _ in calls[changed:] if left), None)
+        summary = _divergence(*calls[changed])
     else:
         order = ", in a different order" if any(pair.moved for pair in pairs) else ""
         ending = "and have the same result" if result.same else "but their results differ"
@@ -237,8 +237,8 @@ def _pair(left: Call | None, right: Call | None, shared: set[tuple[str, str]]) -
     def note(call: Call | None) -> str:
         if call is None:
             return ""
-        inside = f" in #{call.parent.number}" if call.parent else ""
-        return f"#{call.number}{inside}{f' (source: {visible(call.source)})' if call.source else ''}"
+        source = f" (source: {visible(call.source)})" if call.source else ""
+        return visible(call.position) + source
 
     either = left or right
     assert either is not None
@@ -253,7 +253,7 @@ def _pair(left: Call | None, right: Call | None, shared: set[tuple[str, str]]) -
 
 def _origins(call: Call) -> set[str | None]:
     """Return references to a call and to the call that it was copied from, in the form of `Call.source`."""
-    own = f"{root_of(call.run)}#{call.number}"
+    own = f"{root_of(call.run)}#{call.position}"
     return {own, call.source if call.is_copied else own}
 
 
@@ -266,10 +266,9 @@ def _with_moves(pairs: list[Pair]) -> list[Pair]:
     return [moves.get(pair, pair) for pair in pairs]
 
 
-def _divergence(left: Call | None, right: Call | None, *, has_turns: bool) -> str:
+def _divergence(left: Call | None, right: Call | None) -> str:
     either = left or right
     assert either is not None
-    turn = f" (turn {either.iteration + 1})" if has_turns and either.parent is None else ""
     if left is None or right is None:
         kind = "model reply" if either.kind == "model" else either.kind
         what = f"only the {'first' if left else 'second'} has the {kind} {_quoted(_described(either))}"
@@ -287,7 +286,7 @@ def _divergence(left: Call | None, right: Call | None, *, has_turns: bool) -> st
         start = shared.rfind(" ", 0, -_QUOTED // 3) + 1 if shared == same and len(shared) > _QUOTED // 2 else 0
         old, new = (_quoted("…" * bool(start) + text[start:]) for text in (old, new))
         what = f"{subject}{old} in the first, and {new} in the second"
-    return f"The runs diverge at call {either.number}{turn}: {what}."
+    return f"The runs diverge at call {visible(either.position)}: {what}."
 
 
 def _quoted(text: str) -> str:

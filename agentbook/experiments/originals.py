@@ -39,7 +39,7 @@ class OriginalCall(BaseModel):
     """One call of the original.
 
     Attributes:
-        source: the `Call.source` of a call that it answers, such as ``order-42#3``.
+        source: the `Call.source` of a call that it answers, such as ``order-42#2.1``.
         place: see `place_of`.
         ended: the sequence of its outcome.
         input: a tool's arguments if they are short, for the card of a call that the fork holds.
@@ -146,7 +146,7 @@ def wait_signature(run: str, kind: CallKind, name: str, prompt: object) -> Signa
 def original_of(
     histories: Sequence[History], point: Call | None, value: list[JsonValue], outdated: Container[str] = ()
 ) -> Original:
-    """Freeze the calls of a run (first) and of its sub-agents, after `call_tree` has numbered them.
+    """Freeze the calls of a run (first) and of its sub-agents, after `call_tree` has linked them.
 
     Args:
         value: the serialized value that replaces the point's outcome, or an empty list to make that call again.
@@ -195,14 +195,14 @@ def check_point(point: Call) -> None:
     """Raise UsageError if a fork could never reach this call."""
     for call in _ancestry(point):
         if (refusal := _refusal(call)) is not None:
-            raise UsageError(f"Cannot fork at call {point.number} ({point.name}): {refusal}.")
+            raise UsageError(f"Cannot fork at call {point.position} ({point.name}): {refusal}.")
 
 
 def stored_value(point: Call, value: object, *, of_agent: bool) -> JsonValue:
     """Serialize the value that replaces a call's outcome. Raise UsageError if the call cannot have this value."""
     record, role = point.events[0].record, _role(point)
     if point.kind == "sleep":
-        raise UsageError(f"Call {point.number} is a sleep, which has no value. Omit the value to sleep again.")
+        raise UsageError(f"Call {point.position} is a sleep, which has no value. Omit the value to sleep again.")
     if isinstance(record, Question) and (fault := schemas.validation_error(value, record.schema_)):
         raise UsageError(f"Invalid answer to question {point.name!r}: {fault}")
     if isinstance(record, InputPlaced):
@@ -213,10 +213,10 @@ def stored_value(point: Call, value: object, *, of_agent: bool) -> JsonValue:
             calls = [ToolCall(call.get("name"), call.get("input", {})) for call in reply.get("tool_calls") or ()]
             value = calls or reply.get("text", reply)
         try:
-            value = as_reply(value, 1000 + point.number, point.name).model_dump()
+            value = as_reply(value, 1000 + point.order, point.name).model_dump()
         except ConfigError:
             expected = "a string, a ToolCall, a list of ToolCalls, or a dict like the call's `output`"
-            raise UsageError(f"Invalid reply {value!r:.80} for call {point.number}: expected {expected}.") from None
+            raise UsageError(f"Invalid reply {value!r:.80} for call {point.position}: expected {expected}.") from None
     return codec.encode(value, "value")
 
 
@@ -259,7 +259,7 @@ def _message(record: InputPlaced) -> dict[str, JsonValue]:
 def _frozen(call: Call, calls: Sequence[Call]) -> OriginalCall:
     first, end, (key, signature) = call.events[0].record, call.end, _identity(call)
     frozen = OriginalCall(
-        source=f"{root_of(call.run)}#{call.number}" if call.number >= 0 else call.key,
+        source=f"{root_of(call.run)}#{call.position}" if call.order else call.key,
         place=place_of(call.run, call.kind, key), signature=signature, iteration=call.iteration,
         unsafe=call.replay == "unsafe", ended=end.seq if end else 0,
     )  # fmt: skip

@@ -80,7 +80,7 @@ def ablations(request: ModelRequest) -> Iterator[Variant]:
 
 def decision_at(calls: Sequence[Call], point: Call) -> tuple[Call, Request]:
     """Return the model call at `point`, or the one that requested that tool call, and its request."""
-    earlier = calls[: point.number + 1] if point.kind in ("model", "tool") else ()
+    earlier = calls[: calls.index(point) + 1] if point.kind in ("model", "tool") else ()
     call = next((each for each in reversed(earlier) if each.kind == "model" and each.run == point.run), None)
     if call is None or (request := call.request) is None:
         raise UsageError(

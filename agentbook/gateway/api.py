@@ -295,7 +295,9 @@ async def prove_call(
     run: RunId,
     book: TheBook,
     _: MayRead,
-    call: Annotated[str | None, Query(description="The call's number, key or name. Omit it for the run's end.")] = None,
+    call: Annotated[
+        str | None, Query(description="The call's position, key or name. Omit it for the run's end.")
+    ] = None,
 ) -> Response:
     """Download the proof of one call, for `agentbook verify`. The run is sealed first, unless it already is."""
     proof = (await execute(book, run, operations.prove, None if call is None else TypedText(call), remote=True)).value

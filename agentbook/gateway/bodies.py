@@ -151,7 +151,7 @@ class ForkRequest(_Request):
     run_id: Name
     """The id of the fork, and the idempotency key of this request."""
     at: int | Remark | None = None
-    """The number, key or name of the call at which the fork leaves its original."""
+    """The position, key or name of the call at which the fork leaves its original."""
     value: Any = None
     """The outcome of that call. Omit it to make the call again."""
     agent: Name | None = None

@@ -268,7 +268,8 @@ async def page_calls(run: str, book: TheBook, _: MayRead) -> list[tuple[str, str
     found = await handle(book, run)
     calls, info = await run_in_threadpool(lambda: (found.calls(), found.info))
     options = [
-        (str(call.number), f"{call.number} · {call.kind} {visible(call.name)} · {call.status}") for call in calls
+        (call.position, f"{visible(call.position)} · {call.kind} {visible(call.name)} · {call.status}")
+        for call in calls
     ]
     return [*options, ("", "the end of the run")] if info.ended else options
 

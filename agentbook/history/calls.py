@@ -16,10 +16,10 @@ from agentbook.journal.records import ErrorInfo, InputPlaced, Record, Replay, Re
 from agentbook.usage import amounts
 
 CallKind = Literal["model", "tool", "step", "question", "sleep", "input"]
-CallStatus = Literal["open", "completed", "failed", "unknown", "unanswered", "skipped"]
+CallStatus = Literal["open", "completed", "failed", "unknown", "unanswered", "skipped", "stopped"]
 EventKind = Literal[
     "started", "emitted", "returned", "failed", "not_started", "unknown", "interrupted", "did_not_happen", "unanswered",
-    "skipped", "other",
+    "skipped", "stopped", "other",
 ]  # fmt: skip
 
 PROMPT = "prompt"
@@ -27,7 +27,7 @@ PROMPT = "prompt"
 
 _STATUS: dict[EventKind, CallStatus] = {
     "returned": "completed", "failed": "failed", "not_started": "failed", "unknown": "unknown",
-    "interrupted": "unknown", "unanswered": "unanswered", "skipped": "skipped",
+    "interrupted": "unknown", "unanswered": "unanswered", "skipped": "skipped", "stopped": "stopped",
 }  # fmt: skip
 
 
@@ -119,7 +119,6 @@ class Call:
         run: the id of the run that made the call; a sub-agent has its own.
         key: the key of a model call, tool call or step, as a halt names it; the id of a question or an input; the name
             of a sleep.
-        number: the call's index in `Run.calls`, from 0. It does not change when the run continues.
         own_position: the `position` within the call's own run, which for a sub-agent lacks that of its `parent`.
         turn: the turn of the run, from 1. An adapter's agent that has its own run takes a turn for each request.
         order: the rank of the call's first record among the calls of its own run, from 1.
@@ -128,7 +127,7 @@ class Call:
         call_id: the model's own id for a tool call.
         child: the id of the sub-agent's run, if this call started one.
         source: where the outcome came from if the call was not executed: a call of a fork's original, such as
-            ``order-42#3``; ``edited``, ``pretend`` or ``denial`` in a fork; ``supplied`` by `Run.approve`; or
+            ``order-42#2.1``; ``edited``, ``pretend`` or ``denial`` in a fork; ``supplied`` by `Run.approve`; or
             ``recording``. Otherwise None.
         saga: the saga that a step belongs to.
         branch: the path of the asyncio task that made a step, question or sleep.
@@ -147,7 +146,6 @@ class Call:
     kind: CallKind
     run: str
     key: str
-    number: int = -1
     own_position: str = ""
     turn: int = 1
     order: int = 0
@@ -216,7 +214,7 @@ class Call:
         """``open`` (no outcome yet), ``completed``, ``failed``, ``unknown`` (may have happened) or ``unanswered``.
 
         A step is ``skipped`` if it got the result of an equal unsafe step, or if a cancellation prevented it. `source`
-        is then ``equal`` or ``prevented``.
+        is then ``equal`` or ``prevented``. A model request is ``stopped`` if the user stopped the answer during it.
         """
         return _STATUS.get(self.events[-1].kind, "completed" if self.elapsed else "open")
 

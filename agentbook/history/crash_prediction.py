@@ -103,6 +103,8 @@ class _Recovery:
     def predict(self, call: Call, latest: Event) -> Prediction:
         if self._is_over:
             return _ATTEMPT_ENDED
+        if latest.kind == "stopped":
+            return _STOPPED
         if latest.kind == "skipped":
             return Prediction("not visited again", "it was skipped")
         if call.kind in ("question", "sleep"):

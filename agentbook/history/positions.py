@@ -19,7 +19,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from agentbook.history.calls import Call, Event
-from agentbook.ids import step_key
+from agentbook.ids import call_position, step_key
 from agentbook.journal.approval_requests import key_of_approval
 from agentbook.journal.records import (
     FailedRequest,
@@ -97,7 +97,7 @@ class Positions:
 
     def _place_of(self, call: Call, event: Event) -> _Place:
         record = event.record
-        if isinstance(record, ModelResponse | FailedRequest | ToolIntent | ToolResult):
+        if call.step is None and isinstance(record, ModelResponse | FailedRequest | ToolIntent | ToolResult):
             return _in_turn(record.iteration + 1, record.position, record.attempt)
         if isinstance(record, InputPlaced):
             return self._of_input(record)
@@ -149,7 +149,7 @@ class Positions:
 
 
 def _in_turn(turn: int, index: int | str, attempt: int = 1) -> _Place:
-    return _Place(f"{turn}.{index}" if attempt == 1 else f"{turn}.{index}·{attempt}", turn)
+    return _Place(call_position(turn, index, attempt), turn)
 
 
 def _of_key(key: str, record: Record) -> _Place | None:

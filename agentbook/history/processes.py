@@ -201,6 +201,8 @@ class ProcessLog:
         """Return the origin in a process, from the last event that the process has recorded for the call."""
         if event.reuses:
             return "from the journal"
+        if event.error and event.error.type == "Stopped":
+            return "stopped"
         if call.source is not None:
             return "from the original" if call.is_copied else _OF_SOURCE.get(call.source.split()[0], "supplied")
         if call.kind in ("input", "question", "sleep"):

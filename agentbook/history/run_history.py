@@ -227,8 +227,7 @@ class History:
             self._place(event, call, turn)
             call.events.append(event)
             call.replay = (event.start or event).replay or ("safe" if call.kind == "step" else None)
-            if call.number < 0 and not event.hidden:
-                call.number = len(self.calls)
+            if not (call.order or event.hidden):
                 self._list(call, event)
         self._track_sleeps(event)
         if event.position is not None or event.hidden:
@@ -281,6 +280,11 @@ class History:
                 call.step = event.name = record.name
                 call.source = record.reason
                 event.replay = record.replay
+                return call
+            case FailedRequest(name=str() as name):
+                event.name, event.ms = record.model, record.ms
+                call = self._call("model", record, step_key(record.run, record.step, name))
+                call.step = name
                 return call
             case ModelResponse() | FailedRequest():
                 event.name, event.ms = record.model, record.ms
@@ -345,7 +349,7 @@ class History:
                 kind, event.name = "input", PROMPT
         call = self._call(kind, record, key)
         is_internal = kind == "step" and role is not None and role.kind != "tool"
-        event.hidden = is_internal and call.number < 0 and not isinstance(record, StepError)
+        event.hidden = is_internal and not call.order and not isinstance(record, StepError)
         call.step, call.call_id = record.name, role and role.call_id
         if isinstance(record, StepAttempt):
             event.replay, call.child, call.source = record.replay, record.child, record.source
@@ -358,7 +362,7 @@ class History:
     def _read_outcome(self, event: Event) -> None:
         record = (event.reuses or event).record
         event.kind, event.value, event.error = outcome_in(record)
-        if event.of == "model" and event.error and not (event.call and event.call.replay):
+        if event.of == "model" and isinstance(record, StepError) and not (event.call and event.call.replay):
             event.kind = "failed"  # a request without an intent has no effect that could be in doubt
         if isinstance(record, StepValue) and event.of in ("model", "tool") and not is_blob(record.value):
             event.kind, event.value, event.error = _from_adapter(self._roles[record.name], record.value)
@@ -377,7 +381,7 @@ class History:
 
 
 def call_tree(history: History, history_of: Callable[[str], History | None]) -> list[Call]:
-    """Link the calls of a run with those of its sub-agents, and number them all in the order of their first records.
+    """Link the calls of a run with those of its sub-agents, and list them all in the order of their first records.
 
     Args:
         history_of: returns the history of a sub-agent by its run id, or None if that run does not exist.
@@ -396,8 +400,6 @@ def call_tree(history: History, history_of: Callable[[str], History | None]) -> 
     calls = [call for each in histories for call in each.calls]
     # All runs share one stream, so a later call never sorts before an earlier one.
     calls.sort(key=lambda call: next(event.seq for event in call.events if not event.hidden))
-    for number, call in enumerate(calls):
-        call.number = number
     return calls
 
 
@@ -417,7 +419,7 @@ def outcome_in(record: Record) -> _Outcome:
         case ToolPartial():
             return "emitted", record.output, None
         case FailedRequest():
-            return "failed", record.response, record.error
+            return "stopped" if record.stopped else "failed", record.response, record.error
         case StepError():
             return record.outcome, None, record.error
         case Resolution():

@@ -29,7 +29,7 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.errors import ReplayMismatch
-from agentbook.ids import call_key
+from agentbook.ids import call_key, call_position
 from agentbook.journal.approval_requests import approval_digest, approval_id, approvals_under, denial, denial_of
 from agentbook.journal.fold import Fold, PastCall
 from agentbook.journal.records import Answer, FailedRequest, ModelResponse, OnUnknown, Replay, ToolIntent, ToolResult
@@ -120,7 +120,7 @@ def decide_model_call(past: Fold, attempt: int, position: int) -> ModelDecision:
             ]
             if failed:
                 return FailedBefore(failed[-1])
-            raise ReplayMismatch(position, _describe(recorded), "a model call", _run_id(past))
+            raise _mismatch(past, attempt, position, _describe(recorded), "a model call")
 
 
 def decide_tool_call(
@@ -144,7 +144,7 @@ def decide_tool_call(
     if recorded is None:
         return _decide_unrecorded(past, attempt, position, name, value, batch)
     if isinstance(recorded, ModelResponse) or not _matches(past.intent_of(recorded), name, value):
-        raise ReplayMismatch(position, _describe(recorded), _rendered(name, value), _run_id(past))
+        raise _mismatch(past, attempt, position, _describe(recorded), _rendered(name, value))
     return decide_recorded_call(past, recorded, declared, on_unknown)
 
 
@@ -174,7 +174,7 @@ def refuse_missing_calls(past: Fold, attempt: int, made: int) -> None:
     missing = [position for position in past.attempt(attempt).calls if position >= made]
     if missing:
         recorded = past.attempt(attempt).calls[min(missing)]
-        raise ReplayMismatch(min(missing), _describe(recorded), "the end of the turn", _run_id(past))
+        raise _mismatch(past, attempt, min(missing), _describe(recorded), "the end of the turn")
 
 
 def open_before(past: Fold, attempt: int) -> list[PastCall]:
@@ -227,8 +227,8 @@ def _decide_unrecorded(
     key = _key(past, attempt, position, name, value, batch)
     question = past.facts.questions.get(approval_id(key))
     if question is not None and question.digest != approval_digest(name, value):
-        recorded = f"an approval request: {question.prompt}, record {question.seq}"
-        raise ReplayMismatch(position, recorded, _rendered(name, value), _run_id(past))
+        recorded = f"an approval request: {question.prompt}"
+        raise _mismatch(past, attempt, position, recorded, _rendered(name, value))
     denied = denial(past.facts, key, name, value)
     return RunNow(key) if denied is None else DeniedCall(key, denied, None)
 
@@ -283,10 +283,10 @@ def was_requested(intent: ToolIntent, value: JsonValue) -> bool:
 
 def _describe(recorded: ModelResponse | PastCall) -> str:
     if isinstance(recorded, ModelResponse):
-        return f"a model call ({recorded.model}), record {recorded.seq}"
+        return f"a model call ({recorded.model})"
     if recorded.intent is None:
         return "a tool call that reuses an earlier attempt's result"
-    return f"{_rendered(recorded.intent.name, recorded.intent.input)}, record {recorded.intent.seq}"
+    return _rendered(recorded.intent.name, recorded.intent.input)
 
 
 def _rendered(name: str, value: JsonValue) -> str:
@@ -294,6 +294,6 @@ def _rendered(name: str, value: JsonValue) -> str:
     return f"tool {name}({text if len(text) <= 200 else text[:197] + '…'})"
 
 
-def _run_id(past: Fold) -> str:
+def _mismatch(past: Fold, attempt: int, position: int, recorded: str, attempted: str) -> ReplayMismatch:
     assert past.holder is not None, "a recorded call follows a claim"
-    return past.holder.run
+    return ReplayMismatch(call_position(past.iteration + 1, position, attempt), recorded, attempted, past.holder.run)

@@ -253,7 +253,7 @@ def _rejection(fold: Fold, run: str, subject: str, calls: Sequence[Call]) -> Ope
             return _already_ended(newest, subject, others)
     elif newest.result is not None and not _is_unknown(calls):
         return OperationRejected(
-            f"{start_of(newest).name} ({subject}) already has a result at record {newest.result.seq}{others}",
+            f"{start_of(newest).name} ({subject}) already has a result{others}",
             "not_halted",
         )
     assert fold.holder is not None, "a call has a claim"
@@ -268,7 +268,7 @@ def _already_ended(step: NamedStep, subject: str, others: str) -> OperationRejec
     ended = step.value or step.error
     assert ended is not None, "the step has a value or an error"
     how = "already has a value" if step.value is not None else "has definitely failed"
-    return OperationRejected(f"{start_of(step).name} ({subject}) {how} (record {ended.seq}){others}", "not_halted")
+    return OperationRejected(f"{start_of(step).name} ({subject}) {how}{others}", "not_halted")
 
 
 def _already_resolved(subject: str, recorded: Resolution) -> OperationRejected:

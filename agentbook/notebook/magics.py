@@ -325,7 +325,7 @@ class RunMagics(AgentbookMagics):
     def fork(self, args: Namespace) -> object:
         """Repeat a run with a change: ``%fork [RUN] [--at CALL] [--value VALUE] [--code AGENT]``, ``run.fork(…)``.
 
-        CALL is a number, key or name from ``run.calls()``, VALUE is JSON or a plain string, and AGENT is a variable.
+        CALL is a position, key or name from ``run.calls()``, VALUE is JSON or a plain string, and AGENT is a variable.
         New tool calls and steps wait for an approval, unless you pass ``--live NAME`` or ``--pretend NAME=VALUE``.
         Also: [--input VALUE] [--max-cost COST] [--id ID] [--wait] [-o NAME].
         """
@@ -597,7 +597,7 @@ class ViewMagics(AgentbookMagics):
     def prove(self, given: Namespace) -> object:
         """Prove a call: ``%prove [RUN] [CALL] [--save FILE] [-o NAME]``, ``run.prove(CALL).save(FILE)``.
 
-        CALL is a number, key or name from ``run.calls()``. Without it, the end of the run is proved.
+        CALL is a position, key or name from ``run.calls()``. Without it, the end of the run is proved.
         """
         run, call = given.run, given.call
         if call is None and run is not None and self.run_before(run)[0] is None:

@@ -159,7 +159,7 @@ class _Statements:
         return await asyncio.to_thread(cls, run, journals, cast("JsonValue", output))
 
     def find(self, run: str, call: Call | int | str | None) -> bytes:
-        if isinstance(call, Call):  # not by its number, which depends on the run that listed it
+        if isinstance(call, Call):  # not by its position, which depends on the run that listed it
             for own, text in self.texts.items():
                 if own and (own.run, own.key, own.seqs[0]) == (call.run, call.key, call.seqs[0]):
                     return text

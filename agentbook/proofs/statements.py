@@ -31,6 +31,7 @@ def of_call(call: Call, run: RunSnapshot, compensated: Collection[int]) -> bytes
         "resolved_by": end and end.resolution and end.resolution.by,
         "compensated": any(seq in compensated for seq in call.seqs) or None,
     }  # fmt: skip
+    fields["position"] = call.position
     if call.kind == "step":  # the digest of a model request is left out: it covers the results of earlier calls
         record = (start or call.events[-1]).record
         fields["input_sha256"] = getattr(record, "approved", None) or getattr(record, "args", None)

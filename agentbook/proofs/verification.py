@@ -41,6 +41,7 @@ class Statement(BaseModel):
     run_status: str
     kind: Literal["model", "tool", "step", "question", "approval", "sleep", "input", "end"]
     name: str
+    position: str | None = None
     key: str | None = None
     status: str
     started: str | None = None

@@ -186,7 +186,7 @@ class Drift(Signal):
     """The code diverged from the recording. This is a signal so that no handler can swallow it."""
 
     def __init__(self, place: Place, position: int, what: str) -> None:
-        self.where, self.what = f"run {place.run}, turn {place.iteration + 1}, position {position}", what
+        self.where, self.what = f"run {place.run}, call {place.iteration + 1}.{position}", what
         super().__init__(f"{self.where}{what}")
 
     @classmethod

@@ -272,7 +272,7 @@ async def resolve(
         subject = step_key(run, name, subject)
     if subject.split(".")[:2] != [run, name]:
         raise OperationRejected(
-            f"Run {run} has no call {subject!r}. Pass the call's key, such as {run}.{name}.0.1", "not_halted"
+            f"Run {run} has no call {subject!r}. Pass a position or a key from run.calls().", "not_halted"
         )
     root = await storage.load(connection, root_of(run)) if snapshot.parent is not None else current
 

@@ -98,7 +98,7 @@ class Fork(_SnapshotPart):
 
     Attributes:
         of: the id of the original, which may be gone. None for a fork of nothing, such as a case of an evaluation.
-        at: the number of the original's call at which the fork leaves it. `place` identifies that call.
+        at: the position of the original's call at which the fork leaves it. `place` identifies that call.
         change: a digest of the value at that point.
         live: the names of the tools and steps that run for real.
         pretend: the serialized values that new calls return instead of running, by the name of a tool or step.
@@ -107,7 +107,7 @@ class Fork(_SnapshotPart):
     """
 
     of: str | None = None
-    at: int | None = None
+    at: str | None = None
     place: str | None = None
     change: str | None = None
     live: list[str] = []

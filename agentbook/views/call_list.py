@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
 
 _ATTRIBUTES = (
-    "number", "run", "iteration", "attempt", "kind", "name", "key", "replay", "status", "input", "output", "at", "ms",
-    "child", "source",
+    "position", "run", "turn", "attempt", "kind", "name", "key", "replay", "status", "input", "output", "at", "ms",
+    "origin", "child", "source",
 )  # fmt: skip
 
 
@@ -27,7 +27,7 @@ class CallList(Sequence[Call]):
 
     Example:
         >>> calls = run.calls()  # doctest: +SKIP
-        >>> calls[3].input  # doctest: +SKIP
+        >>> calls["2.1"].input  # doctest: +SKIP
         {'order': 42}
         >>> [call.name for call in calls if call.status == "failed"]  # doctest: +SKIP
         ['get_invoice']
@@ -38,13 +38,15 @@ class CallList(Sequence[Call]):
         self._calls = calls
 
     @overload
-    def __getitem__(self, index: int) -> Call: ...
+    def __getitem__(self, index: int | str) -> Call: ...
 
     @overload
     def __getitem__(self, index: slice) -> CallList: ...
 
-    def __getitem__(self, index: int | slice) -> Call | CallList:
-        return CallList(self._run, self._calls[index]) if isinstance(index, slice) else self._calls[index]
+    def __getitem__(self, index: int | str | slice) -> Call | CallList:
+        if isinstance(index, slice):
+            return CallList(self._run, self._calls[index])
+        return self.find(index) if isinstance(index, str | float) else self._calls[index]
 
     def __len__(self) -> int:
         return len(self._calls)
@@ -56,24 +58,33 @@ class CallList(Sequence[Call]):
     def _repr_html_(self) -> str:
         return html.figure(f"Calls of {visible(self._run)}", timeline_html.render(of_calls(self._calls)), "timeline")
 
-    def find(self, which: int | str) -> Call:
-        """Return the one call with this number, key, step name or name.
+    def find(self, which: str | int | Call) -> Call:
+        """Return the one call with this position, key or name. An integer is an index of this list, such as -1.
 
         Raises:
             UsageError: no call matches, or several do.
         """
-        found = [call for call in self if which in (call.number, call.key, call.step)]
+        if isinstance(which, Call):
+            which = which.position
+        if isinstance(which, int) and -len(self) <= which < len(self):
+            return self._calls[which]
+        if not isinstance(which, str):
+            # A float cannot be converted, because 2.1 equals 2.10.
+            example = which if isinstance(which, float) else "2.1"
+            raise UsageError(f'Invalid position {which!r:.40}: expected a string such as "{example}". See run.calls().')
+        found = [call for call in self if call.position == which]
+        found = found or [call for call in self if which in (call.key, call.step)]
         found = found or [call for call in self if call.name == which]
         if len(found) == 1:
             return found[0]
         if not found:
             raise UsageError(f"Run {self._run} has no call {which!r}. List its calls with run.calls().")
-        raise UsageError(f"{which!r} matches several calls. Use the number of one:\n{CallList(self._run, found)}")
+        raise UsageError(f"{which!r} matches several calls. Use the position of one:\n{CallList(self._run, found)}")
 
     def to_frame(self) -> pd.DataFrame:
-        """Return a DataFrame with one row for each call, indexed by `number`.
+        """Return a DataFrame with one row for each call, indexed by `position`.
 
-        The columns are the attributes of `Call`, with `error` as a string and `parent` as a number, and the `tokens`
+        The columns are the attributes of `Call`, with `error` as a string and `parent` as a position, and the `tokens`
         and `cost` that a model reported.
 
         Raises:
@@ -86,7 +97,7 @@ class CallList(Sequence[Call]):
         rows: list[list[object]] = []
         for call in self:
             usage, error = read_usage(call.usage), call.error and f"{call.error.type}: {call.error.message}"
-            derived = [call.parent and call.parent.number, error, usage.tokens, usage.cost]
+            derived = [call.parent and call.parent.position, error, usage.tokens, usage.cost]
             rows.append([*(getattr(call, name) for name in _ATTRIBUTES), *derived])
         table = pd.DataFrame(rows, columns=[*_ATTRIBUTES, "parent", "error", "tokens", "cost"], dtype=object)
         integers = dict.fromkeys(("number", "iteration", "attempt"), "int64")

@@ -174,6 +174,8 @@ def _of_call(source: Event, call: Call, event: Callable[..., StreamEvent]) -> St
         case "model", "returned":
             text = value.get("text") if isinstance(value, dict) else value
             return event(kind="model_ended", text=text if isinstance(text, str) else "", value=value)
+        case "model", "stopped":
+            return None  # the stop has an event of its own
         case "model", _ if source.error:
             again = record.again if isinstance(record, FailedRequest) else None
             return event(kind="model_failed", text=again or "", value=value)

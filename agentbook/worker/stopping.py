@@ -34,7 +34,9 @@ async def record_stop(ctx: Turn, stop: StopRequest | None = None) -> Stopped:
     if (stop := stop or ctx.task.stop) is None:
         before = original_stop(await ctx.journal())
         return Stopped() if before is None else await writer.append(Stopped(by=before.by, text=before.text))
-    return await writer.append(Stopped(by=stop.by, text=ctx.unrecorded_text()))
+    text = ctx.unrecorded_text()
+    await ctx.record_known(by_stop=True)
+    return await writer.append(Stopped(by=stop.by, text=text))
 
 
 async def end_stopped(ctx: Turn) -> None:

@@ -12,9 +12,10 @@ from __future__ import annotations
 import itertools
 import os
 import signal
+from contextlib import suppress
 
 import pytest
-from agents import billing
+from agents import billing, trip
 from crash.cells import (
     TURNS,
     Gates,
@@ -30,9 +31,11 @@ from crash.cells import (
 from crash.side_by_side import Place, beginning, cell
 from deadlines import DEADLINE
 
-from agentbook import crashlab
+from agentbook import RunHalted, crashlab
 from agentbook.crashlab import Fault
 from agentbook.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook
+from agentbook.history.crash_prediction import predict
+from agentbook.history.run_history import History
 
 CELLS = [
     pytest.param(failpoint, turn, id=f"{failpoint}-{name}")
@@ -89,10 +92,76 @@ def test_a_killed_holder_is_replaced_and_nothing_finished_is_repeated(place, fai
 
     with place.book() as book:
         book.register(billing.agent)
-        assert book.get(order.id).wait(DEADLINE) == answer_of(failpoint, turn)
+        answer = book.get(order.id).wait(DEADLINE)
+        assert answer == answer_of(failpoint, turn)
 
     assert_nothing_repeated(order.ledger, finished(before))
     assert_counts(order.ledger, failpoint, turn, woken=False)
+    assert predicted(before, order.look()) == recovery_of_agent(order, before, answer)
+
+
+def predicted(before, after) -> dict[str, str]:
+    """Predict as the slider does: from the whole journal, cut at the last record before the crash."""
+    upto = before.records[-1].seq if before.records else 0
+    return {call.position: prediction.fate for call, prediction in predict(History(after.records), upto).items()}
+
+
+def recovery_of_agent(order, before, answer) -> dict[str, str]:
+    """Observe what this process did with each recorded call: by its executions, and by what the model was told."""
+    executed = {entry.key for entry in order.ledger.entries() if entry.pid == os.getpid()}
+    resumed_at = order.look().by(os.getpid())[0].iteration
+    fates = {}
+    for record in before.records:
+        if record.kind not in ("model", "tool.intent"):
+            continue
+        position = f"{record.iteration + 1}.{record.position}"
+        if getattr(record, "key", str(record.iteration)) in executed:
+            fates[position] = "runs again"
+        elif record.iteration < resumed_at:
+            fates[position] = "not visited again"
+        elif getattr(record, "name", "") == "refund" and answer == billing.UNSURE:
+            fates[position] = "outcome unknown"
+        else:
+            fates[position] = "from the journal"
+    return fates
+
+
+TRIP_POINTS = {"after_append": 17, "inside_step": 7, "inside_undo": 2}
+"""How often the workflow passes each failpoint."""
+
+
+@cell
+@pytest.mark.parametrize(
+    ("failpoint", "nth"), [(name, nth + 1) for name, count in TRIP_POINTS.items() for nth in range(count)]
+)
+def test_the_recovery_of_parallel_steps_and_a_saga_is_as_predicted(place, failpoint, nth):
+    order = Order(place)
+    fault = Fault(failpoint, nth=nth)
+    with crashlab.holder("agents.trip:trip", settings=place.settings, fault=fault, start=order.id) as child:
+        assert child.wait(DEADLINE) == -signal.SIGKILL
+    before = order.look()
+
+    with place.book() as book:
+        book.register(trip.trip)
+        run = book.get(order.id)
+        with suppress(RunHalted):
+            assert run.wait(DEADLINE) == "rolled back"
+        unknown = {item.name for item in run.pending()}
+
+    done = {(entry.kind, entry.name) for entry in order.ledger.entries() if entry.pid == os.getpid()}
+    done |= {("halted", name) for name in unknown}
+    fates = {
+        "halted": "outcome unknown",
+        "reconciled": "reconciler decides",
+        "ran": "runs again",
+        "received": "from the journal",
+    }
+    observed = {
+        record.name: next((fate for kind, fate in fates.items() if (kind, record.name) in done), "not visited again")
+        for record in before.records
+        if record.kind.startswith("step.")
+    }
+    assert predicted(before, order.look()) == observed
 
 
 @pytest.mark.rule("one-writer")

@@ -154,7 +154,7 @@ def kind(magic):
 def test_fork_repeats_a_run_with_an_edited_call(done):
     cell = done.execute("%fork done --at -1 --value edited --pretend a=1 --pretend b=2 --wait -o forked")
     assert not cell.errors, cell.errors[0]
-    assert done.execute("assert forked.wait() == 'edited' and forked.calls()[0].source == 'done#0'").errors == []
+    assert done.execute("assert forked.wait() == 'edited' and forked.calls()[0].source == 'done#1.0'").errors == []
 
 
 def test_a_magic_takes_the_name_of_a_handle_too(done):

@@ -200,7 +200,7 @@ class Desk:
             before = len(self.paper.records)
             with pytest.raises(ReplayMismatch) as mismatch:
                 self._ask(position, ask, declared)
-            assert mismatch.value.position == position
+            assert mismatch.value.position.partition("·")[0].endswith(f".{position}")
             assert len(self.paper.records) == before
             raise mismatch.value
         answer = self._ask(position, ask, declared)

@@ -85,7 +85,7 @@ def test_a_saga_compensates_the_approved_arguments_and_no_supplied_result(book):
         run.wait()
     supplied = [call for call in run.calls() if call.kind == "tool"][1]
     assert (paid, repaid, supplied.source) == ([590], [590], "supplied")
-    assert run.prove(supplied.number).statement.status == "not_executed"
+    assert run.prove(supplied.position).statement.status == "not_executed"
     assert run.check()
 
 

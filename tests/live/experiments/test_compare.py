@@ -33,13 +33,13 @@ def test_the_first_difference_of_two_long_runs_is_named_and_the_rest_is_folded(b
     first = ended(book, clerk(*range(15), "All found."))
     second = ended(book, clerk(*range(9), 90, *range(10, 15), "All found.", instructions="Be very exact."))
     comparison = agentbook.compare(first, second)
-    assert comparison.diverges_at == 18
-    assert all(part in comparison.summary for part in ("call 18 (turn 10)", "look(order=9)", "look(order=90)"))
+    assert comparison.diverges_at == "10.0"
+    assert all(part in comparison.summary for part in ("call 10.0", "look(order=9)", "look(order=90)"))
     text = str(comparison)
     assert "instructions: Be {+very +}exact." in text
     assert "18 identical calls" in text
     assert "10 identical calls" in text
-    assert '+ tool #19: look(order={+90+}) → "order {+90+}"' in text
+    assert '+ tool 10.1: look(order={+90+}) → "order {+90+}"' in text
 
 
 def test_an_inserted_call_does_not_shift_the_later_ones(book):
@@ -64,7 +64,7 @@ def test_a_difference_at_the_end_of_a_long_result_is_shown(book):
         return clerk(1, "Done.", tools=[read])
 
     comparison = agentbook.compare(ended(book, reader("paid")), ended(book, reader("lost")))
-    assert comparison.diverges_at == 1
+    assert comparison.diverges_at == "1.1"
     assert "paid" in comparison.summary
     assert "lost" in comparison.summary
     assert len(comparison._repr_html_()) < 10_000
@@ -120,7 +120,7 @@ def test_many_runs_become_a_frame(book):
     frame = agentbook.compare(*runs).to_frame()
     assert list(frame.index) == [run.id for run in runs]
     assert list(frame["output"]) == ["One.", "One.", "Two."]
-    assert list(frame["diverges_at"].fillna(-1)) == [-1, -1, 2]
+    assert list(frame["diverges_at"].fillna("")) == ["", "", "2.0"]
 
 
 def test_anything_but_two_runs_is_refused(book):
@@ -150,7 +150,7 @@ def test_tables_are_compared_by_their_cells(book, kind):
     assert "1377" in summary
     assert "2755" in summary
     beyond_what_is_shown = (analyst(*range(10_001), last) for last in (1, 2))
-    assert agentbook.compare(*beyond_what_is_shown).diverges_at == 1
+    assert agentbook.compare(*beyond_what_is_shown).diverges_at == "1.1"
 
 
 def test_the_changed_instructions_of_a_sub_agent_are_shown(book):
@@ -182,11 +182,11 @@ def test_plain_steps_differ_in_their_arguments_but_not_in_their_order_or_a_forks
 
     first = ended(book, mail, "ada Bob")
     others = [ended(book, mail, names) for names in ("eve Bob", "ada Eve", "ada Bob", "Bob ada")]
-    assert [agentbook.compare(first, other).diverges_at for other in others] == [0, 1, None, None]
+    assert [agentbook.compare(first, other).diverges_at for other in others] == ["send", "send·2", None, None]
     assert agentbook.compare(ended(book, mail, "a a b"), ended(book, mail, "a b b")).diverges_at is not None
     assert "different order" in agentbook.compare(first, others[-1]).summary
     (copy := first.fork(at=1, pretend={"send": "sent"})).wait()
-    assert agentbook.compare(copy, others[0]).diverges_at == 0, "it is not a fork of that run"
+    assert agentbook.compare(copy, others[0]).diverges_at == "send", "it is not a fork of that run"
     original = ended(book, keyed)
     (fork := original.fork(at="read")).wait()
     (sibling := original.fork(at="read")).wait()

@@ -125,11 +125,11 @@ async def test_a_fork_has_only_the_effects_that_the_user_allows(name, book, ledg
         assert not {*asked} & {*change.get("live", ()), *change.get("pretend", ())}, case
         # Only a denied step, or a value of the wrong shape for the model, may fail a fork.
         assert not isinstance(answer, Exception) or (asked and not change.get("approve")), case
-        earlier = [call for call in made[: point.number] if call.kind != "input" and not call.child]
-        assert all(call.source == f"original#{call.number}" for call in earlier), case
+        earlier = [call for call in made[: calls.index(point)] if call.kind != "input" and not call.child]
+        assert all(call.source == f"original#{call.position}" for call in earlier), case
         requests = [call for call in made if call.kind == "model" and call.source is None]
         assert len(requests) == happened.get("model", 0) + happened.get("clerk-model", 0), case
-        at = next(call for call in made[point.number :] if call.kind != "question")
+        at = next(call for call in made[calls.index(point) :] if call.kind != "question")
         assert at.source in (["edited"] if "value" in change else [None, "denial", "pretend"]), case
         assert fork.check(), case
 

@@ -50,7 +50,7 @@ def test_a_fork_survives_another_fork_an_export_and_the_purge_of_its_original(bo
 
     again = book.fork(fork.export(tmp_path / "fork.jsonl"), at="refund")
     assert again.pending(DEADLINE)[0].kind == "approval", "the approval of its original does not count"
-    assert again.calls()[1].source == "cheaper#1"
+    assert again.calls()[1].source == "cheaper#1.1"
     assert ledger() == {}
     assert agentbook.load(again.export(tmp_path / "again.jsonl")).check()
 
@@ -208,7 +208,7 @@ def test_a_fork_warns_if_it_has_tried_nothing(book, ledger):
 
     for change, warning in [
         ({}, "made no new call"),
-        ({"at": "refund", "code": shorter}, "without reaching call 2"),
+        ({"at": "refund", "code": shorter}, "without reaching call refund"),
         ({"at": "refund", "value": "refunded 900", "code": shop.settling(2)}, "other arguments"),
     ]:
         with pytest.warns(AgentbookWarning, match=warning):

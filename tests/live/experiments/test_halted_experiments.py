@@ -40,7 +40,7 @@ def test_a_halted_fork_resumes_if_it_is_forked_again(make, new_book):
     with new_book() as book:
         original = book.start(make(ScriptedModel(["old"])), "Go.", run_id="r")
         original.wait()
-        at = original.calls().find("clerk").number + 1 if make is manager else 0
+        at = original.calls().find("clerk").position + "/1.0" if make is manager else "1.0"
         assert "fork run r again with the id f" in cause_of(original.fork("f", at=at, code=make(broken)))
     assert new_book().fork("r", "f", at=at, code=make(fixed)).wait() == "fixed"
 

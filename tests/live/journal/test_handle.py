@@ -432,7 +432,7 @@ async def test_changed_call_raises_mismatch_without_writing_and_old_code_still_r
     before = await step.records()
     with pytest.raises(ReplayMismatch) as mismatch:
         await changed.tool(ToolCall("charge", {"cents": 6}), "unsafe", effects.run)
-    assert mismatch.value.position == 1
+    assert mismatch.value.position == "1.1"
     assert '{"cents":5}' in mismatch.value.recorded
     assert '{"cents":6}' in mismatch.value.attempted
     assert await step.records() == before

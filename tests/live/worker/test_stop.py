@@ -131,6 +131,12 @@ def test_a_stopped_reply_keeps_its_text_and_a_later_message_is_answered(book, ki
     assert run.wait() == "OK"
     assert desk.read[2:] == [("user", "ramble"), ("assistant", "Once upon"), NOTE, ("user", "next")]
     assert [record.text for record in run.journal() if record.kind == "stopped"] == ["Once upon"]
+    requests = {call.position: call.origin for call in run.calls() if call.kind == "model"}
+    assert requests == {"1.0": "ran", "2.0": "stopped", "3.0": "ran"}
+    assert run.calls()["2.0"].request.messages[-1].content == "ramble"
+    total = run.costs().total
+    assert total.requests + total.interrupted == 3
+    assert [process.number for process in run.timeline.history.processes] == [1]
     said = [entry.text for entry in run.chat.entries if entry.kind == "agent"]
     assert (said, run.chat.frame.lead, run.chat.frame.stop) == (["OK", "Once upon", "OK"], "", False)
 
@@ -157,6 +163,25 @@ def test_an_unsafe_call_finishes_and_a_safe_one_is_interrupted(book, kind, monke
     paid, searched = desk.results_read_after(run)
     assert (paid, "stopped" in searched, sorted(desk.started)) == ("paid", True, ["pay", "search"])
     assert run.info.warning is None
+    assert [run.calls()[position].origin for position in ("1.1", "1.2")] == ["ran", "stopped"]
+
+
+def test_a_fork_can_answer_a_stopped_request(book, kind):
+    desk = Desk(kind)
+    run = desk.start(book, "ramble")
+    run.stop()
+    run.wait()
+    assert run.fork(at="1.0", value="The end.", code=desk.agent).wait() == "The end."
+
+
+def test_the_stopped_request_of_a_sub_agent_is_listed(book, kind):
+    desk = Desk(kind)
+    model = ScriptedModel([ToolCall("ask", {"input": "ramble"})])
+    desk.agent = Agent("boss", model=model, tools=[sub_agent("ask", "Ask.", desk.agent)])
+    run = desk.start(book, "Go.")
+    run.stop()
+    run.wait()
+    assert run.calls()["1.1/1.0"].origins == {1: "stopped"}
 
 
 @pytest.mark.usefixtures("short_grace_period")

@@ -114,7 +114,7 @@ def test_a_result_that_a_new_attempt_reuses_has_the_input_and_output_of_the_orig
     assert summary(story) == [("tool", "pay", {"cents": 5}, "completed", "paid")] * 2
 
 
-def test_calls_of_sub_agents_are_numbered_in_recorded_order():
+def test_calls_of_sub_agents_are_listed_in_recorded_order():
     parent, child = claimed(), claimed("child", first=10)
     start = parent.add(ToolIntent(position=0, name="clerk", input=None, replay="safe", key="k", child="child"))
     child.model(0)
@@ -122,21 +122,23 @@ def test_calls_of_sub_agents_are_numbered_in_recorded_order():
     parent.result(start)
     parent.model(1)
     calls = call_tree(History(parent.records), {"child": History(child.records)}.get)
-    assert [(call.number, call.run, call.depth) for call in calls] == [
-        (0, "order-42", 0), (1, "child", 1), (2, "order-42", 0),
+    assert [(call.position, call.run, call.depth) for call in calls] == [
+        ("1.0", "order-42", 0), ("1.0/1.0", "child", 1), ("1.1", "order-42", 0),
     ]  # fmt: skip
     assert calls[0].children == [calls[1]]
 
 
-def test_a_call_is_found_by_number_key_or_unique_name():
+def test_a_call_is_found_by_position_key_or_unique_name():
     calls = CallList("order-42", History(stories.killed_in_the_unsafe_tool().records).calls)
     refund = calls.find("refund")
-    assert refund is calls[4] is calls.find(4) is calls.find("order-42.agent.1.2")
+    assert refund is calls[4] is calls["2.2"] is calls.find("order-42.agent.1.2")
     assert refund.status == "unknown"
     for ambiguous_or_missing in ("m", "nothing", 99):
         with pytest.raises(UsageError):
             calls.find(ambiguous_or_missing)
-    assert calls.to_frame().loc[4, "input"] == {"order": 42, "cents": 5900}
+    assert calls.to_frame().loc["2.2", ["replay", "origin"]].tolist() == ["unsafe", "outcome unknown"]
+    with pytest.raises(UsageError, match=r'a string such as "2\.2"'):
+        calls.find(2.2)
     assert calls[:0].to_frame().empty
 
 

@@ -95,7 +95,7 @@ def test_changed_call_raises_a_mismatch_with_its_position_and_old_calls_still_re
     if changed_at in recorded:
         with pytest.raises(ReplayMismatch) as mismatch:
             desk.deliver(1, changed, declared, ANY_LENGTH, lambda desk: None)
-        assert mismatch.value.position == changed_at
+        assert mismatch.value.position == f"1.{changed_at}"
         assert "another" in mismatch.value.attempted
         was = calls[changed_at]
         assert ("model" if was.name is None else was.name) in mismatch.value.recorded
