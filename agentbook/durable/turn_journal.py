@@ -376,17 +376,17 @@ class TurnJournal:
             self.note_cancelled_request(model, parts, ms_since(started), position=position)
             raise
 
-    def note_cancelled_request(
-        self, model: str, parts: Sequence[RequestPart], ms: float, *, position: int = 0, step: str | None = None
-    ) -> None:
-        """Keep a request that was in flight when the run was released, in case that a stop is the reason."""
+    def note_cancelled_request(self, model: str, parts: Sequence[RequestPart], ms: float, **place: object) -> None:
+        """Keep a request that was in flight when the run was released, because a stop may be the reason.
+
+        Args:
+            place: the record's `position`, or its `name` and `role`.
+        """
         if not self.stopped:
             return
         error = ErrorInfo(type="Stopped", message="the user stopped the answer before this request finished")
-        record = FailedRequest(
-            position=position, name=step, model=model, error=error, retriable=True, stopped=True, ms=ms
-        )
-        self._cancelled_requests.append((record, parts))
+        record = FailedRequest(position=0, model=model, error=error, retriable=True, stopped=True, ms=ms)
+        self._cancelled_requests.append((record.model_copy(update=place), parts))
 
     async def _in_slot(self, model: str, request: Callable[[], Awaitable[Response]]) -> Response:
         async with self.slots.held(model):

@@ -91,7 +91,7 @@ def test_a_step_with_other_arguments_is_told_from_a_renamed_one(recorded: str) -
 def test_a_replay_mismatch_shows_both_calls_under_each_other() -> None:
     error = errors.ReplayMismatch("1.3", "tool charge 1", "tool charge 2", "r")
     lines = str(error).splitlines()
-    assert "position 3" in lines[0]
+    assert "position 1.3" in lines[0]
     assert lines[1].index("tool charge") == lines[2].index("tool charge")
     assert "has changed" in lines[3]
     assert "retry()" in lines[4]

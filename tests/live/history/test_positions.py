@@ -7,8 +7,7 @@ import pytest
 from deadlines import DEADLINE
 from pydantic_ai.models.test import TestModel
 
-from agentbook import Agent, OutcomeUnknown, RunHalted, ScriptedModel, ToolCall, sub_agent, tool, workflow
-from agentbook.adapters.pydantic_ai import Durable
+from agentbook import Agent, Durable, OutcomeUnknown, RunHalted, ScriptedModel, ToolCall, sub_agent, tool, workflow
 
 
 async def wire() -> str:
