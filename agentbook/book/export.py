@@ -44,7 +44,7 @@ COLUMNS = (
     "replayed", "holder", "claim", "worker", "key", "value",
 )  # fmt: skip
 
-_INTEGERS = ("iteration", "attempt", "position", "tokens", "replayed", "holder")
+_INTEGERS = ("iteration", "attempt", "tokens", "replayed", "holder")
 _VALUES = ("output", "error", "action", "reason")
 """For a record that belongs to no call, the column `value` shows the first of these fields that is set."""
 
@@ -345,7 +345,7 @@ def _rows(timeline: Timeline) -> Iterator[dict[str, object]]:
             "step": record.step,
             "iteration": record.iteration,
             "attempt": record.attempt,
-            "position": event.position,
+            "position": event.call.position if event.call and not event.hidden else None,
             "kind": record.kind,
             "name": event.name or getattr(record, "name", None),
             "declared": event.replay,

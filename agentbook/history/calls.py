@@ -40,7 +40,6 @@ class Event:
             resolved. ``interrupted`` closes a call whose outcome is unknown. ``other`` belongs to no call.
         claim: the claim that wrote the record. A remote worker that changed gateways keeps its first claim.
         name: the call's name at this point; a fallback changes the name of a model call.
-        position: the position of a model call, tool call or input in its turn. Those stored as steps have one too.
         value: the serialized input of a start, an emitted piece, an output, a truncated reply, or the list of pieces
             that an interrupted call had emitted.
         ms: the duration of a model or tool call.
@@ -56,7 +55,6 @@ class Event:
     kind: EventKind = "other"
     call: Call | None = None
     name: str = ""
-    position: int | None = None
     value: JsonValue = None
     error: ErrorInfo | None = None
     ms: float | None = None

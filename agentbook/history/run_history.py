@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from operator import attrgetter
 from typing import Any, cast
@@ -60,29 +59,6 @@ _RESOLVED: dict[str, EventKind] = {
 }  # fmt: skip
 
 
-@dataclass(slots=True)
-class _TurnPositions:
-    """The positions in one attempt of a turn. Calls that are steps get theirs in the order of their first records.
-
-    Attributes:
-        taken: each call's position, by its step's name or by its recorded position.
-        free: the next free position.
-        renumbered: True once a step has a role; until then the recorded positions apply.
-    """
-
-    taken: dict[str | int, int] = field(default_factory=dict[str | int, int])
-    free: int = 0
-    renumbered: bool = False
-
-    def assign(self, event: Event, call: str | int) -> None:
-        unchanged = call if isinstance(call, int) and not self.renumbered else self.free
-        if event.of == "input" or (event.of == "model" and event.error and not event.start):
-            event.position = unchanged  # it precedes the call at this position
-            return
-        event.position = position = self.taken.setdefault(call, unchanged)
-        self.free = max(self.free, position + 1)
-
-
 class History:
     """The calls and holders of one run. It grows with the journal.
 
@@ -121,7 +97,6 @@ class History:
         self._fences: list[Record] = []
         self._sleeps: list[tuple[str, int, Call]] = []  # a heap, by deadline
         self._continued: dict[str, str] = {}
-        self._turns: dict[tuple[int, int], _TurnPositions] = {}
         for record in records:
             self.add(record)
 
@@ -209,7 +184,6 @@ class History:
         event = Event(record, self._continued.get(record.claim, record.claim), usage=usage_in(record))
         if isinstance(record, StepSkipped):  # after a cancellation, the last holder writes it under a new claim id
             event.claim = next(reversed(self.claims), event.claim)
-        turn = self._turns.get(event.turn) or self._turns.setdefault(event.turn, _TurnPositions())
         if isinstance(record, Claim):
             self._read_claim(event, record)
         elif isinstance(record, Commit | Pause):
@@ -224,13 +198,14 @@ class History:
             has_intent = event.start is not None and isinstance(event.start.record, StepAttempt)
             if isinstance(record, ModelResponse | Answer | Timer | StepValue | StepError) and not has_intent:
                 call.source = record.source
-            self._place(event, call, turn)
+            if isinstance(record, StepValue | StepError) and call.kind != "model" and event.start:
+                event.ms = event.ms_since(event.start)
             call.events.append(event)
             call.replay = (event.start or event).replay or ("safe" if call.kind == "step" else None)
             if not (call.order or event.hidden):
                 self._list(call, event)
         self._track_sleeps(event)
-        if event.position is not None or event.hidden:
+        if event.hidden or (event.kind == "interrupted" and event.of != "step"):
             return event  # this includes the resolution with which a holder closes an interrupted tool call
         if isinstance(record, Resolution):
             event.resolution = record
@@ -336,7 +311,6 @@ class History:
         if role is not None:
             self._roles[record.name] = role
             self._positions.note_scope(record)
-            self._turns[event.turn].renumbered = True
             if role.agent and isinstance(record, StepAttempt | StepValue):
                 self.agents.append((record.seq, role.agent))
             if role.kind == "model":
@@ -366,18 +340,6 @@ class History:
             event.kind = "failed"  # a request without an intent has no effect that could be in doubt
         if isinstance(record, StepValue) and event.of in ("model", "tool") and not is_blob(record.value):
             event.kind, event.value, event.error = _from_adapter(self._roles[record.name], record.value)
-
-    def _place(self, event: Event, call: Call, turn: _TurnPositions) -> None:
-        record = event.record
-        if isinstance(record, ModelResponse | FailedRequest | ToolIntent | ToolResult | InputPlaced):
-            turn.assign(event, record.position)
-        elif isinstance(record, ToolPartial):
-            event.position = event.start and event.start.position
-        elif call.step is not None and call.kind != "step" and event.kind != "unknown":
-            if not isinstance(record, Resolution) or event.kind == "interrupted":
-                turn.assign(event, call.step)
-            if isinstance(record, StepValue | StepError) and call.kind == "tool" and event.start:
-                event.ms = event.ms_since(event.start)
 
 
 def call_tree(history: History, history_of: Callable[[str], History | None]) -> list[Call]:

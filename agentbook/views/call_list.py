@@ -100,6 +100,6 @@ class CallList(Sequence[Call]):
             derived = [call.parent and call.parent.position, error, usage.tokens, usage.cost]
             rows.append([*(getattr(call, name) for name in _ATTRIBUTES), *derived])
         table = pd.DataFrame(rows, columns=[*_ATTRIBUTES, "parent", "error", "tokens", "cost"], dtype=object)
-        integers = dict.fromkeys(("number", "iteration", "attempt"), "int64")
-        types = {**integers, "parent": "Int64", "tokens": "Float64", "cost": "float64", "ms": "float64"}
-        return table.astype({**types, "at": "datetime64[ms, UTC]"}).set_index("number")
+        integers = dict.fromkeys(("turn", "attempt"), "int64")
+        types = {**integers, "tokens": "Float64", "cost": "float64", "ms": "float64"}
+        return table.astype({**types, "at": "datetime64[ms, UTC]"}).set_index("position", drop=False).rename_axis(None)

@@ -50,7 +50,7 @@ async def trip(run: WorkflowContext, _: object) -> str:
     await asyncio.gather(step("quote", replay="safe"), step("deposit"), step("insure", reconcile=look_up))
     with suppress(NoRoom):
         await step("upgrade", replay="safe")
-    with suppress(NoRoom):
+    with suppress(agentbook.SagaAborted):
         async with run.saga("booking") as saga:
             for name in ("flight", "car", "hotel"):
                 await step(name, saga.do, undo=cancel)

@@ -331,9 +331,9 @@ def test_views_and_proofs_say_what_was_not_executed(book, ledger):
     (fork := run.fork(**CHEAPER, pretend=PRETEND)).wait()
     rows = {row.label.partition("(")[0]: row for row in fork.timeline.rows()}
     notes = [rows[name].notes[0].text for name in ("find_order", "reserve", "refund")]
-    assert notes == ["edited", "from original#3", "pretended"]
-    assert fork.timeline.head.detail.startswith("fork of original at call 1")
-    assert "from original#3" in repr(fork.calls())
+    assert notes == ["edited", "from original#2.1", "pretended"]
+    assert fork.timeline.head.detail.startswith("fork of original at call 1.1")
+    assert "from original#2.1" in repr(fork.calls())
 
     proofs = [agentbook.verify(fork.prove(call).data, book.key()) for call in ("reserve", "refund", "mail", 2, None)]
     assert [proof.statement.status for proof in proofs] == [*["not_executed"] * 3, "completed", "completed"]
