@@ -269,6 +269,11 @@ class Cell:
         return f"{self.chat}/timeline" if in_card else self._comm("<Run ")
 
     @property
+    def batch(self) -> str:
+        """The comm of the batch's card that it shows."""
+        return self._comm("<live batch>")
+
+    @property
     def dashboard(self) -> str:
         """The comm of the dashboard that it shows."""
         return self._comm("<Book ")

@@ -9,7 +9,7 @@ import { Drawer } from "./chat_panel.js";
 import { Tries } from "./chat_tries.js";
 import { bdi, counting, make, viewName } from "./dom.js";
 import { GraphTab } from "./graph.js";
-import { rendering } from "./shell.js";
+import { keep, keptFor, rendering } from "./shell.js";
 import { Tabs } from "./tabs.js";
 import { TimelineTab } from "./timeline.js";
 
@@ -18,29 +18,6 @@ const SILENT = 10_000; // the kernel sends heartbeats more often than this while
 const AGES = 30_000;
 
 const CARD_TABS = [["chat", "Chat"], ["timeline", "Timeline"], ["graph", "Graph"]];
-
-const KEPT = 2000; // the maximum number of messages buffered for views that open later
-
-const kept = new Map(); // model key -> the updates since its newest snapshot
-
-// Buffer a model's updates from its creation, which precedes all its views.
-export function keep(model) {
-  const key = model.get("key");
-  const messages = [];
-  const hear = (message) => {
-    if (message.id !== undefined || message.part || message.type === "alive") return;
-    if (message.type === "snapshot") messages.length = 0;
-    messages.push(message);
-    if (messages.length > KEPT) forget();
-  };
-  const forget = () => {
-    model.off("msg:custom", hear);
-    kept.delete(key);
-  };
-  kept.set(key, messages);
-  model.on("msg:custom", hear);
-  return forget;
-}
 
 export class Card {
   constructor(model, el) {
@@ -70,13 +47,12 @@ export class Card {
     this.root = make("div", { class: "agentbook-run agentbook-chat ab-card ab-live-card", role: "group" }, top);
     this.root.append(this.tries.notices, this.tries.comparison, this.error);
     this.root.append(...this.panes.values(), this.drawer.root, this.busy);
-    for (const name of ["keydown", "keyup", "keypress"]) this.root.addEventListener(name, keepFromNotebook);
     el.append(this.root);
 
     this.ageing = window.setInterval(() => this.frame?.recorded && this.showState(), AGES);
     this.receive = (message) => this.on(message);
     model.on("msg:custom", this.receive);
-    (kept.get(model.get("key")) ?? []).forEach((message) => this.on(message));
+    keptFor(model).forEach((message) => this.on(message));
     // Request a snapshot only if none was buffered: requests wait behind a running cell, but updates do not.
     if (!this.ready) this.send({ type: "snapshot" });
   }
@@ -303,12 +279,6 @@ export class Card {
 
 function tabPane(label) {
   return make("div", { class: "ab-tab", role: "tabpanel", "aria-label": label });
-}
-
-// Keep keystrokes from the notebook, whose shortcuts delete, run and insert cells.
-function keepFromNotebook(event) {
-  const command = event.ctrlKey || event.metaKey || event.altKey;
-  if (!command || event.key === "Enter") event.stopPropagation();
 }
 
 export default { initialize: ({ model }) => keep(model), render: rendering(Card) };

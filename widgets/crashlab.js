@@ -1,8 +1,8 @@
 // The crash laboratory: the card with one more bar. `agentbook/notebook/laboratory_widget.py` sends its messages.
 
-import { Card, keep } from "./card.js";
+import { Card } from "./card.js";
 import { make } from "./dom.js";
-import { rendering } from "./shell.js";
+import { keep, rendering } from "./shell.js";
 
 const LABORATORY_BUTTONS = {
   crash: ["Run and crash", "ab-primary"],

@@ -1,350 +1,215 @@
 // The dashboard of a book: its pending requests and its runs. `agentbook/views/dashboard.py` describes the messages.
-// Selecting a run opens its timeline below its row, as a nested widget.
 
 import { age } from "./age.js";
 import { Asks } from "./chat_asks.js";
-import { copyButton } from "./chat_entries.js";
-import { bdi, confirming, make, plural, viewName } from "./dom.js";
+import { bdi, confirming, make } from "./dom.js";
+import { Channel, RunTable } from "./run_table.js";
 import { rendering } from "./shell.js";
 
 const TICK = 5_000; // milliseconds between updates of the ages
 const SLOW = 1_500; // milliseconds after which an unacknowledged command is reported as delayed
-// Each column's heading, and the attribute by which the kernel sorts it.
-const COLUMNS = [
-  ["run", "name"], ["agent", "agent"], ["status", "word"], ["asked", "asked"], ["answer"], ["age", "created"], ["turns", "turns"], ["tokens", "tokens"],
-];
+const COLUMNS = ["run", "agent", "status", "answer", "age", "turns", "tokens"];
+const SORTED_BY = { run: "name", agent: "agent", status: "word", age: "created", turns: "turns", tokens: "tokens" };
 const NUMBERS = new Set(["age", "turns", "tokens"]);
 const RESUMABLE = new Set(["halted", "running", "rolling_back"]);
 
-class Dashboard {
-  constructor(model, el) {
-    this.model = model;
-    this.id = viewName();
-    this.requests = 0;
-    this.lines = new Map(); // run -> its latest `RunLine`
-    this.rows = new Map(); // run -> { line, row, below, cells }
-    this.order = [];
-    this.open = new Map(); // run -> { request, view }: the timelines that are open
-    this.requestsByRun = new Map(); // run -> { node, asks, waited }
-    this.groups = new Map(); // agent and cause -> { said, node, open }: the groups of equal halts
-    this.awaited = new Map(); // request -> callback for its success or failure
-    this.query = { text: "", by: "", descending: false };
+const actionButton = (label, onclick, name) => make("button", { type: "button", class: name, onclick }, label);
 
-    this.top = make("div", { class: "ab-head", tabindex: -1 });
-    this.head("Loading runs…");
-    this.table = make("table", { class: "ab-runs", hidden: true });
-    this.needs = make("div", { class: "agentbook-run agentbook-chat ab-needs" });
-    this.halts = this.needs.appendChild(make("div", { class: "ab-asks" }));
-    const hint = "Filter by name, status or question";
-    this.filter = make("input", { class: "ab-filter", type: "search", placeholder: hint, "aria-label": hint, hidden: true });
-    this.filter.addEventListener("input", () => this.find({ text: this.filter.value }));
-    const resumeShown = () => this.actOnAll("resume_all", "Resuming…", this.query.text ? this.order : undefined);
-    this.resume = make("button", { class: "ab-resume-all", type: "button", hidden: true, onclick: resumeShown });
+// A screen reader announces every write, even of the same text.
+function announce(node, text) {
+  if (node.textContent !== text) node.textContent = text;
+}
+
+function dashboardCells(line) {
+  const note = (text) => text && make("small", {}, " ", bdi(text));
+  const isAskedAbove = line.asks.length > 0;
+  const asked = line.name.startsWith(line.asked.replace(/…$/, "")) ? "" : `asked: ${line.asked}`;
+  return [
+    [bdi(line.agent)],
+    [make("span", { class: `ab-state ab-tone-${line.tone} ab-is-${line.status}` }, line.status_label)],
+    [line.answer && bdi(line.answer), !isAskedAbove && note(line.detail), note(asked)],
+    [line.age],
+    [line.turns.toLocaleString("en")],
+    [line.tokens?.toLocaleString("en")],
+  ];
+}
+
+class Dashboard {
+  lines = [];
+  sorting = {};
+
+  constructor(model, el) {
+    this.channel = new Channel(model, (message) => this.receive(message));
+    this.title = make("b", {}, "Runs");
+    this.headline = make("span", { class: "ab-quiet" }, "Loading…");
+    this.alarm = make("span", { class: "ab-state ab-tone-you", role: "status" });
+    const named = make("div", { class: "ab-named" }, this.title, this.headline);
+    this.top = make("div", { class: "ab-top", tabindex: -1 }, named, this.alarm);
+    this.needs = new Needs(this);
     this.report = make("div", { class: "ab-report", role: "status" });
-    this.none = make("div", { class: "ab-none", role: "status" });
-    this.body = make("tbody");
-    this.table.append(make("thead", {}, make("tr", {}, ...COLUMNS.map((column) => this.column(...column)))), this.body);
-    this.more = make("button", { class: "ab-more-runs", type: "button", hidden: true, onclick: () => this.ask("more") });
-    this.root = make("div", { class: "agentbook-run ab-dashboard", role: "figure", "aria-label": "runs of the book" });
-    this.root.append(this.top, this.needs, this.filter, this.resume, this.report, this.table, this.none, this.more);
-    this.root.addEventListener("keydown", (event) => this.key(event));
+    this.table = new RunTable(this.channel, "Filter by name, status or question", dashboardCells);
+    this.table.setColumns(COLUMNS.map((name) => this.heading(name)));
+    this.back = actionButton("‹ All runs", () => this.channel.send({ type: "batch", name: "" }));
+    this.resume = actionButton("", () => this.actOnAll("resume_all", this.selectedRuns()), "ab-resume-all");
+    this.table.tools.prepend(this.back);
+    this.table.tools.append(this.resume);
+    this.root = make("div", { class: "agentbook-run ab-dashboard", role: "group", "aria-label": "Runs of the book" });
+    this.root.append(this.top, this.needs.root, this.report, this.table.root);
     el.append(this.root);
 
-    this.receive = (message) => this.on(message);
-    model.on("msg:custom", this.receive);
-    this.ticking = setInterval(() => this.tick(), TICK);
-    this.ask("snapshot");
+    this.ticking = setInterval(() => this.state && this.draw(), TICK);
+    this.channel.send({ type: "snapshot" });
   }
 
   close() {
-    this.model.off("msg:custom", this.receive);
     clearInterval(this.ticking);
-    if (this.frame !== undefined) cancelAnimationFrame(this.frame);
-    for (const { view } of this.open.values()) view?.remove();
+    this.channel.close();
+    this.table.close();
     this.root.remove();
   }
 
-  head(text, alarm = "") {
-    const error = alarm === "" ? "" : make("b", { class: "ab-state ab-tone-you" }, `● ${alarm}`);
-    this.top.replaceChildren(make("b", {}, this.pending ? "pending" : "runs"), make("span", { role: "status" }, text, " ", error));
+  heading(name) {
+    if (!SORTED_BY[name]) return name;
+    return actionButton(name, (event) => this.sort(name, event.target.parentNode));
   }
 
-  column(name, by) {
-    const cell = make("th", { scope: "col", class: `ab-of-${name}${NUMBERS.has(name) ? " ab-number" : ""}` });
-    const onclick = () => {
-      const descending = this.query.by === by ? !this.query.descending : NUMBERS.has(name);
-      this.table.querySelector("[aria-sort]")?.removeAttribute("aria-sort");
-      cell.setAttribute("aria-sort", descending === (name === "age") ? "ascending" : "descending");
-      this.find({ by, descending });
-    };
-    cell.append(by ? make("button", { type: "button", title: `Sort by ${name}`, onclick }, name) : name);
-    return cell;
+  sort(name, cell) {
+    const by = SORTED_BY[name];
+    const descending = this.sorting.by === by ? !this.sorting.descending : NUMBERS.has(name);
+    this.sorting = { by, descending };
+    this.table.head.querySelector("[aria-sort]")?.removeAttribute("aria-sort");
+    cell.setAttribute("aria-sort", descending === (name === "age") ? "ascending" : "descending");
+    this.channel.send({ type: "find", by, descending });
   }
 
-  find(change) {
-    this.ask("find", Object.assign(this.query, change));
+  // Return the runs shown if the user has narrowed the table, and otherwise undefined, which means all.
+  selectedRuns() {
+    if (!this.table.filter.value && !this.state.batch) return undefined;
+    return this.lines.filter((line) => !line.size).map((line) => line.run);
   }
 
-  // Send a command for some runs, or for all, and show its report.
-  actOnAll(type, progress, runs) {
-    this.report.textContent = progress;
-    const id = this.ask(type, runs && { runs });
-    this.awaited.set(id, (error, { report }) => (this.report.textContent = error ?? report));
+  actOnAll(type, runs) {
+    this.report.textContent = type === "cancel_all" ? "Cancelling…" : "Resuming…";
+    this.channel.send({ type, runs }, (reply) => announce(this.report, reply.report ?? reply.message));
   }
 
-  ask(type, more = {}) {
-    const id = `${this.id}.${(this.requests += 1)}`;
-    this.model.send({ type, id, ...more });
-    return id;
-  }
-
-  on(message) {
-    if (message.id !== undefined && !String(message.id).startsWith(`${this.id}.`)) return;
+  receive(message) {
+    if (message.type === "error") announce(this.alarm, message.message);
     if (message.type === "snapshot") {
-      const { lines } = message.dashboard;
-      this.ready = true;
-      this.pending = message.dashboard.pending;
-      this.lines.clear();
-      this.take({ ...message.dashboard, order: lines.map(({ run }) => run) });
-    } else if (message.type === "runs" && this.ready) this.take(message);
-    else if (this.awaited.has(message.id)) this.awaited.get(message.id)(message.message, message);
-    else if (message.type === "opened") this.opened(message);
-    else if (message.type === "error") this.fail(message);
-  }
-
-  take({ lines, order, more, headline, alarm, halts = [] }) {
-    for (const line of lines) this.lines.set(line.run, line);
-    const kept = new Set(order);
-    for (const run of this.lines.keys()) if (!kept.has(run)) this.lines.delete(run);
-    this.summary = { headline, alarm, more, halts };
-    this.order = order;
-    this.frame ??= requestAnimationFrame(() => {
-      this.frame = undefined;
-      this.draw();
-    });
-  }
-
-  // Rebuild only the rows that changed. An open timeline stays below its row.
-  draw() {
-    const { headline, alarm, more } = this.summary;
-    if (this.drawn !== headline + alarm) this.head(headline, alarm);
-    this.drawn = headline + alarm;
-    this.table.hidden = this.pending || this.order.length === 0;
-    if (!this.table.hidden) this.filter.hidden = false;
-    this.none.textContent = this.order.length === 0 && this.query.text ? "No run matches." : "";
-    this.resume.hidden = !this.order.some((run) => RESUMABLE.has(this.lines.get(run).status));
-    this.resume.textContent = this.query.text ? "Resume these runs" : "Resume all";
-    this.drawNeeds();
-    this.more.hidden = more === 0;
-    this.more.textContent = `Show more (${plural(more, "run")} hidden)`;
-    const focus = this.focused();
-    for (const run of this.rows.keys()) if (!this.lines.has(run)) this.drop(run);
-    let place = this.body.firstChild;
-    for (const run of this.order) {
-      const line = this.lines.get(run);
-      const held = this.rows.get(run) ?? { below: this.below() };
-      if (held.line !== line) {
-        const row = this.row(line);
-        held.row?.replaceWith(row);
-        if (place === held.row) place = row;
-        Object.assign(held, { line, row });
-      }
-      this.rows.set(run, held);
-      for (const part of [held.row, held.below]) {
-        if (part === place) place = place.nextSibling;
-        else this.body.insertBefore(part, place);
-      }
+      this.table.root.hidden = message.dashboard.pending;
+      this.update(message.dashboard);
     }
-    if (focus !== undefined) this.button(focus)?.focus();
+    if (message.type === "runs" && this.state) this.update(message);
   }
 
-  // Draw the pending requests. Unchanged ones are kept, because the user may be typing in them.
-  drawNeeds() {
-    const here = () => this.needs.contains(this.root.getRootNode().activeElement);
-    const answered = here();
-    const folded = this.drawHalts();
-    const lines = this.order.map((run) => this.lines.get(run)).filter(({ run, asks }) => asks.length > 0 && !folded.has(run));
-    for (const [run, { node, asks }] of this.requestsByRun) {
+  update(state) {
+    const known = new Map([...this.lines, ...state.lines].map((line) => [line.run, line]));
+    const losesFocus = state.batch !== this.state?.batch && this.root.querySelector(":focus");
+    this.lines = state.order.map((run) => known.get(run)).filter(Boolean);
+    this.state = state;
+    this.draw();
+    if (losesFocus) this.root.querySelector(".ab-run")?.focus();
+  }
+
+  draw() {
+    const { title, headline, alarm, batch, more } = this.state;
+    this.title.replaceChildren(bdi(title));
+    this.headline.textContent = headline;
+    announce(this.alarm, alarm && `● ${alarm}`);
+    this.back.hidden = !batch;
+    this.resume.hidden = !this.lines.some((line) => !line.size && RESUMABLE.has(line.status));
+    this.resume.textContent = this.selectedRuns() ? "Resume these runs" : "Resume all";
+    if (this.lines.length > 0 || batch) this.table.tools.hidden = false;
+    this.needs.draw();
+    const lines = this.lines.map((line) => ({ ...line, age: age(line.created, Date.now()) }));
+    this.table.show(lines, more);
+  }
+}
+
+// The pending requests. Unchanged ones keep their elements, because the user may be typing in them.
+class Needs {
+  requests = new Map(); // run -> { node, asks, waited }
+  groups = new Map(); // agent and cause -> { node, runs, isOpen }, for each group of equal halts
+
+  constructor(dashboard) {
+    this.dashboard = dashboard;
+    this.halts = make("div", { class: "ab-asks" });
+    this.root = make("div", { class: "agentbook-run agentbook-chat ab-needs" }, this.halts);
+  }
+
+  draw() {
+    const hasFocus = () => this.root.contains(this.root.getRootNode().activeElement);
+    const hadFocus = hasFocus();
+    this.drawGroups();
+    const folded = new Set([...this.groups.values()].flatMap((group) => (group.isOpen ? [] : group.runs)));
+    const lines = this.dashboard.lines.filter((line) => line.asks.length > 0 && !folded.has(line.run));
+    for (const [run, { node, asks }] of this.requests) {
       if (lines.some((line) => line.run === run)) continue;
       asks.show([]);
       node.remove();
-      this.requestsByRun.delete(run);
+      this.requests.delete(run);
     }
-    for (const line of lines) (this.requestsByRun.get(line.run) ?? this.need(line)).asks.show(line.asks);
-    this.showWaits();
+    lines.forEach((line) => this.drawRequests(line));
     // Focus the next question and not its button, so that a second Enter approves nothing.
-    if (answered && !here()) (this.needs.querySelector(".ab-ask") ?? this.top).focus();
+    if (hadFocus && !hasFocus()) (this.root.querySelector(".ab-ask") ?? this.dashboard.top).focus();
   }
 
-  // Draw one box for each group of equal halts. Return the runs whose own requests it replaces.
-  drawHalts() {
+  drawGroups() {
     const before = this.groups;
     this.groups = new Map();
-    for (const group of this.summary.halts) {
-      const [key, said] = [`${group.agent} ${group.cause}`, JSON.stringify(group)];
-      const held = before.get(key) ?? { node: this.halts.appendChild(make("div", { class: "ab-ask ab-halts", role: "group", tabindex: -1 })) };
-      if (held.said !== said) this.fillGroup(Object.assign(held, group, { said }));
-      this.groups.set(key, held);
+    for (const halt of this.dashboard.state.halts) {
+      const key = `${halt.agent} ${halt.cause}`;
+      const group = before.get(key) ?? { isOpen: false };
+      group.node ??= this.halts.appendChild(make("div", { class: "ab-ask", role: "group", tabindex: -1 }));
+      if (String(group.runs) !== String(halt.runs)) this.fillGroup(group, halt);
+      this.groups.set(key, group);
+      before.delete(key);
     }
-    for (const [key, { node }] of before) if (!this.groups.has(key)) node.remove();
-    return new Set([...this.groups.values()].flatMap(({ open, runs }) => (open ? [] : runs)));
+    before.forEach((group) => group.node.remove());
   }
 
-  fillGroup(group) {
-    const { node, agent, cause, runs } = group;
+  fillGroup(group, { agent, cause, runs }) {
     const count = runs.length.toLocaleString("en");
-    const toggle = () => {
-      group.open = !group.open;
-      each.setAttribute("aria-expanded", group.open);
-      this.drawNeeds();
-    };
-    const each = make("button", { type: "button", "aria-expanded": String(Boolean(group.open)), onclick: toggle }, "Show each");
-    const resume = make("button", { type: "button", class: "ab-main", onclick: () => this.actOnAll("resume_all", "Resuming…", runs) }, `Resume all ${count}`);
-    const cancel = confirming(`Cancel all ${count}`, () => this.actOnAll("cancel_all", "Cancelling…", runs));
+    const each = actionButton("Show each", () => {
+      group.isOpen = !group.isOpen;
+      each.setAttribute("aria-expanded", group.isOpen);
+      this.draw();
+    });
+    each.setAttribute("aria-expanded", group.isOpen);
+    const resume = actionButton(`Resume all ${count}`, () => this.dashboard.actOnAll("resume_all", runs), "ab-primary");
+    const cancel = confirming(`Cancel all ${count}`, () => this.dashboard.actOnAll("cancel_all", runs));
     const title = make("b", { class: "ab-text" }, `${count} runs of `, bdi(agent), " are halted with the same cause.");
-    node.setAttribute("aria-label", title.textContent);
-    node.replaceChildren(title, make("div", { class: "ab-text" }, cause), make("div", { class: "ab-answers" }, resume, cancel, each));
+    const answers = make("div", { class: "ab-answers" }, resume, cancel, each);
+    group.runs = runs;
+    group.node.setAttribute("aria-label", title.textContent);
+    group.node.replaceChildren(title, make("div", { class: "ab-text" }, cause), answers);
   }
 
-  need({ run, title = run, agent }) {
-    const waits = make("span", { class: "ab-busy", role: "status" });
+  drawRequests(line) {
+    if (!this.requests.has(line.run)) this.addRequests(line);
+    const { asks, waited } = this.requests.get(line.run);
+    asks.show(line.asks);
+    const [since] = line.asks.map((ask) => ask.since).filter(Boolean).sort();
+    const text = since ? age(since, Date.now()) : "now";
+    waited.textContent = text === "now" ? "" : ` · waiting for ${text}`;
+  }
+
+  addRequests({ run, name, agent }) {
+    const delayed = make("span", { class: "ab-busy", role: "status" });
     const asks = new Asks((message, ended) => {
-      const id = this.ask(message.type, { ...message, run });
-      const slow = window.setTimeout(() => (waits.textContent = " · sent, but a running cell may delay it"), SLOW);
-      this.awaited.set(id, (error) => {
-        this.awaited.delete(id);
+      const slow = window.setTimeout(() => announce(delayed, " · sent, but a running cell may delay it"), SLOW);
+      this.dashboard.channel.send({ ...message, run }, (reply) => {
         window.clearTimeout(slow);
-        waits.textContent = "";
-        ended(error);
+        announce(delayed, "");
+        ended(reply.message);
       });
     });
     asks.run = run;
     const waited = make("span", { class: "ab-waited" });
-    const whose = make("div", { class: "ab-whose" }, make("b", {}, bdi(title)), " · ", bdi(agent), waited, waits);
-    const node = this.needs.appendChild(make("div", { role: "group", "aria-label": title }, whose, asks.root));
-    return this.requestsByRun.set(run, { node, asks, waited }).get(run);
-  }
-
-  row(line) {
-    const open = this.open.has(line.run);
-    const attributes = { class: "ab-run", type: "button", "aria-expanded": String(open), "data-run": line.run };
-    const name = make("button", { ...attributes, onclick: () => this.choose(line.run) }, bdi(line.title ?? line.run));
-    const id = line.title && make("small", {}, make("bdi", { title: line.run }, line.run), copyButton("the run's id", () => line.run));
-    const number = (name, value) => make("td", { class: `ab-number ab-of-${name}`, "data-name": name }, value?.toLocaleString("en"));
-    const told = line.asks.length > 0 ? "" : line.detail; // otherwise it is shown above
-    const cells = [
-      make("th", { scope: "row" }, name, id),
-      make("td", {}, bdi(line.agent)),
-      make("td", { class: `ab-is-${line.status}` }, make("span", { class: `ab-state ab-tone-${line.tone}` }, line.status_label)),
-      make("td", { class: `ab-prose${line.asked === line.title ? " ab-twice" : ""}`, "data-name": "asked" }, line.asked && bdi(line.asked)),
-      make("td", { class: "ab-prose", "data-name": line.answer && "answer" }, line.answer && bdi(line.answer), told && make("div", { class: "ab-dim" }, bdi(told))),
-      number("age", age(line.created, Date.now())),
-      number("turns", line.turns),
-      number("tokens", line.tokens),
-    ];
-    return make("tr", { class: `ab-line${open ? " ab-opened" : ""}` }, ...cells);
-  }
-
-  below() {
-    return make("tr", { class: "ab-below", hidden: true }, make("td", { colspan: COLUMNS.length }));
-  }
-
-  showWaits() {
-    for (const [run, { waited }] of this.requestsByRun) {
-      const [since] = (this.lines.get(run)?.asks ?? []).map((ask) => ask.since).filter(Boolean).sort();
-      const text = since ? age(since, Date.now()) : "now";
-      waited.textContent = text === "now" ? "" : ` · waiting for ${text}`;
-    }
-  }
-
-  tick() {
-    this.showWaits();
-    for (const { row, line } of this.rows.values()) {
-      const cell = row.querySelector(".ab-of-age");
-      const text = age(line.created, Date.now());
-      if (cell.textContent !== text) cell.textContent = text;
-    }
-  }
-
-  // To open a run, the kernel creates a timeline widget or returns the existing one.
-
-  choose(run) {
-    if (this.open.has(run)) this.shut(run);
-    else {
-      this.open.set(run, { request: this.ask("open", { run }) });
-      this.say(run, "Loading the timeline…");
-    }
-    this.mark(run);
-  }
-
-  shut(run) {
-    this.open.get(run)?.view?.remove();
-    this.open.delete(run);
-    const { below } = this.rows.get(run) ?? {};
-    below?.firstChild.replaceChildren();
-    if (below) below.hidden = true;
-  }
-
-  drop(run) {
-    this.shut(run);
-    const { row, below } = this.rows.get(run);
-    row.remove();
-    below.remove();
-    this.rows.delete(run);
-  }
-
-  mark(run) {
-    const open = this.open.has(run);
-    this.button(run)?.setAttribute("aria-expanded", String(open));
-    this.rows.get(run)?.row.classList.toggle("ab-opened", open);
-  }
-
-  say(run, text) {
-    const { below } = this.rows.get(run);
-    below.hidden = false;
-    below.firstChild.replaceChildren(make("span", { class: "ab-dim", role: "status" }, text));
-  }
-
-  async opened({ id, model }) {
-    const [run, held] = [...this.open].find(([, { request }]) => request === id) ?? [];
-    if (run === undefined) return;
-    const manager = this.model.widget_manager;
-    try {
-      const child = await manager.get_model(model);
-      const view = await manager.create_view(child);
-      if (this.open.get(run) !== held) return void view.remove(); // it was closed in the meantime
-      held.view = view;
-      this.rows.get(run).below.firstChild.replaceChildren(view.el);
-    } catch (error) {
-      if (this.open.get(run) === held) this.say(run, `Cannot show the timeline here. Run %timeline ${run} in a cell. (${error})`);
-    }
-  }
-
-  fail({ id, message }) {
-    const [run] = [...this.open].find(([, { request }]) => request === id) ?? [];
-    if (run !== undefined) this.say(run, `✗ ${message}`);
-    else this.head("", message);
-  }
-
-  // The arrow keys move between runs. Keystrokes are kept from the notebook, whose shortcuts delete cells.
-
-  key(event) {
-    if (!event.ctrlKey && !event.metaKey && !event.altKey) event.stopPropagation();
-    const here = this.focused();
-    const step = { ArrowUp: -1, ArrowDown: 1 }[event.key];
-    if (here === undefined || step === undefined) return;
-    const next = this.button(this.order[this.order.indexOf(here) + step]);
-    if (next) event.preventDefault();
-    next?.focus();
-  }
-
-  focused() {
-    const at = document.activeElement;
-    return this.root.contains(at) ? at.dataset.run : undefined;
-  }
-
-  button(run) {
-    return this.rows.get(run)?.row.querySelector("button");
+    const whose = make("div", { class: "ab-quiet" }, make("b", {}, bdi(name)), " · ", bdi(agent), waited, delayed);
+    const node = make("div", { role: "group", "aria-label": name }, whose, asks.root);
+    this.root.append(node);
+    this.requests.set(run, { node, asks, waited });
   }
 }
 

@@ -82,10 +82,10 @@ function runScreen(run) {
   return { model, query, tell };
 }
 
-function runsScreen(pending, mayStart) {
-  const form = mayStart && !pending ? new StartForm(openRun) : undefined;
+function runsScreen(pending, batch, mayStart) {
+  const form = mayStart && !pending && !batch ? new StartForm(openRun) : undefined;
   if (form) main.append(form.root);
-  const query = { pending, more: 0 };
+  const query = { pending, batch, more: 0 };
   let typing;
   const ask = (change) => {
     Object.assign(query, change);
@@ -95,13 +95,14 @@ function runsScreen(pending, mayStart) {
   const model = new Model(dashboard, {
     open: ({ run }) => openRun(run),
     more: () => ask({ more: query.more + 1 }),
-    find: ({ text, by, descending }) => ask({ text, by, descending }),
+    find: ({ type, id, ...change }) => ask(change),
+    batch: ({ name }) => location.assign(name ? `#/batches/${encodeURIComponent(name)}` : "#/"),
   });
   const tell = (_, message) => {
     if (message.dashboard) message.dashboard.pending = false; // show the table, which links a question to its run
     model.tell(message);
   };
-  entitle(pending ? "Needs you" : "Runs");
+  entitle(batch, pending ? "Needs you" : "Runs");
   return { model, query, tell, form };
 }
 
@@ -136,8 +137,9 @@ function openScreen() {
   const address = location.hash || "#/";
   for (const link of nav.children) link.setAttribute("aria-current", link.hash === address && "page");
   const run = new URLSearchParams(address.replace("#/runs/", "run=")).get("run");
+  const batch = new URLSearchParams(address.replace("#/batches/", "batch=")).get("batch") ?? "";
   main.focus({ preventScroll: true });
-  return run ? runScreen(run) : runsScreen(address === "#/pending", caller.may.includes("run"));
+  return run ? runScreen(run) : runsScreen(address === "#/pending", batch, caller.may.includes("run"));
 }
 
 // Use one stream, and none while the page is hidden: a browser allows six connections per server across all tabs.

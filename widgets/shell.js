@@ -4,6 +4,37 @@ import { make } from "./dom.js";
 
 const LOOK_AT_KERNEL = 1000; // milliseconds
 
+const KEPT = 2000; // the maximum number of messages buffered for views that open later
+
+const kept = new Map(); // model key -> the updates since its newest snapshot
+
+// Buffer a model's updates from its creation, which precedes all its views.
+export function keep(model) {
+  const key = model.get("key");
+  const messages = [];
+  const hear = (message) => {
+    if (message.id !== undefined || message.part || message.type === "alive") return;
+    if (message.type === "snapshot") messages.length = 0;
+    messages.push(message);
+    if (messages.length > KEPT) forget();
+  };
+  const forget = () => {
+    model.off("msg:custom", hear);
+    kept.delete(key);
+  };
+  kept.set(key, messages);
+  model.on("msg:custom", hear);
+  return forget;
+}
+
+export const keptFor = (model) => kept.get(model.get("key")) ?? [];
+
+// Keep keystrokes from the notebook, whose shortcuts delete, run and insert cells.
+function keepFromNotebook(event) {
+  const command = event.ctrlKey || event.metaKey || event.altKey;
+  if (!command || event.key === "Enter") event.stopPropagation();
+}
+
 class Shell {
   constructor(View, model, el) {
     this.model = model;
@@ -22,6 +53,7 @@ class Shell {
     reconnect(model);
     this.stopSaving = keepSaved(model);
     this.view = new View(this.forView(), el);
+    for (const name of ["keydown", "keyup", "keypress"]) this.view.root.addEventListener(name, keepFromNotebook);
   }
 
   forView() {

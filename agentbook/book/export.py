@@ -49,7 +49,7 @@ _VALUES = ("output", "error", "action", "reason")
 """For a record that belongs to no call, the column `value` shows the first of these fields that is set."""
 
 
-live_views: dict[str, Callable[[Any], object]] = {}
+live_views: dict[str, Callable[..., Any]] = {}
 """The front end's live display functions for ``run``, ``loaded`` and ``book``. Empty without a notebook."""
 
 

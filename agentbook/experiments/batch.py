@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import math
 import re
-from collections import Counter, deque
+import time
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, cast
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from pydantic import JsonValue
 
@@ -21,24 +22,30 @@ from agentbook.codec.changed_classes import classes_in
 from agentbook.durable.provenance import provenance_of
 from agentbook.errors import ConfigError, MissingExtra, OperationRejected
 from agentbook.ids import text_token
-from agentbook.runs.snapshots import Fork, RunSnapshot
+from agentbook.runs.snapshots import BATCH_LABEL, CODE_LABEL, Fork, RunSnapshot
 
 if TYPE_CHECKING:
     import pandas as pd
 
-NAME_LABEL = "batch"
-"""The label of a row's run that holds the batch's name."""
-
-CODE_LABEL = "batch-code"
-"""The label that holds the provenance with which a row started. `RunSnapshot.made_by` changes if it is resumed."""
-
 _ROW_DIGITS = 20
-_RECENT = 5
+
+
+class Score(NamedTuple):
+    """An evaluator's result for one case: an assertion, a number or a label. `value` is None if it has raised."""
+
+    name: str
+    value: bool | float | str | None
+    reason: str | None
 
 
 @dataclass(slots=True)
 class BatchRow:
-    """One run of a batch. The fields are the columns that `Book.map` documents; `status` is None until it is known."""
+    """One run of a batch. It has the columns that `Book.map` documents; `status` is None until it is known.
+
+    Attributes:
+        tools: The number of calls of each tool or step. It is read only in a notebook.
+        case: The name of an evaluation's case, whose expected output is `expected`.
+    """
 
     run: str
     input: object
@@ -50,6 +57,11 @@ class BatchRow:
     cost: float | None = None
     seconds: float | None = None
     changed: str | None = None
+    is_started: bool = False
+    tools: Mapping[str, int] = field(default_factory=dict[str, int])
+    case: str | None = None
+    expected: object = None
+    scores: Sequence[Score] = ()
 
 
 class Batch:
@@ -58,8 +70,8 @@ class Batch:
     Attributes:
         counts: The rows that have a result: ``earlier`` (completed before this call), or else by status.
         causes: The number of rows for each status and error, except completed ones, with one such run.
-        recent: The rows that this call completed last.
-        running: The number of rows in flight.
+        notes: What an evaluation reports about its cases as a whole.
+        is_over: Whether the call has returned or raised.
         executed: The number of rows that this call has started or resumed, and that have a result.
         judged: The number of rows that an evaluation has scored.
         fork: For an evaluation, the settings that make each row a fork of nothing. None if the rows are real.
@@ -80,15 +92,17 @@ class Batch:
         self.name, self.what, self.times, self.keep_old = name, what, times, keep_old
         self.limit, self.per_minute, self.append, self.fork = limit, per_minute, append, fork
         self.provenance = provenance_of(what, entries=True, **(parts or {}))
-        self.labels = {NAME_LABEL: name, CODE_LABEL: self.provenance.stored}
+        self.labels = {BATCH_LABEL: name, CODE_LABEL: self.provenance.stored}
         self._own = provenance_of(what)
         plain = re.fullmatch(r"[A-Za-z0-9_-]{1,40}", name)
         self._prefix = name if plain else f"{re.sub(r'[^A-Za-z0-9_-]', '-', name)[:31]}-{text_token(name)[:8]}"
         self.rows = list(self._rows(inputs))
         self.counts = Counter[str]()
         self.causes: dict[tuple[str, str], tuple[int, str]] = {}
-        self.recent = deque[BatchRow](maxlen=_RECENT)
-        self.running = self.executed = self.judged = 0
+        self.notes: list[str] = []
+        self.started = time.monotonic()
+        self.is_over = False
+        self.executed = self.judged = 0
         self.cost = 0.0
 
     def _rows(self, inputs: Iterable[object]) -> Iterable[BatchRow]:
@@ -146,8 +160,6 @@ class Batch:
             cause = row.status, (row.error or "").partition("\n")[0].replace(row.run, "…")
             number, example = self.causes.get(cause, (0, row.run))
             self.causes[cause] = number + 1, example
-        elif not earlier:
-            self.recent.append(row)
 
     def frame(self, index: pd.Index[Any]) -> pd.DataFrame:
         """Return the rows as a DataFrame. `index` has one label for each input."""

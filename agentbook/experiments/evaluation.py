@@ -18,15 +18,16 @@ from pydantic_core import to_jsonable_python
 from pydantic_evals import CaseLifecycle, Dataset
 from pydantic_evals.evaluators import Evaluator, EvaluatorContext, EvaluatorOutput, EvaluatorSpec
 from pydantic_evals.otel import SpanTreeRecordingError
-from pydantic_evals.reporting import EvaluationReport
+from pydantic_evals.reporting import EvaluationReport, ReportCase, ReportCaseFailure
 
 from agentbook import codec
 from agentbook.durable.provenance import provenance_of
 from agentbook.durable.step_functions import in_thread
 from agentbook.errors import AgentbookError, ConfigError, ValueNotJournalable
-from agentbook.experiments.batch import Batch, BatchRow
+from agentbook.experiments.batch import Batch, BatchRow, Score
 from agentbook.ids import text_token
 from agentbook.journal.error_locations import warn
+from agentbook.runs.snapshots import JUDGE_TITLE
 
 Once = Callable[..., Awaitable[Any]]
 """`Book.once`."""
@@ -40,13 +41,33 @@ class CaseNotCompleted(AgentbookError):
     """The run of a case has no output. pydantic-evals reports the case as a failure, with this message."""
 
 
+class Report(EvaluationReport[Any, Any, Any]):
+    """The report of pydantic-evals, which a notebook displays as the evaluation's card."""
+
+    display: Callable[[], object] | None = None
+
+    def _ipython_display_(self) -> None:
+        (self.display or self.print)()
+
+    def __getstate__(self) -> dict[str, object]:
+        return {**vars(self), "display": None}  # it refers to the book, which cannot be copied
+
+
+def name_rows(batch: Batch, dataset: Dataset[Any, Any, Any]) -> None:
+    """Give each row the name and the expected output of its case."""
+    for number, row in enumerate(batch.rows):
+        case = dataset.cases[number // batch.times]
+        row.case = case.name
+        row.expected = case.expected_output
+
+
 def inputs_of(dataset: Dataset[Any, Any, Any]) -> list[object]:
     if not isinstance(dataset, Dataset):  # pyright: ignore[reportUnnecessaryIsInstance] - user code
         raise ConfigError(f"Invalid dataset {dataset!r:.80}: expected a pydantic_evals.Dataset.")
     return [case.inputs for case in dataset.cases]
 
 
-async def report_on(batch: Batch, dataset: Dataset[Any, Any, Any], once: Once) -> EvaluationReport[Any, Any, Any]:
+async def report_on(batch: Batch, dataset: Dataset[Any, Any, Any], once: Once) -> Report:
     """Judge a batch whose inputs are those of the dataset's cases, in order."""
     journaled = partial(_JournaledEvaluator, once=once)
     judged = copy(dataset)
@@ -69,7 +90,9 @@ async def report_on(batch: Batch, dataset: Dataset[Any, Any, Any], once: Once) -
             spans = SpanTreeRecordingError(_NO_SPANS)
             return replace(ctx, duration=row.seconds or 0, metrics=metrics, attributes=attributes, _span_tree=spans)
 
-        async def teardown(self, result: object) -> None:
+        async def teardown(self, result: ReportCase | ReportCaseFailure | None) -> None:
+            if result is not None:
+                _row.get().scores = _scores_of(result)
             batch.judged += 1
 
     report = await judged.evaluate(
@@ -82,7 +105,18 @@ async def report_on(batch: Batch, dataset: Dataset[Any, Any, Any], once: Once) -
             f"An evaluator failed on {len(unjudged)} of {len(report.cases)} cases, and the averages leave out those "
             f"judgements. The first was {first.name}: {first.error_message:.200}"
         )
-    return report
+    batch.notes += [f"{failure.name} raised {failure.error_message}" for failure in report.report_evaluator_failures]
+    batch.notes += [f"{analysis.title}: see report.print()" for analysis in report.analyses]
+    return Report(**vars(report))
+
+
+def _scores_of(case: ReportCase | ReportCaseFailure) -> list[Score]:
+    if isinstance(case, ReportCaseFailure):
+        # A row that has not completed has its own error.
+        return [Score("judging", None, case.error_message)] if _row.get().status == "completed" else []
+    results = {**case.assertions, **case.scores, **case.labels}
+    scores = [Score(name, result.value, result.reason) for name, result in results.items()]
+    return scores + [Score(failure.name, None, failure.error_message) for failure in case.evaluator_failures]
 
 
 async def _output(_: object) -> object:
@@ -119,7 +153,7 @@ class _JournaledEvaluator(Evaluator[Any, Any, Any]):
             judgement = await in_thread(self.evaluator.evaluate, [ctx], {})
             return await judgement if inspect.isawaitable(judgement) else judgement
 
-        key = f"{self.get_default_evaluation_name()} of {ctx.attributes['run']} ({digest})"
+        key = f"{JUDGE_TITLE}{self.get_default_evaluation_name()} of {ctx.attributes['run']} ({digest})"
         return await self.once(key, judge, replay="safe")
 
     @cached_property

@@ -68,6 +68,7 @@ class Watched(BaseModel):
     run: str | None = None
     tabs: str = ""
     pending: bool = False
+    batch: str = ""
     text: str = ""
     by: str = ""
     descending: bool = False
@@ -149,7 +150,9 @@ class Pages:
         return replies[0] if replies else chat_display.done(message.id)
 
     async def _show_dashboard(self, watched: Watched, send: Send) -> None:
-        query = RunQuery(watched.text, watched.by, watched.descending, watched.pending, empty="no runs yet")
+        query = RunQuery(
+            watched.text, watched.by, watched.descending, watched.pending, watched.batch, empty="no runs yet"
+        )
         with self._dashboards.use() as runs, closing(DashboardPresenter(send, runs, query, watched.more)) as dashboard:
             await dashboard.answer({"type": "snapshot"})
             await asyncio.Event().wait()

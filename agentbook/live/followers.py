@@ -42,7 +42,7 @@ from agentbook.views.chat import Drafts, Transcript, chat_of
 from agentbook.views.chat_display import Chat
 from agentbook.views.chat_types import Ask, Draft, InputStatus
 from agentbook.views.costs import tokens
-from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
+from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, is_judge, line_of
 from agentbook.views.messages import Message as ViewMessage
 from agentbook.views.messages import to_json
 from agentbook.views.run_facts import RunFacts
@@ -577,7 +577,9 @@ class LiveRuns:
     def now(self, limit: int, query: RunQuery) -> Dashboard:
         shown = dashboard(list(self._lines.values()), limit, query, trouble=self._trouble)
         # To be sorted by their tokens, all must be counted.
-        wanted = dict.fromkeys(self._lines if query.by == "tokens" else (line.run for line in shown.lines))
+        wanted = dict.fromkeys(
+            self._lines if query.by == "tokens" else (line.run for line in shown.lines if not line.size)
+        )
         if not wanted.keys() <= self._shown.keys():
             self._shown.update(wanted)
             self._changed.set()
@@ -587,11 +589,6 @@ class LiveRuns:
         """Reload a run's pending requests, because a user has settled one."""
         self._asks_read.discard(run)
         self._changed.set()
-
-    async def knows(self, run: str) -> bool:
-        self._follow()
-        await self._ready.wait()
-        return run in self._lines
 
     def listen(self, key: int, changed: Callable[[], None]) -> None:
         """Register `changed` to be called, at a limited rate, whenever a run may have changed."""
@@ -660,14 +657,14 @@ class LiveRuns:
             siblings = self._children.setdefault(root_of(run), [])
             if run not in self._stored:
                 siblings.append(run)
-        elif snapshot.status == "purged":
+        elif snapshot.status == "purged" or is_judge(snapshot.title):
             self._lines.pop(run, None)
             self._runs.pop(run, None)
         else:
             asks = self._lines[run].asks if run in self._lines else ()
             self._runs[run], self._lines[run] = snapshot, line_of(snapshot, self._total(run))
             if asks and self._may_ask(run):  # keep them until they are reloaded: a user may be typing an answer
-                self._update(run, asks=asks, person=True)
+                self._update(run, asks=asks)
             self._asks_read.discard(run)
             self._answers_read.discard(run)
         self._stored[run] = stored.seq
@@ -679,7 +676,7 @@ class LiveRuns:
 
     def _may_ask(self, run: str) -> bool:
         snapshot = self._runs[run]
-        return not snapshot.ended and (snapshot.driver == "cell" or (self._lines[run].person and run in self._shown))
+        return not snapshot.ended and (snapshot.driver == "cell" or (run in self._shown and line_of(snapshot).person))
 
     async def _poll_asks(self) -> None:
         """Poll for pending requests: a question asked in a cell, or one resolved halt of many, changes no snapshot."""
@@ -703,7 +700,7 @@ class LiveRuns:
                 log.debug("run %s: could not read its pending requests, will retry: %s", run, error)
                 continue
             if self._runs.get(run) is snapshot:
-                self._update(run, asks=asks, person=bool(asks) or line_of(snapshot).person)
+                self._update(run, asks=asks)
         self._asks_took += time.monotonic() - started
 
     async def _read_answers(self) -> None:

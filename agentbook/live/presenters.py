@@ -145,13 +145,20 @@ class DashboardPresenter:
             self._sent = await self._live.dashboard(self._limit, self._query)
             self._live.listen(id(self), self._refresh)
             self._send(dashboard.snapshot(self._sent, str(message.get("id"))))
-        elif message.get("type") == "more":
-            self._more += 1
-            self._refresh()
-        elif message.get("type") == "find":
-            text, by = str(message.get("text", "")), str(message.get("by", ""))
-            self._query = replace(self._query, text=text, by=by, descending=bool(message.get("descending")))
-            self._refresh()
+            return
+        match message:
+            case {"type": "more"}:
+                self._more += 1
+            case {"type": "find", "text": str(text)}:
+                self._query = replace(self._query, text=text)
+            case {"type": "find", "by": str(by)}:
+                self._query = replace(self._query, by=by, descending=bool(message.get("descending")))
+            case {"type": "batch", "name": str(name)}:
+                self._query = replace(self._query, batch=name)
+                self._more = 0
+            case _:
+                return
+        self._refresh()
 
     def close(self) -> None:
         self._live.forget(id(self))

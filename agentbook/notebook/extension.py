@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from agentbook.book import book, run
 from agentbook.book.export import live_views
 from agentbook.errors import StepMismatch
+from agentbook.notebook.batch_widget import BatchWidget
 from agentbook.notebook.completion import register_completer, unregister_completer
 from agentbook.notebook.loaded_run import LoadedRunWidget
 from agentbook.notebook.magic_lines import await_magics, keep_question_marks
@@ -33,6 +34,7 @@ def load(shell: InteractiveShell) -> None:
     shell.events.register("post_run_cell", _after_cell)
     live_views.update(run=lambda handle: RunCard(handle).show(), book=show_book)
     live_views["loaded"] = lambda loaded: LoadedRunWidget(loaded).show()
+    live_views["batch"] = lambda owner, batch: BatchWidget(owner, batch).show()
     capture(shell)
 
 

@@ -30,12 +30,12 @@ from agentbook.live.chat_actions import act, act_on_book, sample
 from agentbook.live.followers import LiveRuns, report
 from agentbook.live.fork_actions import compare_tries, edit_or_fork
 from agentbook.live.presenters import (
-    LINES,
     CardPresenter,
     DashboardPresenter,
     RunViews,
     read_now,
 )
+from agentbook.runs import storage
 from agentbook.views import chat_display, graph, messages
 from agentbook.views.card import Found, Frame, TabName, for_execution
 from agentbook.views.cell_changes import CellFacts
@@ -345,20 +345,35 @@ def _views_of(run: Run) -> RunViews:
     return known[run.id]
 
 
-class DashboardWidget(LiveWidget):
+class RunTableWidget(LiveWidget):
+    """A widget with a table of runs (`run_table.js`), whose rows open to their cards."""
+
+    def __init__(self, book: Book, name: str, style: Sequence[str], beside: Sequence[str]) -> None:
+        super().__init__(book, name, style, beside)
+        self._book = book
+        self._opened: dict[str, CardWidget] = {}
+
+    async def _open(self, message: Mapping[str, object]) -> None:
+        run = str(message.get("run"))
+        if await storage.load(self._book.connection, run) is None:
+            raise RunNotFound(f"Run {run!r} not found in this book.")
+        if run not in self._opened:
+            self._opened[run] = CardWidget(RunCard(Run(self._book, run)))
+        self.send({"type": "opened", "id": message.get("id"), "model": self._opened[run].model_id})
+
+
+class DashboardWidget(RunTableWidget):
     """The live dashboard of a book. With `pending`, it lists only the runs that need a decision."""
 
     def __init__(self, book: Book, *, pending: bool = False) -> None:
-        super().__init__(book, "dashboard", ["chat"], beside=["chat.css"])
-        self._book = book
+        super().__init__(book, "dashboard", ["chat"], beside=["chat.css", "run_table.css"])
         self._live = _live.setdefault(book, LiveRuns(book))
         self._presenter = DashboardPresenter(self.send, self._live, RunQuery(pending=pending))
-        self._opened: dict[str, str] = {}  # run id -> model id of its timeline
 
     async def _answer(self, message: dict[str, object]) -> None:
         request = str(message.get("id"))
         if message.get("type") == "open":
-            self.send({"type": "opened", "id": request, "model": await self._open(str(message.get("run")))})
+            await self._open(message)
         elif reply := await act_on_book(self._book, message):
             self.send(reply)
         elif await act(run := Run(self._book, str(message.get("run"))), message):
@@ -367,16 +382,9 @@ class DashboardWidget(LiveWidget):
         else:
             await self._presenter.answer(message)
 
-    async def _open(self, run: str) -> str:
-        if run not in self._opened:
-            if not await self._live.knows(run):
-                raise RunNotFound(f"Run {run!r} not found in this book.")
-            self._opened[run] = CardWidget(RunCard(Run(self._book, run))).model_id
-        return self._opened[run]
-
 
 def show_book(book: Book) -> None:
-    DashboardWidget(book).display(book.runs(limit=LINES)._repr_mimebundle_())
+    DashboardWidget(book).display(book._repr_mimebundle_())
 
 
 class LivePending(WaitingList):

@@ -32,6 +32,15 @@ TERMINAL: frozenset[str] = frozenset({"completed", "failed", "cancelled", "abort
 CELL_TYPE = "cell"
 """The run type of runs that a notebook cell executes itself. No worker serves this type."""
 
+BATCH_LABEL = "batch"
+"""The label of a row's run that holds the batch's name."""
+
+CODE_LABEL = "batch-code"
+"""The label that holds the provenance with which a row started. `RunSnapshot.made_by` changes if it is resumed."""
+
+JUDGE_TITLE = "agentbook judge: "
+"""Prefix of the title of a run that holds one judgement of an evaluation."""
+
 OTHER_CODE = "it was started with another definition of"
 """Prefix of the halt reason when no running process has the code that the run was started with."""
 

@@ -6,29 +6,29 @@ It contains no ages, which would go stale in a saved notebook. The widget comput
 |---|---|
 | ``{type: "snapshot", id}`` when a view opens | ``{type: "snapshot", id, dashboard}`` |
 | ``{type: "more", id}`` to see more runs | none; an update follows |
-| ``{type: "open", id, run}`` when a run is selected | ``{type: "opened", id, model}``: its timeline's model |
-| ``{type: "find", id, text, by, descending}`` to filter and sort | none; an update follows |
+| ``{type: "open", id, run}`` when a run is selected | ``{type: "opened", id, model}``: its card's model |
+| ``{type: "find", id}`` with ``text``, or ``by`` and ``descending`` | none; an update follows |
+| ``{type: "batch", id, name}`` to list a batch's runs, or all again | none; an update follows |
 | ``{type: "resume_all", id, runs?}``, with any of `ResumeFilters` | ``{type: "done", id, report}`` |
 | ``{type: "cancel_all", id, runs}`` for a group of equal halts | ``{type: "done", id, report}`` |
 | a command of the chat (`chat_display.py`), with ``run`` | ``{type: "done", id}`` |
 | any request that fails | ``{type: "error", id, message}`` |
 
-Every view also receives updates, which are idempotent: in
-``{type: "runs", lines, order, more, headline, alarm, halts}``, `lines` replace or add runs, and `order` lists the
-runs to show.
+Every view also receives updates, which are idempotent: ``{type: "runs", …}`` has the fields of a `dashboard`, with only
+the `lines` that have changed.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import compress
 
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
-from agentbook.runs.snapshots import TERMINAL, RunSnapshot
+from agentbook.runs.snapshots import BATCH_LABEL, CODE_LABEL, JUDGE_TITLE, TERMINAL, RunSnapshot
 from agentbook.views import tables, words
 from agentbook.views.chat_types import Ask
 from agentbook.views.messages import Message
@@ -46,23 +46,26 @@ SIGNS: dict[str, str] = {
 """A symbol for each status, so that none is conveyed by colour alone."""
 
 _COLUMNS = ("RUN", "AGENT", "STATUS", "STARTED", "TURNS", "TOKENS", "DETAILS")
-_SORTED_BY = ("name", "agent", "word", "asked", "created", "turns", "tokens")
+_SORTED_BY = ("name", "agent", "word", "created", "turns", "tokens")
 _LONGEST = 160
+_SURFACED = 3
+"""How many of a batch's runs that need the user get a row of their own. The next ones follow as these are settled."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunLine:
-    """The dashboard's row for one run.
+    """The dashboard's row for one run, or for a whole batch.
 
     Attributes:
         created: when the run was started (RFC 3339).
         tokens: the tokens used so far, including by sub-agents; None if there are none, or they are not counted yet.
         detail: what the run waits for, why it halted or failed, or what to check; possibly empty.
-        person: whether the run waits for the user's answer, approval or resolution.
         status_text: the label of the status, if the reason for a wait is known.
         asked: a summary of the input.
         answer: a summary of the latest answer; empty until it has been loaded.
         asks: the pending requests; empty until they have been loaded.
+        batch: the name of the batch that the run belongs to.
+        size: the number of runs, if the row stands for a batch.
     """
 
     run: str
@@ -70,19 +73,24 @@ class RunLine:
     status: str
     created: str
     turns: int
-    ended: str | None = None
     title: str | None = None
     tokens: int | None = None
     detail: str = ""
-    person: bool = False
     status_text: str = ""
     asked: str = ""
     answer: str = ""
     asks: tuple[Ask, ...] = ()
+    batch: str = ""
+    size: int = 0
+
+    @property
+    def person(self) -> bool:
+        """Whether the run waits for the user's answer, approval or resolution."""
+        return bool(self.asks) or self.status == "halted" or self.status_text == words.NEEDS_ANSWER
 
     @property
     def name(self) -> str:
-        return self.title or self.run
+        return self.title or (self.batch and self.asked) or self.run
 
     @property
     def word(self) -> str:
@@ -96,12 +104,14 @@ class RunLine:
 
     @property
     def tone(self) -> Tone:
+        if self.size and self.status == "completed":
+            return "quiet"  # not green: its cases may have failed their assertions
         unsure = self.status == "completed" and self.detail
-        return "you" if self.person or unsure else words.TONES.get(self.word, "quiet")
+        return "you" if self.person or unsure else words.TONES.get(self.word) or words.TONES.get(self.status, "quiet")
 
     def to_json(self) -> Message:
         fields = {name: value for name, value in to_jsonable_python(self).items() if value is not None}
-        return {"status_label": self.status_label, "tone": self.tone, **fields}
+        return {"name": self.name, "status_label": self.status_label, "tone": self.tone, **fields}
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +122,7 @@ class RunQuery:
         text: words that must all occur in a run's name, agent, status, question or cause.
         by: the attribute of `RunLine` to sort by; empty for newest first.
         pending: whether to show only the runs that wait for the user.
+        batch: the batch whose runs to list. Without one, each batch is one row.
         empty: the headline of a book without runs.
     """
 
@@ -119,12 +130,18 @@ class RunQuery:
     by: str = ""
     descending: bool = False
     pending: bool = False
+    batch: str = ""
     empty: str = NO_RUNS
 
     def finds(self, line: RunLine) -> bool:
+        if self.pending and not line.person:
+            return False
+        if not self.text:
+            return True
         asks = (ask.title for ask in line.asks)
-        haystack = " ".join((line.run, line.name, line.agent, line.word, line.asked, line.detail, *asks)).casefold()
-        return (line.person or not self.pending) and all(word in haystack for word in self.text.casefold().split())
+        texts = line.run, line.name, line.batch, line.agent, line.word, line.asked, line.detail, *asks
+        haystack = " ".join(texts).casefold()
+        return all(word in haystack for word in self.text.casefold().split())
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,16 +170,21 @@ class Dashboard:
     counts: dict[str, int] = field(default_factory=dict[str, int])
     people: int = 0
     trouble: str = ""
-    pending: bool = False
-    empty: str = NO_RUNS
+    query: RunQuery = field(default_factory=RunQuery)
     halts: tuple[HaltGroup, ...] = ()
 
     @property
+    def title(self) -> str:
+        if self.query.batch:
+            return visible(self.query.batch)
+        return "Pending" if self.query.pending else "Runs"
+
+    @property
     def headline(self) -> str:
-        if self.pending:
+        if self.query.pending:
             return "" if self.people else NOTHING_PENDING
         parts = [f"{count:,} {words.status(status)}" for status in SIGNS if (count := self.counts.get(status))]
-        return " · ".join(parts) if parts else self.empty
+        return " · ".join(parts) if parts else self.query.empty
 
     @property
     def alarm(self) -> str:
@@ -170,11 +192,20 @@ class Dashboard:
             return self.trouble
         return f"{self.people:,} {'needs' if self.people == 1 else 'need'} you" if self.people else ""
 
-    def to_json(self) -> dict[str, JsonValue]:
+    def to_json(self, known: Sequence[RunLine] = ()) -> dict[str, JsonValue]:
+        """Return the dashboard for a view that already has the lines `known`."""
+        before = {line.run: line for line in known}
         return {
-            "lines": [line.to_json() for line in self.lines], "more": self.more, "headline": self.headline,
-            "alarm": self.alarm, "pending": self.pending, "halts": to_jsonable_python(self.halts),
-        }  # fmt: skip
+            "lines": [line.to_json() for line in self.lines if before.get(line.run) != line],
+            "order": [*order(self)],
+            "more": self.more,
+            "title": self.title,
+            "headline": self.headline,
+            "alarm": self.alarm,
+            "pending": self.query.pending,
+            "batch": self.query.batch,
+            "halts": to_jsonable_python(self.halts),
+        }
 
     def __str__(self) -> str:
         table = tables.text(*self._table()) if self.lines else ""
@@ -214,14 +245,22 @@ def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
         created=run.created,
         # Include the turn in progress, as the card does.
         turns=step.turns + (asks or run.status in ("running", "halted")),
-        ended=final.at if final is not None and run.ended else None,
         title=visible(run.shown_title, 80) if run.shown_title != run.run else None,
         tokens=tokens,
         detail=sentence(detail, _LONGEST) if detail else "",
-        person=not run.ended and (run.status == "halted" or asks),
         status_text=status_text,
         asked=in_one_line(run.input),
+        batch=batch_of(run.labels),
     )
+
+
+def batch_of(labels: Mapping[str, str]) -> str:
+    """Return the name of a run's batch, or an empty string. A user's own label ``batch`` does not make one."""
+    return labels.get(BATCH_LABEL, "") if CODE_LABEL in labels else ""
+
+
+def is_judge(title: str | None) -> bool:
+    return title is not None and title.startswith(JUDGE_TITLE)
 
 
 def in_one_line(value: JsonValue) -> str:
@@ -234,20 +273,76 @@ def in_one_line(value: JsonValue) -> str:
 def dashboard(runs: Sequence[RunLine], limit: int, query: RunQuery | None = None, *, trouble: str = "") -> Dashboard:
     """Select up to `limit` runs: first those that wait for the user, then unfinished ones, then the newest."""
     query = query or RunQuery()
-    found = sorted(filter(query.finds, runs), key=lambda line: line.created, reverse=True)
+    if query.batch:
+        runs = [line for line in runs if line.batch == query.batch]
+    found = sorted(filter(query.finds, runs), key=lambda line: line.created)
     # Oldest first, so that a new question does not move another one's button from under the pointer.
-    pending, others = [line for line in reversed(found) if line.person], [line for line in found if not line.person]
+    pending = [line for line in found if line.person]
+    others = [line for line in found if not line.person]
     halts = _equal_halts(pending)
     grouped = {run for group in halts for run in group.runs}
     pending.sort(key=lambda line: line.run in grouped)  # a large group must not crowd out a question
+    if not query.batch and not query.pending:
+        pending = _surfaced(pending)
+        others = [line for line in others if not line.batch] + _batch_lines(found)
+    lines = (*pending[:limit], *_first(others, max(limit - len(pending), 0), query))
+    more = len(pending) + len(others) - len(lines)
+    counts = Counter(line.status for line in runs)
+    people = sum(line.person for line in runs)
+    return Dashboard(lines, more, dict(counts), people, trouble, query, halts)
+
+
+def _first(lines: Sequence[RunLine], limit: int, query: RunQuery) -> list[RunLine]:
+    newest = sorted(lines, key=lambda line: line.created, reverse=True)
     if query.by in _SORTED_BY:
-        others.sort(key=lambda line: _sort_key(getattr(line, query.by)), reverse=query.descending)
-    else:
-        kept = sorted(others, key=lambda line: line.status in TERMINAL)[: max(limit - len(pending), 0)]
-        others = sorted(kept, key=lambda line: line.created, reverse=True)
-    counts, people = Counter(line.status for line in runs), sum(line.person for line in runs)
-    lines, more = (*pending, *others)[:limit], max(len(found) - limit, 0)
-    return Dashboard(lines, more, dict(counts), people, trouble, query.pending, query.empty, halts)
+        return sorted(newest, key=lambda line: _sort_key(getattr(line, query.by)), reverse=query.descending)[:limit]
+    if query.batch:
+        return sorted(lines, key=_urgency)[:limit]
+    kept = sorted(newest, key=lambda line: line.status in TERMINAL)[:limit]
+    return sorted(kept, key=lambda line: line.created, reverse=True)
+
+
+def _urgency(line: RunLine) -> tuple[bool, ...]:
+    """Sort the runs that need the user first, then unfinished ones, then failures, then those with a warning."""
+    return not line.person, line.status in TERMINAL, line.status == "completed", not line.detail
+
+
+def _surfaced(pending: Sequence[RunLine]) -> list[RunLine]:
+    seen = Counter[str]()
+    surfaced: list[RunLine] = []
+    for line in pending:
+        seen[line.batch] += 1
+        if not line.batch or seen[line.batch] <= _SURFACED:
+            surfaced.append(line)
+    return surfaced
+
+
+def _batch_lines(lines: Sequence[RunLine]) -> list[RunLine]:
+    batches: dict[str, list[RunLine]] = {}
+    for line in lines:
+        if line.batch:
+            batches.setdefault(line.batch, []).append(line)
+    return [_batch_line(name, members) for name, members in batches.items()]
+
+
+def _batch_line(name: str, members: Sequence[RunLine]) -> RunLine:
+    """Return the row of a batch, with the status of its most urgent run. The oldest of `members` comes first."""
+    urgent = min(members, key=_urgency)
+    counts = Counter(line.word for line in members)
+    # One failed or cancelled row does not make a failed or cancelled batch.
+    is_mixed = urgent.status in TERMINAL and len(counts) > 1
+    return RunLine(
+        run=f"batch {name}",  # no run's id has a space
+        agent=urgent.agent,
+        status=urgent.status,
+        created=members[0].created,
+        turns=sum(line.turns for line in members),
+        title=f"{visible(name)} · {plural(len(members), 'run')}",
+        detail=words.joined(*(f"{word}: {count:,}" for word, count in counts.most_common())),
+        status_text=f"{counts[urgent.word]:,} {urgent.word}" if is_mixed else urgent.word,
+        batch=name,
+        size=len(members),
+    )
 
 
 def _equal_halts(lines: Sequence[RunLine]) -> tuple[HaltGroup, ...]:
@@ -268,7 +363,7 @@ def _sort_key(value: str | int | None) -> str | int:
 
 
 def _cells(line: RunLine) -> tuple[str, ...]:
-    name = f"{line.title} ({line.run})" if line.title else line.run
+    name = f"{line.title} ({line.run})" if line.title and not line.size else line.name
     tokens = "" if line.tokens is None else f"{line.tokens:,}"
     return name, line.agent, line.status_label, instant(line.created), str(line.turns), tokens, line.detail
 
@@ -279,11 +374,4 @@ def snapshot(shown: Dashboard, request: str) -> Message:
 
 def change(old: Dashboard, new: Dashboard) -> Message | None:
     """Return the update message that turns `old` into `new`; None if they are equal."""
-    if old == new:
-        return None
-    before = {line.run: line for line in old.lines}
-    lines = [line.to_json() for line in new.lines if before.get(line.run) != line]
-    return {
-        "type": "runs", "lines": [*lines], "order": [*order(new)], "more": new.more, "headline": new.headline,
-        "alarm": new.alarm, "halts": to_jsonable_python(new.halts),
-    }  # fmt: skip
+    return None if old == new else {"type": "runs", **new.to_json(old.lines)}

@@ -22,12 +22,11 @@ from weakref import WeakValueDictionary
 from agentbook.authoring import BaseAgent, Handler, Runnable
 from agentbook.authoring.agents import WrappedAgent
 from agentbook.durable.provenance import provenance_of
-from agentbook.experiments.batch import CODE_LABEL
 from agentbook.jetstream.connection import Connection
 from agentbook.notices import notify
 from agentbook.runs import storage
 from agentbook.runs.liveness import SILENCE
-from agentbook.runs.snapshots import Origin, RunSnapshot, WhatKind
+from agentbook.runs.snapshots import CODE_LABEL, Origin, RunSnapshot, WhatKind
 from agentbook.wrappers import wrap_foreign
 
 log = logging.getLogger(__name__)

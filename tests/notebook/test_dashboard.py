@@ -97,13 +97,12 @@ def more(kernel, comm):
     return next((each["more"] for each in reversed(kernel.told(comm)) if each["type"] == "runs"), 0)
 
 
-def test_a_run_that_is_chosen_opens_its_timeline_once(kernel, shown):
+def test_a_run_that_is_chosen_opens_its_card_once(kernel, shown):
     kernel.open_gate("opened")
     kernel.execute("%%turn holder --run opened --wait\nopened")
     ask(kernel, shown.dashboard, type="snapshot")
     answer = ask(kernel, shown.dashboard, type="open", run="opened")
-    assert answer["type"] == "opened"
-    timeline = ask(kernel, answer["model"], type="snapshot")["timeline"]
-    assert timeline["head"]["run"] == "opened"
+    card, *_ = kernel.until(lambda: [each for each in kernel.told(answer["model"]) if each["type"] == "snapshot"])
+    assert card["chat"]["head"]["run"] == "opened"
     assert ask(kernel, shown.dashboard, type="open", run="opened")["model"] == answer["model"]
     assert "'nothing' not found" in ask(kernel, shown.dashboard, type="open", run="nothing")["message"]

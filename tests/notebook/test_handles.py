@@ -222,4 +222,4 @@ def test_an_interrupted_batch_shows_its_progress_and_continues_in_the_next_cell(
     kernel.open_gate("second")
     kernel.open_gate("third")
     assert kernel.value(f"list({code}['output'])") == "['done', 'done', 'done']"
-    kernel.until(lambda: any(card["text/plain"].startswith("gates · 3 of 3") for card in cards()))
+    kernel.until(lambda: any(card["text/plain"].startswith("gates · 3 rows") for card in cards()))

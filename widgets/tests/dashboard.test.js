@@ -20,15 +20,16 @@ afterEach(() => {
 
 const settled = () => new Promise((resolve) => setTimeout(resolve, 0));
 const line = (run, more = {}) => ({
-  run, agent: "billing", status: "running", status_label: "● running", created: new Date().toISOString(), turns: 1, detail: "", person: false, asks: [], ...more,
+  run, name: run, agent: "billing", status: "running", status_label: "● running", created: new Date().toISOString(),
+  turns: 1, detail: "", asked: "", asks: [], ...more,
 });
-const runs = (lines, more = {}) => ({ type: "runs", lines, order: lines.map((one) => one.run), more: 0, headline: "1 running", alarm: "", ...more });
+const runs = (lines, more = {}) => ({ type: "runs", lines, order: lines.map((one) => one.run), more: 0, halts: [], headline: "1 running", alarm: "", ...more });
 
 async function open(lines, more = {}, model = new Model()) {
   const el = document.createElement("div");
   document.body.append(el);
   close = dashboard.render({ model, el });
-  const { type, order, ...rest } = runs(lines, more);
+  const { type, ...rest } = runs(lines, more);
   model.tell({ type: "snapshot", id: model.last("snapshot").id, dashboard: rest });
   await drawn();
   return { model, el };
@@ -39,7 +40,7 @@ const shown = (el) => [...el.querySelectorAll(".ab-run")].map((button) => button
 test("a view asks for a snapshot and shows a line for each run", async () => {
   const { el } = await open([line("a", { turns: 1200, tokens: 34567, detail: "until noon" }), line("b")]);
   assert.deepEqual(shown(el), ["a", "b"]);
-  assert.match(el.querySelector(".ab-line").textContent, /billing● runninguntil noonnow1,20034,567/);
+  assert.match(el.querySelector(".ab-line").textContent, /billing● running until noonnow1,20034,567/);
 });
 
 test("a change makes that line anew and no other, and keeps the focus", async () => {
@@ -50,8 +51,8 @@ test("a change makes that line anew and no other, and keeps the focus", async ()
   await drawn();
   assert.equal(el.querySelectorAll(".ab-line")[0], first);
   assert.match(el.querySelectorAll(".ab-line")[1].textContent, /✓ completed/);
-  assert.equal(document.activeElement.dataset.run, "b");
-  assert.match(el.querySelector("[role=status]").textContent, /1 completed/);
+  assert.equal(document.activeElement.title, "b");
+  assert.match(el.querySelector(".ab-top").textContent, /1 completed/);
 });
 
 test("new runs come first and old ones go", async () => {
@@ -59,15 +60,15 @@ test("new runs come first and old ones go", async () => {
   model.tell(runs([line("c")], { order: ["c", "a"], more: 1 }));
   await drawn();
   assert.deepEqual(shown(el), ["c", "a"]);
-  const more = el.querySelector(".ab-more-runs");
-  assert.equal(more.textContent, "Show more (1 run hidden)");
+  const more = el.querySelector(".ab-bar button");
+  assert.equal(more.textContent, "Show more (1 row hidden)");
   more.click();
   assert.ok(model.last("more"));
 });
 
-test("choosing a run opens its timeline below its line and again shuts it", async () => {
+test("choosing a run opens its card below its line and again shuts it", async () => {
   const { model, el } = await open([line("a"), line("b")]);
-  el.querySelector('[data-run="a"]').click();
+  el.querySelector('[title="a"]').click();
   const request = model.last("open");
   assert.equal(request.run, "a");
   assert.match(el.querySelector(".ab-below:not([hidden])").textContent, /Loading/);
@@ -75,18 +76,18 @@ test("choosing a run opens its timeline below its line and again shuts it", asyn
   await settled();
   const below = el.querySelector('.ab-line').nextSibling;
   assert.equal(below.textContent, "timeline of m1");
-  assert.equal(el.querySelector('[data-run="a"]').getAttribute("aria-expanded"), "true");
+  assert.equal(el.querySelector('[title="a"]').getAttribute("aria-expanded"), "true");
   // It stays while its line changes.
   model.tell(runs([line("a", { turns: 2 })], { order: ["a", "b"] }));
   await drawn();
   assert.equal(el.querySelector(".ab-line").nextSibling.textContent, "timeline of m1");
-  assert.equal(el.querySelector('[data-run="a"]').getAttribute("aria-expanded"), "true");
-  el.querySelector('[data-run="a"]').click();
+  assert.equal(el.querySelector('[title="a"]').getAttribute("aria-expanded"), "true");
+  el.querySelector('[title="a"]').click();
   assert.equal(model.removed, 1);
-  assert.equal(below.hidden, true);
+  assert.equal(below.isConnected, false);
 });
 
-test("a timeline that comes after its run was shut is not shown", async () => {
+test("a card that comes after its run was shut is not shown", async () => {
   const { model, el } = await open([line("a")]);
   el.querySelector(".ab-run").click();
   const { id } = model.last("open");
@@ -96,14 +97,14 @@ test("a timeline that comes after its run was shut is not shown", async () => {
   assert.equal(el.querySelectorAll(".ab-below:not([hidden])").length, 0);
 });
 
-test("where no timeline can be shown the line says which magic shows it", async () => {
+test("where no card can be shown the line says which magic shows it", async () => {
   const model = new Model();
   model.widget_manager = undefined;
   const { el } = await open([line("a")], {}, model);
   el.querySelector(".ab-run").click();
   model.tell({ type: "opened", id: model.last("open").id, model: "m1" });
   await settled();
-  assert.match(el.querySelector(".ab-below").textContent, /Run %timeline a in a cell/);
+  assert.match(el.querySelector(".ab-below").textContent, /Run %chat a in a cell/);
 });
 
 test("an error is said where it belongs", async () => {
@@ -112,7 +113,7 @@ test("an error is said where it belongs", async () => {
   model.tell({ type: "error", id: model.last("open").id, message: "there is no run" });
   assert.match(el.querySelector(".ab-below").textContent, /there is no run/);
   model.tell({ type: "error", id: model.last("snapshot").id, message: "no book" });
-  assert.match(el.querySelector(".ab-head").textContent, /no book/);
+  assert.match(el.querySelector(".ab-top").textContent, /no book/);
 });
 
 test("what people and models chose reaches the page as text only", async () => {
@@ -128,7 +129,7 @@ test("arrows walk the runs and no key reaches the notebook", async () => {
   el.addEventListener("keydown", () => (reached += 1));
   el.querySelector(".ab-run").focus();
   press(document.activeElement, "ArrowDown");
-  assert.equal(document.activeElement.dataset.run, "b");
+  assert.equal(document.activeElement.title, "b");
   for (const key of ["d", "d", "a", "Escape", "Enter"]) press(document.activeElement, key);
   assert.equal(reached, 0);
 });

@@ -342,7 +342,7 @@ def test_a_killed_script_continues_and_shows_a_bar_on_a_terminal(settings):
     os.close(screen)
     os.close(terminal)
     assert "[bold]billing" in shown
-    assert "10 of 10 · 5 from before · 3 new · 2 halted" in shown
+    assert "10 rows · 5 from before · 8 finished · 2 halted" in shown
     assert "2 halted: ValueError" in shown, "one line for each cause"
 
 

@@ -32,7 +32,7 @@ def test_the_newest_run_comes_first():
 
 
 def test_pending_and_unfinished_runs_take_priority_over_newer_ones():
-    old = [line(0, "halted", person=True), line(1, "running")]
+    old = [line(0, "halted"), line(1, "running")]
     shown = dashboard([*old, *(line(at) for at in range(2, 1000))], 25)
     assert (order(shown)[0], order(shown)[-1]) == ("r0", "r1")
     assert (len(shown.lines), shown.more) == (25, 975)
@@ -44,6 +44,24 @@ def test_filter_and_order_are_of_all_runs_not_of_those_that_were_shown():
     runs = [line(at, asked=f"Refund order {at}.", tokens=100 - at) for at in range(100)]
     assert order(dashboard(runs, 2, RunQuery("refund r3 3."))) == ["r33", "r3"]
     assert order(dashboard(runs, 2, RunQuery(by="tokens", descending=True))) == ["r0", "r1"]
+
+
+def test_a_batch_is_one_row_and_only_its_first_requests_surface():
+    finished = [line(at, batch="topics") for at in range(1, 2000)]
+    halted = [line(at, "halted", batch="topics", detail="no stock") for at in range(2000, 2500)]
+    runs = [line(0), *finished, *halted]
+    shown = dashboard(runs, 25)
+    assert order(shown) == ["r2000", "r2001", "r2002", "batch topics", "r0"]
+    assert (shown.more, shown.alarm, len(shown.halts[0].runs)) == (0, "500 need you", 500)
+    assert "finished: 1,999 · halted: 500" in str(shown)
+    assert dashboard(runs, 25, RunQuery(pending=True)).more == 475
+
+
+def test_a_batch_opens_to_its_own_runs_with_the_failures_first():
+    runs = [line(0), line(1, batch="a"), line(2, "failed", batch="a"), line(3, batch="a"), line(4, batch="b")]
+    assert order(dashboard(runs, 25, RunQuery(batch="a"))) == ["r2", "r1", "r3"]
+    folded = dashboard(runs, 25).lines[1]
+    assert (folded.word, folded.tone) == ("1 failed", "bad")
 
 
 def test_empty_book_and_unavailable_server_are_explained():

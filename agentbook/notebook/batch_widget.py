@@ -1,0 +1,82 @@
+# pyright: basic
+"""The live card of a batch or an evaluation (`widgets/batch.js`).
+
+Each change sends the whole card (`BatchCard.to_message`), unasked: a request would wait behind the cell that calls
+`Book.map`. A view sends ``snapshot``, ``more``, ``find`` with a ``text``, ``open`` with a ``run``, and ``graph``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+
+from agentbook.book import Book, Run
+from agentbook.errors import RunNotFound
+from agentbook.experiments.batch import Batch
+from agentbook.experiments.batch_card import BatchCard
+from agentbook.notebook.widgets import RunTableWidget
+from agentbook.views.graph import of_batch
+from agentbook.views.timeline import Timeline
+
+_FIRST_ROWS = 10
+_MORE_ROWS = 100
+_GRAPHED_RUNS = 300
+
+
+class BatchWidget(RunTableWidget):
+    def __init__(self, book: Book, batch: Batch) -> None:
+        super().__init__(book, "batch", ["chat", "graph"], ["run_table.css"])
+        self._batch = batch
+        self._card = BatchCard(batch)
+        self._limit = _FIRST_ROWS
+        self._text = ""
+        self._graph = ""
+        self._refreshing = threading.Lock()
+
+    def __repr__(self) -> str:
+        return "<live batch>"
+
+    def show(self) -> Callable[[], None]:
+        """Display the card, and return the function that refreshes it."""
+        self.display(self._card.to_bundle())
+        self.refresh()
+        return self.refresh
+
+    def refresh(self) -> None:
+        with self._refreshing:
+            self.save(self._card.to_bundle(self._graph))
+            message = self._card.to_message(self._limit, self._text, self._opened)
+            if not self._service.closing:
+                self._service.loop.call_soon_threadsafe(self.send, message)
+
+    async def _answer(self, message: dict[str, object]) -> None:
+        match message.get("type"):
+            case "open":
+                await self._open(message)
+                return
+            case "graph":
+                drawn = await asyncio.to_thread(self._draw)
+                self.send({**drawn, "id": message.get("id")})
+            case "more":
+                self._limit += _MORE_ROWS
+            case "find":
+                self._text = str(message.get("text", ""))
+        await asyncio.to_thread(self.refresh)
+
+    def _draw(self) -> dict[str, object]:
+        runs = [row.run for row in self._batch.rows if row.status not in (None, "purged", "unreadable")]
+        note = ""
+        if len(runs) > _GRAPHED_RUNS:
+            note = f"The graph shows a random sample of {_GRAPHED_RUNS} of the {len(runs):,} runs."
+            runs = sorted(runs)[:_GRAPHED_RUNS]  # their ids are digests
+        timelines = filter(None, map(self._timeline_of, runs))
+        graph = of_batch(timelines, self._timeline_of)
+        self._graph = graph.to_html() + (note and f'<div class="ab-bar">{note}</div>')
+        return {**graph.to_message(), "note": note}
+
+    def _timeline_of(self, run: str) -> Timeline | None:
+        try:
+            return Run(self._book, run).timeline
+        except RunNotFound:
+            return None

@@ -1,0 +1,84 @@
+"""The card of a batch or an evaluation, in a real kernel."""
+
+from __future__ import annotations
+
+import pytest
+
+EVALUATION = """
+import warnings
+from pydantic_evals import Case, Dataset
+from pydantic_evals.evaluators import EqualsExpected
+from agentbook import workflow
+
+@workflow()
+async def halves(run, number):
+    if number == 0:
+        await run.step("pay", print, replay="unsafe")
+    return await run.step("halve", lambda: number // 2, replay="safe")
+
+def closeness(ctx):
+    return 1 / (ctx.inputs - 6)
+
+expected = {"right": (4, 2), "held": (0, 0), "unjudged": (6, 3), "<img src=x>": (7, 4)}
+cases = [Case(name=name, inputs=number, expected_output=half) for name, (number, half) in expected.items()]
+dataset = Dataset(name="halves", cases=cases, evaluators=[EqualsExpected()])
+dataset.add_evaluator(closeness)
+with warnings.catch_warnings(action="ignore"):
+    report = await book.evaluate("halves-v1", dataset, halves, live=["halve"])
+report
+"""
+
+
+@pytest.fixture(scope="module")
+def evaluated(kernel):
+    cell = kernel.execute(EVALUATION)
+    assert not cell.errors, cell.errors[0]
+    return cell
+
+
+def told(kernel, comm, **fields):
+    """Wait for a message that has these fields."""
+    return kernel.until(lambda: [each for each in kernel.told(comm) if fields.items() <= each.items()])[-1]
+
+
+def test_a_cell_that_ends_with_its_report_shows_one_card_with_the_failures_first(kernel, evaluated):
+    assert len(evaluated.displays) == 2, "the widget and its static copy"
+    assert not [output for output in evaluated.outputs if output.kind == "execute_result"]
+    lines = told(kernel, evaluated.batch, fraction=None)["lines"]
+    assert [line["name"] for line in lines] == ["<img src=x>", "held", "unjudged", "right"]
+    assert ["ab-ok" in line["cells"][2] for line in lines] == [False, False, False, True]
+    assert "halve" in lines[0]["cells"][3]
+
+
+@pytest.mark.usefixtures("evaluated")
+def test_a_report_shows_its_scores_in_a_later_cell_and_says_what_they_omit(kernel):
+    saved = kernel.execute("report").displays[-1]["data"]
+    assert saved["text/plain"].splitlines()[:3] == [
+        "halves-v1 · 4 cases · 1 passed · 1 failed · 2 errors",
+        "EqualsExpected 66.6% · omits 1 case",
+        "closeness 0.25 · omits 2 cases",
+    ]
+    assert "<img" not in saved["text/html"]
+    kernel.execute("import pickle")
+    assert kernel.value("pickle.loads(pickle.dumps(report)) == report") == "True"
+
+
+def test_the_card_filters_its_rows_and_draws_all_runs_in_one_graph(kernel, evaluated):
+    comm = kernel.execute("report").batch
+    kernel.send(comm, {"type": "find", "text": "wanted PAY"})
+    assert [line["name"] for line in told(kernel, comm, text="wanted PAY")["lines"]] == ["held"]
+    kernel.send(comm, {"type": "graph", "id": "view.1"})
+    assert "halve ×3" in told(kernel, comm, id="view.1")["forms"][0]["dot"]
+
+
+@pytest.mark.usefixtures("evaluated")
+def test_the_dashboard_and_its_copy_have_one_row_for_an_evaluation_and_none_for_its_judges(kernel):
+    cell = kernel.execute("%agentbook")
+    saved = cell.displays[-1]["data"]["text/plain"]
+    assert "halves-v1 · 4 runs" in saved
+    assert "halves-v1-" not in saved
+    kernel.send(cell.dashboard, {"type": "snapshot", "id": "view.1"})
+    lines = told(kernel, cell.dashboard, id="view.1")["dashboard"]["lines"]
+    assert [line["name"] for line in lines if "halves" in line["name"]] == ["halves-v1 · 4 runs"]
+    kernel.send(cell.dashboard, {"type": "batch", "name": "halves-v1"})
+    assert len(told(kernel, cell.dashboard, batch="halves-v1")["order"]) == 4

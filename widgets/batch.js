@@ -1,0 +1,75 @@
+// The card of a batch or an evaluation. `agentbook/notebook/batch_widget.py` describes the messages.
+
+import { inert, make } from "./dom.js";
+import { GraphTab } from "./graph.js";
+import { Channel, RunTable } from "./run_table.js";
+import { keep, keptFor, rendering } from "./shell.js";
+import { Tabs } from "./tabs.js";
+
+class BatchCard {
+  shown = {};
+
+  constructor(model, el) {
+    this.channel = new Channel(model, (message) => this.receive(message));
+    this.head = make("div", { class: "ab-batch-head" }, "Loading the batch…");
+    this.progress = make("progress", { "aria-label": "Progress" });
+    this.summary = make("div");
+    this.table = new RunTable(this.channel, "Filter the rows", (line) => line.cells.map(inert));
+    this.sample = make("div", { class: "ab-averages" });
+    this.tablePane = make("div", { role: "tabpanel", "aria-label": "Table" }, this.summary, this.table.root);
+    this.graphPane = make("div", { role: "tabpanel", "aria-label": "Graph" }, this.sample);
+    const tabs = new Tabs("Views of the batch", (name) => this.showTab(name));
+    tabs.show([["table", "Table"], ["graph", "Graph"]]);
+    tabs.select("table");
+    const top = make("div", { class: "ab-top" }, this.head, tabs.root);
+    this.root = make("div", { class: "agentbook-run ab-batch", role: "group" });
+    this.root.append(top, this.progress, this.tablePane, this.graphPane);
+    el.append(this.root);
+
+    keptFor(model).forEach((message) => this.receive(message));
+    if (!this.shown.head) this.channel.send({ type: "snapshot" });
+  }
+
+  receive(message) {
+    if (message.type === "error") this.summary.textContent = `✕ ${message.message}`;
+    if (message.type === "snapshot") this.show(message);
+  }
+
+  show(card) {
+    const hasEnded = card.fraction === null && !this.progress.hidden;
+    this.shown = card;
+    this.root.setAttribute("aria-label", `Batch: ${card.title}`);
+    this.head.replaceChildren(...inert(card.head));
+    this.summary.replaceChildren(...inert(card.summary));
+    this.progress.hidden = card.fraction === null;
+    this.progress.value = card.fraction;
+    if (!this.table.filter.matches(":focus")) this.table.filter.value = card.text;
+    if (card.more > 0 || card.text) this.table.tools.hidden = false;
+    this.table.setColumns(card.columns);
+    this.table.show(card.lines, card.more);
+    if (hasEnded && this.graph) this.requestGraph();
+  }
+
+  showTab(name) {
+    this.tablePane.hidden = name !== "table";
+    this.graphPane.hidden = name !== "graph";
+    if (name !== "graph") return;
+    if (!this.graph) this.graph = new GraphTab({ send: () => this.requestGraph() }, this.graphPane);
+    else if (!this.progress.hidden) this.requestGraph();
+  }
+
+  requestGraph() {
+    this.channel.send({ type: "graph" }, (reply) => {
+      this.sample.textContent = reply.note ?? "";
+      this.graph.receive(reply);
+    });
+  }
+
+  close() {
+    this.channel.close();
+    this.table.close();
+    this.root.remove();
+  }
+}
+
+export default { initialize: ({ model }) => keep(model), render: rendering(BatchCard) };
