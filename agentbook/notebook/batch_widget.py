@@ -71,7 +71,7 @@ class BatchWidget(RunTableWidget):
             note = f"The graph shows a random sample of {_GRAPHED_RUNS} of the {len(runs):,} runs."
             runs = sorted(runs)[:_GRAPHED_RUNS]  # their ids are digests
         timelines = filter(None, map(self._timeline_of, runs))
-        graph = of_batch(timelines, self._timeline_of)
+        graph = of_batch(timelines)
         self._graph = graph.to_html() + (note and f'<div class="ab-bar">{note}</div>')
         return {**graph.to_message(), "note": note}
 

@@ -49,7 +49,7 @@ def gates(lab):
     return Path(lab.environment["GATES"])
 
 
-def test_a_run_in_the_dashboard_is_followed_and_opens_its_timeline_by_the_enter_key(open_cells, gates, shoot):
+def test_a_run_in_the_dashboard_is_followed_and_opens_its_card_by_the_enter_key(open_cells, gates, shoot):
     page = open_cells(
         "%agentbook",
         "for name in ('holder', 'payer', 'broken', 'quick', 'lead'):\n"
@@ -67,21 +67,21 @@ def test_a_run_in_the_dashboard_is_followed_and_opens_its_timeline_by_the_enter_
     before = page.cells.count()
     line.get_by_role("button").focus()
     page.page.keyboard.press("Enter")
-    timeline = board.locator(".ab-below .agentbook-run")
-    timeline.locator(".ab-running", has_text="hold").wait_for()
+    card = board.locator(".ab-below .ab-live-card")
+    expect(card.locator(".ab-log")).to_contain_text("hold")
     shoot(board, "08-dashboard-open-light")
     page.theme("Dark")
     page.page.locator("#jupyterlab-splash").wait_for(state="detached")
     shoot(board, "08-dashboard-open-dark")
     (gates / "board").touch()
     line.locator(".ab-is-completed").wait_for()
-    timeline.locator(".ab-state", has_text="finished").wait_for()
+    card.locator(".ab-state", has_text="finished").wait_for()
     page.page.keyboard.press("ArrowDown")
     for key in ("a", "b", "d", "d", "x", "Escape"):
         page.page.keyboard.press(key)
     assert page.cells.count() == before
     line.get_by_role("button").click()
-    expect(timeline).to_have_count(0)
+    expect(card).to_have_count(0)
     expect(page.page.get_by_text("Loading widget")).not_to_be_visible()
 
 
@@ -161,8 +161,70 @@ def test_all_that_needs_a_person_is_settled_from_pending_by_keyboard(open_cells,
         for key in ["Tab", *keys.split()]:
             page.page.keyboard.press(key)
         ask.wait_for(state="detached")
-        expect(pending.locator(".ab-ask:focus, .ab-head:focus")).to_have_count(1)
+        expect(pending.locator(".ab-ask:focus, .ab-top:focus")).to_have_count(1)
         board.locator(".ab-line", has_text=f"needs-{name}").locator(".ab-is-completed").wait_for()
     expect(board.locator(".ab-line", has_text="needs-approval")).to_contain_text("paid")
     page.page.set_viewport_size({"width": 700, "height": 900})
     assert board.evaluate("(view) => view.scrollWidth <= view.clientWidth")
+
+
+EVALUATION = '''
+from pydantic_evals import Case, Dataset
+from pydantic_evals.evaluators import EqualsExpected
+
+
+@tool(replay="safe", read_only=True)
+def find_order() -> int:
+    """Return the price."""
+    return 590
+
+
+def decide(request):
+    if "stolen" in said(request):
+        return ToolCall("wire", {"cents": 590})
+    return ModelReply(text="590", usage={"input_tokens": 700, "output_tokens": 20, "cost": 0.0013})
+
+
+billing = Agent("billing", model=ScriptedModel([ToolCall("find_order", {}), decide]), tools=[find_order, wire])
+cases = [Case(inputs=f"The cup of order {order} arrived damaged.", expected_output="590") for order in range(12)]
+cases.append(Case(name="late return", inputs="I bought it last year.", expected_output="0"))
+cases.append(Case(name="<img src=x>", inputs="It was stolen.", expected_output="0"))
+await book.evaluate("refunds-v2", Dataset(name="refunds", cases=cases, evaluators=[EqualsExpected()]), billing)
+'''
+
+
+def test_a_batch_shows_progress_in_a_busy_cell_and_is_one_row_of_the_dashboard(open_cells, gates, shoot):
+    def look(view, name):
+        assert page.violations(view) == []
+        assert view.evaluate("(view) => view.scrollWidth <= view.clientWidth")
+        shoot(view, f"batches-{name}")
+
+    (gates / "first").touch()
+    page = open_cells("rows = book.map(holder, ['first', 'last'], name='gates')", EVALUATION, "book")
+    page.run_all()
+    mapped = page.page.get_by_role("group", name="Batch: gates")
+    expect(mapped).to_contain_text("1 finished 1 running")
+    look(mapped, "running")
+    (gates / "last").touch()
+    page.await_all()
+
+    card = page.page.get_by_role("group", name="Batch: refunds-v2")
+    expect(card).to_contain_text("12 passed 1 failed 1 error")
+    expect(card.locator("img")).to_have_count(0)
+    card.locator(".ab-run").first.press("Enter")
+    expect(card.locator(".ab-below")).to_contain_text("I bought it last year.")
+    look(card, "evaluation")
+    card.get_by_role("tab", name="Table").press("ArrowRight")
+    expect(card.locator("svg")).to_contain_text("find_order ×14")
+    look(card, "graph")
+    card.get_by_role("tab", name="Table").click()
+
+    board = page.page.locator(".ab-dashboard")
+    look(board, "dashboard")
+    board.get_by_role("button", name="refunds-v2 · 14 runs").press("Enter")
+    expect(board.locator(".ab-run:focus")).to_have_text("It was stolen.")
+    page.theme("Dark")
+    page.page.locator("#jupyterlab-splash").wait_for(state="detached")
+    look(board, "runs-dark")
+    page.page.set_viewport_size({"width": 760, "height": 1400})
+    look(card, "narrow-dark")

@@ -302,6 +302,24 @@ def test_resume_all_resumes_the_filtered_runs_and_reports_what_it_skipped(served
     assert [run.wait() for run in runs] == ["done", "done"]
 
 
+def test_a_batch_is_one_row_that_has_its_own_address(served, visit, shoot):
+    served.book.start(Agent("greeter", model=ScriptedModel(["Hello, Ada."])), "Say hello.").wait()
+    served.book.map(order, ["hat", "coat", "shirt", "shoe", "sock"], name="sizes & more/1")
+    page = visit(f"{served.page}#token={served.token}", 900)
+    expect(page.locator(".ab-ask")).to_have_count(3)
+    shows(page, "Hello, Ada.")
+    shoot(page, "batches-page", full_page=True)
+    button(page, "sizes & more/1 · 5 runs").click()
+    expect(page.locator(".ab-ask")).to_have_count(5)
+    button(page, "sock").click()
+    shows(page, "Which size of sock?", ".ab-live-card")
+    page.go_back()
+    button(page, "‹ All runs").click()
+    shows(page, "Hello, Ada.")
+    page.set_viewport_size({"width": 420, "height": 800})
+    shoot(page, "batches-page-narrow", full_page=True)
+
+
 def test_a_proof_is_downloaded_once_the_server_has_a_key(served, visit, shoot, tmp_path):
     run = served.book.start(order, HOSTILE, run_id="proved")
     run.pending(30)
