@@ -235,18 +235,10 @@ class NotebookPage:
         editor = self.page.locator(".jp-InputArea-editor", has_text=begins)
         return self.page.locator(".jp-Notebook .jp-CodeCell", has=editor)
 
-    def widget(self, begins: str) -> Locator:
-        """The live timeline in a cell's output."""
-        return self.cell(begins).locator(".agentbook-run:not(.agentbook-saved *):not(.agentbook-chat)")
-
     def chat(self, begins: str) -> Locator:
-        """The live chat in a cell's output."""
+        """The live card in a cell's output."""
         return self.cell(begins).locator(".agentbook-chat:not(.agentbook-saved *)")
 
-    def saved(self, begins: str) -> Locator:
-        """The static timeline in a cell's output, which is visible where no kernel runs."""
-        return self.cell(begins).locator(".agentbook-saved .agentbook-run:not(.agentbook-chat)")
-
     def saved_chat(self, begins: str) -> Locator:
-        """The static chat in a cell's output, which is visible where no kernel runs."""
+        """The static card in a cell's output, which is visible where no kernel runs."""
         return self.cell(begins).locator(".agentbook-saved .agentbook-chat")

@@ -7,7 +7,7 @@ import { Box, Queue } from "./chat_box.js";
 import { Transcript, copyButton } from "./chat_entries.js";
 import { Drawer } from "./chat_panel.js";
 import { Tries } from "./chat_tries.js";
-import { bdi, counting, make, viewName } from "./dom.js";
+import { bdi, confirming, counting, make, viewName } from "./dom.js";
 import { GraphTab } from "./graph.js";
 import { keep, keptFor, rendering } from "./shell.js";
 import { Tabs } from "./tabs.js";
@@ -31,7 +31,9 @@ export class Card {
     this.agent = make("bdi", { class: "ab-dim" });
     this.state = make("span", { class: "ab-state", role: "status" });
     this.stop = this.action("Stop", "stop", "Stops this answer. You can continue the conversation.");
-    this.cancel = this.action("Cancel run", "cancel", "Ends the run permanently. Completed calls are not undone.");
+    this.cancel = confirming("Cancel run", () => send({ type: "cancel" }, (error) => this.showError(error)));
+    this.cancel.title = "Ends the run permanently. Completed calls are not undone.";
+    this.cancel.hidden = true;
     this.tries = new Tries(send, (error) => this.showError(error));
     this.error = make("div", { class: "ab-wrong", role: "alert", hidden: true });
     this.busy = make("div", { class: "ab-busy", role: "status", hidden: true });
@@ -116,8 +118,8 @@ export class Card {
 
   action(label, type, title) {
     let sent = false;
-    const onclick = () => {
-      if (sent) return;
+    const onclick = (event) => {
+      if (sent || event.detail > 1) return; // Stop appears where Send was
       sent = true;
       this.send({ type }, (error) => {
         sent = false;

@@ -64,12 +64,8 @@ function runScreen(run) {
     query.tabs += ` ${part}`;
     return connect();
   };
-  const cancel = (message) => {
-    if (window.confirm("Cancel this run permanently? It cannot be resumed, and completed calls are not undone.")) model.post(message);
-    else model.tell({ type: "done", id: message.id });
-  };
   let original;
-  const model = new Model(card, { snapshot, cancel, show_original: () => openRun(original) }, run);
+  const model = new Model(card, { snapshot, show_original: () => openRun(original) }, run);
   main.append(proofForm(run));
   const tell = (_, message) => {
     const { frame } = message.chat ?? message;

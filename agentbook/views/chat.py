@@ -272,7 +272,7 @@ class Transcript:
                 yield replace(self._entry(event, "agent", self._agent, cut, how="truncated"), id=f"{seq}.cut")
             if isinstance(event.record, Stopped) and event.record.text:
                 stopped = self._entry(event, "agent", self._speaker(event), prose(event.record.text), how="stopped")
-                yield replace(stopped, id=f"{seq}.cut")
+                yield replace(stopped, id=f"{seq}.stopped")
             if not event.hidden and (entry := self._of(event)) is not None:
                 entry = replace(entry, id=f"{entry.id}.{number}") if number else entry
                 past = event.turn in self._failed and event.record.kind != "commit"
@@ -282,6 +282,8 @@ class Transcript:
         match None if event.resolution else event.call:
             case Call(kind="input"):
                 return self._message(event)
+            case Call(kind="model") if event.kind == "stopped":
+                return None
             case Call(kind="model") if event.error:
                 return self._note(event, "bad", sentence(event.error.message, 400))
             case Call(kind="model") if spoken := _spoken(event.value):

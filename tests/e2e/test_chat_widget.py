@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 from io import BytesIO
-from itertools import product
 from pathlib import Path
 
 import pytest
@@ -166,10 +165,10 @@ def test_a_person_steers_and_follows_up_while_a_turn_runs(open_cells, gates, sho
     gates.await_begun(gate)
     chat = page.chat(f"--run {gate}")
     say(chat, "be brief")
-    chat.locator(".ab-said", has_text="be brief").get_by_text("queued · read by the next model call").wait_for()
-    say(chat, "and email me", "Send as follow-up")
-    chat.locator(".ab-said", has_text="and email me").get_by_text("starts a turn after").wait_for()
-    say(chat, "never mind", "Send as follow-up")
+    chat.locator(".ab-said", has_text="be brief").get_by_text("will be read at the next turn").wait_for()
+    say(chat, "and email me", "Follow up")
+    chat.locator(".ab-said", has_text="and email me").get_by_text("will be read after").wait_for()
+    say(chat, "never mind", "Follow up")
     chat.get_by_role("button", name="Withdraw “never mind”").click()
     chat.locator(".ab-said", has_text="never mind").wait_for(state="detached")
     shoot(chat, f"08-chat-steered-{gate}-light")
@@ -234,7 +233,7 @@ def test_keys_typed_in_the_chat_change_no_cell(open_cells, gates):
     assert page.page.locator(".jp-InputArea-editor").all_inner_texts() == texts
     assert page.page.locator(".jp-InputPrompt").all_inner_texts() == prompts
     assert page.page.locator(".jp-MarkdownCell, .jp-RawCell").count() == 0
-    for name in ("Send now", "Send as follow-up", "withdraw “"):
+    for name in ("Steer", "Follow up", "withdraw “"):
         chat.get_by_role("button", name=name).first.focus()
         for key in ("a", "b", "m", "d", "d", "x", "0", "0", "Escape"):
             page.page.keyboard.press(key)
@@ -250,7 +249,7 @@ def test_a_hostile_answer_shows_as_text(open_cells, shoot):
     chat = page.chat("--run hostile-chat")
     expect(chat.locator(".ab-agent .ab-md")).to_have_text(HOSTILE)
     assert page.page.evaluate("window.hacked") is None
-    assert page.page.locator(".agentbook-run img, .agentbook-run script").count() == 0
+    assert page.page.locator(".agentbook-run img:not(.ab-drawing > *), .agentbook-run script").count() == 0
 
 
 def test_questions_approvals_and_unknown_outcomes_are_settled_in_the_chat(open_cells, shoot):
@@ -294,7 +293,7 @@ def test_views_work_if_the_browser_takes_seconds_to_load_their_module(open_cells
     chat.get_by_role("textbox").fill("the second one")
     choose(chat.get_by_role("button", name="Answer"))
     expect(chat.locator(".ab-agent")).to_contain_text("the second one")
-    expect(page.widget("%timeline")).to_contain_text("finished")
+    expect(page.chat("%timeline")).to_contain_text("finished")
 
 
 def tab_to(page, control):
@@ -316,7 +315,7 @@ def test_views_say_that_their_kernel_was_killed_and_keys_alone_go_on_with_what_w
     gates.await_begun("restarted")
     chat = page.chat("%%turn")
     box = chat.get_by_role("textbox", name="message to the run")
-    page.widget("%timeline").locator(".ab-running", has_text="hold").wait_for()
+    page.chat("%timeline").locator(".ab-timeline tr", has_text="hold").wait_for()
     box.fill("be brief")
     os.kill(int((gates.folder / "pid").read_text()), signal.SIGKILL)
     page.page.locator(".jp-Dialog").wait_for()
@@ -326,14 +325,14 @@ def test_views_say_that_their_kernel_was_killed_and_keys_alone_go_on_with_what_w
         expect(page.cell(cell).get_by_role("alert")).to_contain_text("The kernel was restarted.")
         expect(page.cell(cell).get_by_text("● running").locator("visible=true")).to_have_count(0)
         shoot(page.cell(cell), f"08-gone-{cell.strip('%')}")
-    expect(chat.get_by_role("button", name="Send now")).to_be_disabled()
+    expect(chat.get_by_role("button", name="Steer")).to_be_disabled()
     box.press("Enter")
     expect(chat).to_contain_text("Run this cell again, then retry.")
 
     page.cells.first.focus()
     keys.press("Shift+Enter")
     keys.press("Control+Enter")
-    chat.get_by_text("Not repeated: refund, 2 model responses. Ran again: hold.").wait_for()
+    chat.get_by_text("Process 2 took over and replayed 1 call.").wait_for()
     expect(box).to_have_value("be brief")
     tab_to(page, box)
     keys.press("Enter")
@@ -348,8 +347,8 @@ def test_views_say_that_their_kernel_was_killed_and_keys_alone_go_on_with_what_w
     chat.locator(".ab-top", has_text="finished").wait_for()
     expect(box).to_be_focused()
     read = chat.aria_snapshot()
-    said = ["finished", "Resumed in kernel", "you: restarted", "refund(order=42", "the second", "I was told: be brief."]
-    places = [read.index(text) for text in [*said, "message to the run", "Timeline"]]
+    said = ["finished", "you: restarted", "refund(order=42", "took over", "the second", "I was told: be brief."]
+    places = [read.index(text) for text in [*said, "message to the run"]]
     assert places == sorted(places), read
     assert (gates.folder / "refunds").read_text() == "42\n"
     shoot(chat, "08-chat-after-restart-light")
@@ -371,10 +370,10 @@ def test_what_was_said_stands_once_live_reopened_as_html_as_pdf_and_without_styl
     page.run_cell("%%turn")
     chat.get_by_role("button", name="New run").click()
     expect(chat.locator(".ab-id")).not_to_have_text(first)
-    expect(chat.locator(".ab-news:not(.ab-experiment)")).to_be_hidden()
+    expect(chat.get_by_text("recorded result")).to_be_hidden()
     chat.get_by_placeholder("Ask something else…").wait_for()
     say(chat, "and green tea?")
-    expect(page.saved_chat("%%turn")).to_contain_text("I was told")
+    expect(page.saved_chat("%%turn").filter(has=page.page.locator(".ab-drawing"))).to_contain_text("I was told")
     # As in a front end that has none of JupyterLab's classes.
     outputs = page.cell("%%turn").locator(".jp-OutputArea")
     outputs.locator("[class*=jp-]").evaluate_all("(all) => all.forEach((each) => (each.className = ''))")
@@ -386,11 +385,11 @@ def test_what_was_said_stands_once_live_reopened_as_html_as_pdf_and_without_styl
 
     page = open_notebook(page.name)
     page.saved_chat("%%turn").get_by_text("Timeline").click()
-    expect(page.saved("%%turn").locator(".ab-ran", has_text="hold")).to_be_visible()
+    expect(page.saved_chat("%%turn").get_by_role("row", name="hold")).to_be_visible()
     expect(page.cell("%%turn").get_by_text("widget").locator("visible=true")).to_have_count(0)
     assert page.violations(page.saved_chat("%%turn")) == []
     shoot(page.page, "08-chat-reopened-light")
-    once(page.saved_chat("%%turn").locator(".ab-talk").inner_text())
+    once(page.saved_chat("%%turn").locator("> .ab-talk").inner_text())
 
     html, _ = HTMLExporter(exclude_input=True).from_filename(str(lab.notebooks / page.name))
     with browser.new_context(offline=True) as context:
@@ -401,7 +400,10 @@ def test_what_was_said_stands_once_live_reopened_as_html_as_pdf_and_without_styl
         once(" ".join(each.extract_text() for each in PdfReader(BytesIO(shown.pdf())).pages))
         shown.locator("style, script").evaluate_all("(all) => all.forEach((each) => each.remove())")
         once(shown.inner_text("body"))
-        shoot(shown, "08-chat-without-styles")
+        for tab, content in (("Timeline", ".ab-timeline"), ("Graph", ".ab-drawing img")):
+            shown.get_by_text(tab, exact=True).click()
+            expect(shown.locator(content)).to_be_visible()
+        shoot(shown, "08-chat-without-styles", full_page=True)
 
 
 PAYMENTS = """
@@ -477,22 +479,13 @@ def test_call_opens_to_its_table_plot_prints_and_request(open_cells, shoot):
     expect(plot.locator("img")).to_have_count(1)
     expect(plot.get_by_role("cell")).to_have_text(HOSTILE)
     expect(page.page.locator(".jp-RenderedImage")).to_have_count(0)
-    group.locator("> summary").click()
+    group.locator("summary").first.click()
     group.get_by_role("tab", name="Printed (2 lines)").click()
     expect(group.get_by_role("tabpanel")).to_contain_text("grouping by region")
     page.page.keyboard.press("Home")
     expect(group.get_by_role("cell", name="2755")).to_be_visible()
     request = chat.locator(".ab-model", has_text="412 → 19 tokens")
-    request.locator("> summary").click()
+    request.locator("summary").first.click()
     expect(request.get_by_role("tabpanel")).to_contain_text("You analyse the sales table.")
     assert page.page.evaluate("window.hacked") is None
     assert page.violations(chat) == []
-    if os.environ.get("AGENTBOOK_SHOTS"):
-        page.command("application:toggle-left-area")
-        for theme, width in product(("Light", "Dark"), (1400, 420)):
-            page.theme(theme)
-            page.page.locator("#jupyterlab-splash").wait_for(state="detached")
-            page.page.set_viewport_size({"width": width, "height": 2000})
-            page.page.wait_for_function("width => jupyterapp.shell.currentWidget.node.clientWidth < width", arg=width)
-            shoot(chat, f"panels-{width}-{theme.lower()}")
-            assert page.violations(chat) == []

@@ -20,9 +20,10 @@ def test_the_static_timeline_shows_without_a_network(tmp_path, browser, shoot, s
     page.goto((tmp_path / "01_first_agent.html").as_uri(), wait_until="domcontentloaded")
     saved = page.locator(".agentbook-saved .agentbook-chat")
     expect(saved).to_have_count(2)
-    saved.nth(1).locator(".ab-foot").evaluate("timeline => timeline.open = true")
-    expect(saved.nth(1).locator(".ab-interrupted")).to_be_visible()
-    expect(saved.nth(1).locator(".ab-fence")).to_be_visible()
+    expect(saved.nth(1).locator(".ab-handover")).to_be_visible()
+    for tab, content in (("Timeline", "th.ab-fenced"), ("Graph", ".ab-drawing img")):
+        saved.nth(1).get_by_text(tab, exact=True).click()
+        expect(saved.nth(1).locator(content)).to_be_visible()
     expect(page.get_by_text("<live card>").first).not_to_be_visible()
     saved.nth(1).scroll_into_view_if_needed()
     shoot(page, f"03-html-{scheme}")
