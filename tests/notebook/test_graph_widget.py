@@ -36,9 +36,9 @@ def test_live_graph_follows_a_run_and_its_sub_agent(kernel):
     )
     graph = kernel.execute("%graph run").graph
     ask(kernel, graph, type="snapshot")
-    kernel.until(lambda: "1.1/1.1 hold · ⋯ started" in labels(kernel, graph))
+    kernel.until(lambda: "1.1/2.1 hold · ⋯ started" in labels(kernel, graph))
     kernel.open_gate("grows")
-    kernel.until(lambda: labels(kernel, graph)[-4:] == ["1.1/1.1 hold", "1.1/2.0 model", "2.0 model", "finished"])
+    kernel.until(lambda: labels(kernel, graph)[-4:] == ["1.1/2.1 hold", "1.1/3.0 model", "2.0 model", "finished"])
 
 
 PROCESSES = """
@@ -101,7 +101,7 @@ def test_a_view_reports_an_outage_that_blocks_one_of_its_reads(kernel, view):
     shown = {"dashboard": kernel.execute("%agentbook").dashboard, "graph": card.chat}
     ask(kernel, card.graph, type="snapshot")
     ask(kernel, shown["dashboard"], type="snapshot")
-    kernel.until(lambda: "1.1/1.1 hold · ⋯ started" in labels(kernel, card.graph))
+    kernel.until(lambda: "1.1/2.1 hold · ⋯ started" in labels(kernel, card.graph))
     server = int(kernel.value(PROCESSES)[1:-1].split(",")[0])
     os.kill(server, signal.SIGSTOP)
     try:
