@@ -1,4 +1,4 @@
-"""A process dies in the middle of a turn and another goes on: what a person sees who knows nothing of it."""
+"""The crash laboratory in JupyterLab, with the example clerk and with an agent of the notebook."""
 
 from __future__ import annotations
 
@@ -6,59 +6,71 @@ import re
 
 from playwright.sync_api import expect
 
-CELLS = [
-    "%load_ext agentbook\nfrom agentbook.notebook.example_agent import clerk\n"
-    "book = %agentbook up --durability process",
-    "%crash",
-    "%crash after_intent:refund",
-    "%%turn example-clerk --run order-42 --wait\nrefund my order",
-    "%resume order-42 --wait",
-]
+AGENTS = """
+%load_ext agentbook
+import asyncio, os
+from agentbook import Agent, ScriptedModel, ToolCall, tool
+book = %agentbook up --durability process
+
+@tool(replay="unsafe")
+def email():
+    return "sent"
+
+@tool(replay="safe")
+async def plot():
+    while not os.path.exists("plotted"):
+        await asyncio.sleep(0.05)
+
+model = ScriptedModel([[ToolCall("email", {}), ToolCall("plot", {})], "Done."])
+analyst = Agent("analyst", model=model, tools=[email, plot], max_concurrency=1)
+"""
 
 
-def test_a_killed_and_a_stalled_holder_are_told_from_the_one_that_goes_on(lab, open_notebook, shoot):
-    lab.write("crashlab.ipynb", CELLS)
-    page = open_notebook("crashlab.ipynb")
+def test_processes_are_killed_frozen_and_fenced_while_effects_are_counted(lab, open_cells, shoot):
+    page = open_cells("%crash")
     page.run_all()
     page.await_all()
-
-    # The laboratory: one process stands still, another takes over, and the fence refuses what the first one writes.
-    cell = page.cells.nth(1)
+    cell = page.cell("%crash")
     laboratory = cell.locator(".ab-crashlab")
-    laboratory.get_by_text("Goal 1 of 3").wait_for()
-    shoot(laboratory, "08-laboratory-first")
+    effects = laboratory.locator(".ab-effects")
+
+    def press(name):
+        laboratory.get_by_role("button", name=name, exact=True).click()
+
+    def look(name):
+        assert page.violations(laboratory) == []
+        shoot(laboratory, f"laboratory-{name}")
+
+    press("Run")
+    expect(laboratory).to_contain_text("Write a message for analyst")
+    look("empty")
+    laboratory.get_by_label("First message").fill("Send the report")
+    press("Run")
+    expect(effects).to_contain_text("email ×1, plot ×1")
+    press("Kill the process")
+    press("Take over in another process")
+    expect(effects).to_contain_text("email ×1, plot ×2")
+    look("running")
+    press("Freeze it")
+    press("Wake the frozen process")
+    (lab.notebooks / "plotted").touch()
+    expect(laboratory.locator(".ab-top")).to_contain_text("finished")
+
+    laboratory.get_by_text("Failpoints and goals").click()
+    laboratory.get_by_label("Agent", exact=True).select_option("example-clerk")
     laboratory.get_by_label("refund is declared").select_option("safe")
     laboratory.get_by_label("I predict").select_option("1")
-    laboratory.get_by_label("stall (SIGSTOP)").check()
-    laboratory.get_by_role("button", name="Run and stall").click()
-    laboratory.locator(".ab-is-stalled").wait_for()
-    laboratory.get_by_role("button", name="Take over in another process").click()
-    laboratory.locator(".ab-process.ab-is-done").wait_for()
-    laboratory.get_by_role("button", name="Wake the first process").click()
+    laboratory.get_by_label("The process is").select_option("stall")
+    press("Run and freeze")
+    press("Take over in another process")
+    expect(effects).to_have_text("Bank: 2 refunds")
+    press("Wake the frozen process")
     # Whether its heartbeat or its next record meets the fence first is up to the machine.
-    refused = re.compile("the result of refund was rejected by the fence|it found itself fenced")
-    laboratory.get_by_text(refused).wait_for()
-    laboratory.get_by_text("⊘ woke up").wait_for()
-    expect(laboratory.locator(".ab-verdict")).to_contain_text("2 refunds. ✗ You predicted 1.")
-    expect(laboratory.locator(".ab-goal")).to_contain_text("Goal 2 of 3")
-    shoot(laboratory, "08-laboratory-light")
-
-    # %crash and %resume: what was not repeated and why stands there in a sentence.
-    timeline = page.cells.nth(4).locator(".agentbook-run:not(.agentbook-saved *):not(.agentbook-chat)")
-    expect(timeline.locator(".ab-story")).to_have_text(
-        "Not repeated: the model call (already in the journal); "
-        "refund (unsafe to repeat, outcome unknown: check whether it went through)."
-    )
-    expect(timeline.locator(".ab-state.ab-tone-you")).to_have_text("● finished · check whether refund went through")
-    expect(timeline.locator(".ab-fence")).to_contain_text("can no longer write to this run")
-    shoot(timeline, "08-resumed-light")
+    expect(laboratory).to_contain_text(re.compile("refund was rejected by the fence|it found itself fenced"))
+    expect(laboratory).to_contain_text("✗ You predicted 1.")
+    expect(laboratory).to_contain_text("Goal 2 of 3")
+    expect(cell.locator(".agentbook-saved")).to_contain_text("Bank: 2 refunds")
     page.theme("Dark")
-    shoot(timeline, "08-resumed-dark")
-    shoot(laboratory, "08-laboratory-dark")
-
-    # Where no kernel runs, both are still there.
-    expect(page.cells.nth(1).locator(".agentbook-saved")).to_contain_text("woke up:")
-    page.save()
-    saved = (lab.notebooks / "crashlab.ipynb").read_text()
-    assert "Not repeated: the model call" in saved
-    assert len(saved) < 200_000
+    look("dark")
+    laboratory.evaluate("card => card.style.width = '400px'")
+    look("narrow")

@@ -6,11 +6,16 @@ from playwright.sync_api import expect
 
 AGENTS = """
 %load_ext agentbook
-from agentbook import Agent, ModelError, ScriptedModel
+from agentbook import Agent, ModelError, ScriptedModel, ToolCall, tool
 book = %agentbook up --durability process
 
+@tool(replay="unsafe")
+def email(to: str):
+    return "sent"
+
 def analyst_with(instructions, answer):
-    return Agent("analyst", model=ScriptedModel([answer]), instructions=instructions)
+    model = ScriptedModel([ToolCall("email", {"to": "ada"}), answer])
+    return Agent("analyst", model=model, tools=[email], instructions=instructions)
 
 def refuses(request):
     raise ModelError("the request is longer than the context")
@@ -24,7 +29,7 @@ QUESTION, EDIT = "Which region has the highest revenue?", "Group <b>before</b> y
 
 
 def test_a_changed_agent_is_tried_again_and_halts_are_left(open_cells, shoot):
-    edit = f"analyst = analyst_with('You analyse the sales table. {EDIT}', 'The west.')"
+    edit = f"analyst = analyst_with('You analyse the sales table. {EDIT}', 'The **west**.')"
     page = open_cells(
         f"%%turn analyst --wait\n{QUESTION}", edit, "%%turn reader\nRead the log.", "book  # the dashboard"
     )
@@ -42,14 +47,29 @@ def test_a_changed_agent_is_tried_again_and_halts_are_left(open_cells, shoot):
     page.run_cell(QUESTION)
     card = page.chat(QUESTION)
     expect(card.locator(".ab-change ins")).to_contain_text(["<b>before</b>"])
-    press(card, "New run")
+    look(card, "changed")
+    press(card, "Fork and compare")
     expect(card).to_contain_text("try 2 of 2")
-    expect(card).to_contain_text("The west.")
-    press(card, "Previous try")
-    expect(card).to_contain_text("The north.")
-    press(card, "Compare tries")
-    expect(card.locator(".ab-compared ins")).to_contain_text(["<b>before</b>", "west"])
+    expect(card.locator(".ab-compared .ab-md")).to_have_text(["The north.", "The west."])
+    expect(card.locator(".ab-compared ins")).to_contain_text(["<b>before</b>"])
     look(card, "tries")
+    press(card, "Back to the original")
+    press(card, "New run (may call email again)")
+    expect(card).to_contain_text("try 3 of 3")
+    expect(card.locator(".ab-top")).to_contain_text("finished")
+    card.locator(".ab-model summary").first.click()
+    card.get_by_role("tab", name="Request").wait_for()
+    press(card.locator(".ab-panel"), "Edit and fork")
+    card.get_by_role("textbox", name="Instructions").fill("Answer in Norwegian.")
+    look(card, "instructions")
+    press(card, "Fork")
+    expect(card).to_contain_text("try 4 of 4")
+    card.get_by_role("tab", name="Timeline").click()
+    expect(card.locator(".ab-top")).to_contain_text("finished")
+    card.get_by_role("slider").press("ArrowLeft")
+    press(card, "Fork from here")
+    press(card, "Fork")
+    expect(card).to_contain_text("try 5 of 5")
 
     halted = page.chat("Read the log.")
     press(halted, "New run")

@@ -24,10 +24,14 @@ def test_the_lab_opens_the_index(lab, browser):
 
 def kill_in_the_laboratory(page):
     laboratory = page.cell("%crash")
-    laboratory.get_by_role("button", name="Run and crash").click()
+    start = laboratory.get_by_role("button", name="Run and crash")
+    start.wait_for()
+    for message in laboratory.get_by_role("textbox", name="First message").all():
+        message.fill("Refund my order")
+    start.click()
     laboratory.get_by_role("button", name="Take over in another process").click()
-    laboratory.get_by_text("finished the run").locator("visible=true").wait_for()
-    expect(laboratory.locator(".ab-interrupted:visible")).to_contain_text("refund")
+    start.wait_for()
+    expect(laboratory.locator(".ab-effects")).to_contain_text(re.compile("1 refund|refund ×1"))
 
 
 def test_the_quickstarts_cells_survive_a_restart_and_pay_once(lab, open_notebook, shoot):
