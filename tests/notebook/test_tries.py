@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import count
 
 import pytest
@@ -54,6 +55,11 @@ def chat(kernel, comm, status):
     return kernel.until(lambda: (now := ask(kernel, comm, type="snapshot")["chat"])["head"]["status"] == status and now)
 
 
+def answers(shown):
+    spoken = (entry["html"] for entry in shown["entries"] if entry["kind"] == "agent")
+    return [re.findall("<p>(.*)</p>", html)[0] for html in spoken]
+
+
 def test_a_cell_keeps_its_tries_and_shows_how_the_agent_has_changed(kernel):
     kernel.execute("poet = poet_with('Write in rhyme.')")
     kernel.execute("%%turn poet --wait\nRoses", cellId="poem")
@@ -66,14 +72,14 @@ def test_a_cell_keeps_its_tries_and_shows_how_the_agent_has_changed(kernel):
 
     assert ask(kernel, card, type="new_run")["type"] == "done"
     second = chat(kernel, card, "completed")
-    assert (second["entries"][-1]["text"], second["frame"]["cell"]["changes"]) == ("Write in prose.", [])
+    assert (answers(second)[-1], second["frame"]["cell"]["changes"]) == ("Write in prose.", [])
 
     card = kernel.execute("%%turn poet\nViolets", cellId="poem").chat
     cell = chat(kernel, card, "completed")["frame"]["cell"]
     assert (cell["number"], len(cell["tries"])) == (3, 3)
     ask(kernel, card, type="show_try", run=cell["tries"][0])
     first = chat(kernel, card, "completed")
-    assert (first["entries"][-1]["text"], first["frame"]["cell"]["number"]) == ("Write in rhyme.", 1)
+    assert (answers(first)[-1], first["frame"]["cell"]["number"]) == ("Write in rhyme.", 1)
     assert "<ins>prose</ins>" in ask(kernel, card, type="compare")["comparison"]
     assert ask(kernel, card, type="show_try", run="any-other-run")["type"] == "error"
 
@@ -84,6 +90,7 @@ def test_a_cell_keeps_its_tries_and_shows_how_the_agent_has_changed(kernel):
 
 
 def test_fork_and_compare_adds_a_try_that_finishes_and_repeats_no_effect(kernel, ledger):
+    paid = ledger.count("pay")
     define = "cashier = Agent('cashier', model=pays_and_quotes, tools=[pay], instructions={!r})".format
     kernel.execute(define("Be brief."))
     kernel.execute("%%turn cashier --wait\nrent", cellId="fork")
@@ -97,7 +104,7 @@ def test_fork_and_compare_adds_a_try_that_finishes_and_repeats_no_effect(kernel,
     comparison = ask(kernel, card, type="compare")["comparison"]
     assert comparison.count("Paid.") == 2
     assert comparison.index("<strong>kind</strong>") < comparison.index("instructions")
-    assert ledger.count("pay") == 1
+    assert ledger.count("pay") == paid + 1
 
 
 def test_fork_and_compare_runs_an_edited_tool_for_the_last_message(kernel):
@@ -109,7 +116,7 @@ def test_fork_and_compare_runs_an_edited_tool_for_the_last_message(kernel):
     assert ask(kernel, card, type="fork_and_compare")["type"] == "done"
     kernel.until(lambda: "desk in inches" in str(chat(kernel, card, "completed")))
     fork = chat(kernel, card, "completed")
-    assert [entry["text"] for entry in fork["entries"] if entry["kind"] == "agent"] == ["door in cm", "desk in inches"]
+    assert answers(fork) == ["door in cm", "desk in inches"]
     assert fork["frame"]["cell"]["number"] == 2
 
 
@@ -120,6 +127,7 @@ def test_again_replaces_a_halted_run_that_made_no_unsafe_call(kernel):
 
 
 def test_a_run_that_halted_after_an_unsafe_call_must_be_cancelled_before_a_new_one(kernel, ledger):
+    paid = ledger.count("pay")
     kernel.execute("%%turn payer --wait\nrent", cellId="pay")
     cell = kernel.execute("%%turn payer --wait --again\nrent", cellId="pay")
     assert "already called pay" in cell.text
@@ -128,11 +136,11 @@ def test_a_run_that_halted_after_an_unsafe_call_must_be_cancelled_before_a_new_o
     assert halted["frame"]["new_run"]
     assert [entry for entry in halted["entries"] if entry.get("state") == "error" and not entry.get("asked")] == []
     assert ask(kernel, cell.chat, type="new_run")["type"] == "error"
-    assert ledger.count("pay") == 1
+    assert ledger.count("pay") == paid + 1
     ask(kernel, cell.chat, type="cancel")
     chat(kernel, cell.chat, "cancelled")
     ask(kernel, cell.chat, type="new_run")
-    assert chat(kernel, cell.chat, "halted")["frame"]["cell"]["number"] == ledger.count("pay") == 2
+    assert chat(kernel, cell.chat, "halted")["frame"]["cell"]["number"] == ledger.count("pay") - paid == 2
 
 
 def test_a_new_text_offers_to_cancel_the_run_that_has_not_ended(kernel):

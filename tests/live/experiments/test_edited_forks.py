@@ -44,7 +44,7 @@ def edited(run, position, old, new, **fields):
     field = send(run, "edit", position, **fields)["field"]
     text = field["text"].replace(old, new)
     assert "base64" not in text
-    value = text if field["is_json"] else json.dumps(text)
+    value = text if field.get("is_json") else json.dumps(text)
     fork = run.book.get(send(run, "fork", position, value=value, **fields)["run"])
     fork.wait(DEADLINE)
     return fork
