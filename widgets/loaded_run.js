@@ -17,7 +17,6 @@ class LoadedRunView {
     const pane = make("div", { class: "ab-tab" });
     const heading = inert(model.get("heading"));
     this.root = make("div", { class: "agentbook-run ab-live-card ab-loaded" }, ...heading, pane, drawer.root, error);
-    this.root.addEventListener("keydown", (event) => event.ctrlKey || event.metaKey || event.stopPropagation());
     el.append(this.root);
     model.on("msg:custom", (message) => this.receive(message));
     const host = { send: (message) => model.send(message), openCall: (position) => drawer.open(position) };

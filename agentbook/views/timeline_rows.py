@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import NamedTuple
 
 from agentbook.history.calls import Call
@@ -90,7 +91,7 @@ def call_row(call: Call) -> Row:
     return Row(
         label=_label(call),
         position=call.position,
-        order=call.order if call.kind == "step" and call.within is None else None,
+        order=call.order if call.kind in ("step", "question", "sleep") and call.within is None else None,
         result=_result(call),
         unsafe=call.replay == "unsafe" and call.child is None,
         cells={process: _origin(call, origin) for process, origin in call.origins.items()},
@@ -117,7 +118,10 @@ def _label(call: Call) -> str:
             return f"question {words.brief(arguments or call.name, _QUOTED)}"
         case "sleep":
             kind = "time limit" if isinstance(first.record, Timer) and first.record.limit else "sleep"
-            return f"{kind} until {words.instant(visible(str(arguments), 40))}"
+            if not isinstance(arguments, str):
+                return kind
+            length = datetime.fromisoformat(arguments) - call.at
+            return f"{kind} {words.duration(length.total_seconds() * 1000)}, until {words.instant(visible(arguments))}"
         case "step" if call.saga == call.name:
             return "saga completed"
         case "step":
@@ -161,10 +165,10 @@ def _notes(call: Call) -> Iterator[Mark]:
         elif event.error and call.origin != "stopped":
             again = record.again if isinstance(record, FailedRequest) else None
             retry = again and f"next request at {words.instant(visible(again, 40))}"
+            yield Mark(words.joined(words.failed(event.error, event.kind), retry), "bad")
             place = place_in_user_code(event.error)
-            yield Mark(
-                words.joined(words.failed(event.error, event.kind), retry, place and sentence(place, 200)), "bad"
-            )
+            if place:
+                yield Mark(sentence(place, 200))
         elif isinstance(record, Answer):
             answer = words.decision(record) if key_of_approval(record.id) else f"answered {words.brief(record.value)}"
             yield Mark(f"{answer} by {visible(record.by, 30)}" if record.by else answer)

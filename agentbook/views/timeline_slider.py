@@ -101,7 +101,10 @@ def _predicted(
     newest = next((index for index, line in enumerate(lines) if _shows(line, current)), len(lines))
     shown, paging = _paged(lines, page, newest)
     rows = [_folded(line, folded[line]) if line in folded else row_of(line) for line in lines[shown]]
-    found = sections(rows, timeline)
+    unrecorded = Row("an unrecorded model request or safe step", turn=rows[-1].turn if rows else 1)
+    may_be_calling = shown.stop == len(lines) and any(process.ended is None for process in timeline.history.processes)
+    found = sections([*rows, unrecorded] if may_be_calling else rows, timeline)
+    unrecorded.cells[CRASH] = Mark("runs, even if it was in flight")
     for line, row in zip(lines[shown], rows, strict=True):
         row.took = ""
         row.is_current = _shows(line, current)

@@ -93,7 +93,7 @@ def test_widget_is_followed_by_a_static_copy(kernel):
     (replaced,) = kernel.until(lambda: [each for each in kernel.heard if is_update(each, place)])
     for text in replaced.content["data"].values():
         assert "finished" in text
-        assert "ran" in text
+        assert "2.1" in text
         assert "<script" not in text
 
 

@@ -37,9 +37,7 @@ def test_every_view_and_an_export_show_such_steps_as_calls(book, tmp_path):
         assert [entry.text or entry.result[:4] for entry in each.chat.entries] == [
             "About tea.", "true", "xxxx", "About milk.",
         ]  # fmt: skip
-        assert [(row.name, row.cost) for row in each.costs().by_turn] == [
-            ("turn 1 · request 1", 0.25), ("turn 1 · request 2", 0.25),
-        ]  # fmt: skip
+        assert [(row.name, row.cost) for row in each.costs().by_turn] == [("a", 0.25), ("d", 0.25)]
         assert not each.check().violations
 
 

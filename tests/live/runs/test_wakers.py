@@ -50,7 +50,7 @@ def test_every_view_uses_the_custom_clock(timed, clock):
     clock.advance(WEEK)
     assert run.wait() == "slept"
     assert {record.at[:10] for record in run.journal()} == {"2026-01-01", "2026-01-08"}
-    assert "waited 168 h 0 min · woken by the timer" in str(run.timeline)
+    assert "sleep 168 h 0 min, until 2026-01-08" in str(run.timeline)
 
 
 def test_wait_continues_in_the_next_book_with_its_own_waker(agentbook_settings, clock):

@@ -64,6 +64,7 @@ def same_at_every_record(story, knowing):
             continue  # several records come at once
         facts = facts_of(part, knowing[at % len(knowing)])
         grown = growing.build(facts)
+        assert grown.to_html()
         assert grown.head == timeline.build(part.records, facts).head
         assert chat.chat_of(talking, grown, facts) == chat.build(part.records, facts)
 
