@@ -15,7 +15,7 @@ from agentbook.ids import run_of, subject_of
 from agentbook.jetstream.connection import Connection
 from agentbook.journal import effect_ledger
 from agentbook.journal.effect_ledger import FREE, UNDECIDED, KeyState, KeyStatus, call_key
-from agentbook.journal.records import Resolution, StepAttempt, timestamp
+from agentbook.journal.records import Resolution, timestamp
 from agentbook.journal.resolutions import StatedOutcome, check_age
 from agentbook.journal.unknown_outcomes import Start
 from agentbook.runs import storage
@@ -147,16 +147,10 @@ async def _read_info(connection: Connection, token: str, key: str | None) -> Eff
     info = EffectInfo(key, _STATES[state.status], state.root, None, state.entry.at)
     intent = state.intent
     if intent is not None and intent.once is not None:
-        info = replace(info, key=intent.once.key, call=_call_name(intent), subject=call_key(intent))
+        info = replace(info, key=intent.once.key, call=effect_ledger.call_name(intent), subject=call_key(intent))
     if isinstance(state.outcome, Resolution):
         info = replace(info, resolved_by=state.outcome.by, evidence=state.outcome.evidence)
     return info
-
-
-def _call_name(intent: Start) -> str:
-    if not isinstance(intent, StepAttempt):
-        return intent.name
-    return intent.role.name if intent.role else intent.asked or intent.name
 
 
 async def release_key(connection: Connection, key: str) -> None:
@@ -186,10 +180,7 @@ async def keyed_intent(connection: Connection, run: str, call: str) -> Start | N
     current = await storage.load(connection, caller)
     if current is None:
         return None
-    for intent in reversed(await effect_ledger.keyed_intents(connection, caller, current.snapshot.step_name)):
-        if call == call_key(intent) or (isinstance(intent, StepAttempt) and call == intent.name):
-            return intent
-    return None
+    return await effect_ledger.latest_keyed_intent(connection, caller, current.snapshot.step_name, call)
 
 
 async def resolve_keyed_call(
