@@ -211,7 +211,7 @@ def _scalar_type(field: JsonValue) -> type | None:
             return None
 
 
-def _converted(value: object, annotation: object) -> object:
+def _converted(value: object, annotation: Any) -> object:
     """Return a JSON value as an instance of `annotation`. Any other value, or one that does not fit, is unchanged."""
     if annotation is None or type(value) is annotation:
         return value

@@ -7,10 +7,12 @@ from typing import Annotated
 
 import pydantic_ai
 import pytest
+from fastmcp import FastMCP
 from live.adapters.test_pydantic_ai_durable import Shop, no_answer, pending
 from pydantic import AfterValidator, BaseModel
 from pydantic_ai import ExternalToolset, FunctionToolset, ModelResponse, TextPart, ToolCallPart, ToolDefinition
 from pydantic_ai.capabilities import AbstractCapability, SetToolMetadata
+from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.toolsets import CombinedToolset, DynamicToolset
 
@@ -108,6 +110,15 @@ async def test_a_key_function_holds_in_a_dynamic_toolset(book):
     functions = FunctionToolset([pydantic_ai.Tool(bank.refund, metadata=metadata)])
     agent = calling(LOOSE, toolsets=[DynamicToolset(lambda _: functions, id="bank")])
     await agent.run("go", capabilities=[Durable("r")])
+    await bank.assert_key_is_used(book)
+
+
+async def test_a_key_holds_for_a_tool_of_an_mcp_server(book):
+    bank = Bank()
+    server = FastMCP("bank")
+    server.tool()(bank.refund)
+    keys = SetToolMetadata(tools=["refund"], agentbook=ONCE)
+    await calling(LOOSE, toolsets=[MCPToolset(server)], capabilities=[keys]).run("go", capabilities=[Durable("r")])
     await bank.assert_key_is_used(book)
 
 

@@ -9,7 +9,18 @@ from deadlines import DEADLINE
 from processes import wait_until
 from pydantic_evals import Case, Dataset
 
-from agentbook import Agent, ConfigError, SagaAborted, ScriptedModel, Task, ToolCall, handler, sub_agent, tool, workflow
+from agentbook import (
+    Agent,
+    ConfigError,
+    SagaAborted,
+    ScriptedModel,
+    Task,
+    ToolCall,
+    handler,
+    sub_agent,
+    tool,
+    workflow,
+)
 from agentbook.testing import assert_replays
 
 pytestmark = [pytest.mark.anyio]

@@ -210,18 +210,18 @@ def test_text_beside_data_is_kept_unless_it_repeats_the_data(texts, data, value)
 
 
 @pytest.mark.rule("one-effect-per-key")
-def test_a_key_makes_a_tool_unsafe_and_uses_the_servers_defaults(shop, web):
+def test_a_key_makes_a_tool_unsafe_and_uses_the_servers_defaults(book, web):
     keyed = mcp_tools(web.url, only=["search"], once={"search": "search:{query}:{limit}"})
     (search,) = pickle.loads(pickle.dumps(keyed))
     assert (search.replay, search.read_only) == ("unsafe", False)
-    called(shop, "keyed", [search], ToolCall("search", {"query": "a"}))
+    called(book, "keyed", [search], ToolCall("search", {"query": "a"}))
 
     @agentbook.workflow()
     async def again(run, _):
         duplicate = await run.step("own", lambda query, limit: "ran", "a", 2, once="search:a:2")
         return [duplicate, await run.step("search", search, {"query": "b", "limit": 1})]
 
-    assert shop.start(again).wait() == [{"result": ["a-0", "a-1"]}, {"result": ["b-0"]}]
+    assert book.start(again).wait() == [{"result": ["a-0", "a-1"]}, {"result": ["b-0"]}]
 
 
 @pytest.mark.parametrize("once", [{"charge": "charge:{order}"}, {"chrage": "charge:{card}"}, "charge:{card}"])

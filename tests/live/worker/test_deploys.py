@@ -431,3 +431,12 @@ def test_code_that_uses_the_book_is_reported_as_unchecked(new_book, monkeypatch)
     with monkeypatch.context() as patch:
         patch.setattr("agentbook.book.book.open_books", [])  # as in the command's process
         assert outlook(book, flow) == "unchecked"
+
+
+def test_a_dry_run_takes_no_effect_key(new_book):
+    @tool(once="refund:{order}", approve=True)
+    def refund(order: int) -> None:
+        effects.append(order)
+
+    clerk = Agent("clerk", model=ScriptedModel([ToolCall("refund", {"order": 42}), "Done."]), tools=[refund])
+    assert outlook(waiting(new_book, clerk).book, clerk) == "continues"
