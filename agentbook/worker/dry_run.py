@@ -256,11 +256,11 @@ class _Overlay:
         return self._written[seq - self.FIRST] if seq >= self.FIRST else await self._live.at(stream, seq)
 
     async def read(
-        self, stream: str, subject: str, *, start: int = 1, upto: int | None = None
+        self, stream: str, subject: str, *, start: int = 1, upto: int | None = None, size: int | None = None
     ) -> AsyncIterator[Stored]:
         real = self._branched_at.get(subject, upto)  # a live worker's later records are not part of this journal
         if start < self.FIRST and (real is None or real >= start):
-            async for stored in self._live.read(stream, subject, start=start, upto=real):
+            async for stored in self._live.read(stream, subject, start=start, upto=real, size=size):
                 yield stored
         for stored in self._written:
             if stored.subject == subject and stored.seq >= start:
