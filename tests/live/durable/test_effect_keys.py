@@ -396,7 +396,7 @@ def test_a_timeout_around_a_waiting_duplicate_fires_and_holds_a_fallback(new_boo
     bank.is_open = True
     owner.wait()
     run.answer("transfer", True)
-    with pytest.raises(RunHalted, match="another call may still do 'pay:42'"):
+    with pytest.raises(RunHalted, match="Another call may still do 'pay:42'"):
         run.wait()
     assert not paid
     run.added("by transfer")
