@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
 from agentbook import views
 from agentbook.book.cell_runs import Cells
 from agentbook.book.loop_thread import LoopThread, closed
+from agentbook.durable.other_runs import Wait
 from agentbook.errors import ConfigError, ValueNotJournalable
 from agentbook.experiments.forks import ForkChange
 from agentbook.ids import root_of
@@ -104,6 +105,17 @@ class BookBase(ABC):
         return self._lease is not None
 
     @property
+    @abstractmethod
+    def wait_for_run(
+        self, run: str, wait: Wait, *, inputs: str = "", blocking: bool = False
+    ) -> Coroutine[Any, Any, object]:
+        """Return a coroutine that awaits another run or a batch, in a step of the calling run if there is one.
+
+        Args:
+            inputs: as for `recorded_wait`.
+            blocking: True if the caller blocks its thread while another loop runs the coroutine.
+        """
+
     @abstractmethod
     def unrecorded(self) -> list[str]: ...
 
