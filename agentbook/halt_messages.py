@@ -8,7 +8,7 @@ Lists and logs show only the first line of a stored cause. So that line also hol
 
 from __future__ import annotations
 
-from agentbook.notices import NOT_EXECUTED, NOT_STORED, what_happened
+from agentbook.notices import NOT_EXECUTED, NOT_STORED, known_outcome, what_happened
 
 DETAIL = " · "
 
@@ -58,7 +58,7 @@ def _split_sentence(line: str) -> list[str]:
 def describe_unknown(name: str, cause: str) -> str:
     """Say on one line what is known about a call that must be resolved."""
     reason = " ".join(cause.split())
-    known, details = _known_outcome(reason)
+    known, details = known_outcome(reason)
     if known:
         reason = f"{known}{DETAIL}{details}"
     return f"{' '.join(name.split())} {what_happened(cause)}: {reason}".removesuffix(": ")
@@ -68,19 +68,12 @@ def how_to_resolve(run: str, subject: str, key: str, cause: str) -> str:
     """Say in at most three lines how to record the outcome of a call. The last line has room for another sentence."""
     command = f"{handle_code(run)}.resolve({subject!r}, value=…)"
     otherwise = "If not, pass did_not_happen=True instead, which executes it."
-    known, _ = _known_outcome(cause)
+    known, _ = known_outcome(cause)
     if known == NOT_STORED:
         return f"Supply a result: {command}."
     if known == NOT_EXECUTED:
         return f"If its work is done: {command}\n{otherwise}"
     return f"Look up its key {key} at the service that it called.\nIf it happened: {command}\n{otherwise}"
-
-
-def _known_outcome(cause: str) -> tuple[str, str]:
-    """Return `NOT_EXECUTED` or `NOT_STORED` and the text after it, if the cause has one after the error's type."""
-    message = cause.partition(": ")[2]
-    known, _, details = message.partition(": ")
-    return (known, details) if known in (NOT_EXECUTED, NOT_STORED) else ("", "")
 
 
 def how_to_raise_limit(run: str, name: str, limit: float, reached: float | None) -> str:

@@ -133,12 +133,24 @@ def is_notice(text: str) -> bool:
 
 NOT_EXECUTED = "it may repeat another call"
 NOT_STORED = "its result cannot be stored"
+RETURNED_BUT = "it returned, but "
+
+
+def known_outcome(cause: str) -> tuple[str, str]:
+    """Return `NOT_EXECUTED` or `NOT_STORED`, and the details, if the cause of a halt says so. Else empty strings."""
+    if cause.startswith(RETURNED_BUT):
+        return NOT_STORED, cause.removeprefix(RETURNED_BUT)
+    for message in (cause, cause.partition(": ")[2]):  # a step's cause starts with the error's type
+        known, _, details = message.partition(": ")
+        if known in (NOT_EXECUTED, NOT_STORED):
+            return known, details
+    return "", ""
 
 
 def what_happened(cause: str) -> str:
-    """Say what is known about a halted call, given the cause of its halt as ``ErrorType: message``."""
-    known = {NOT_EXECUTED: "was not executed", NOT_STORED: "has happened"}
-    return known.get(cause.partition(": ")[2].partition(": ")[0], "may or may not have happened")
+    """Say what is known about a halted call, given the cause of its halt."""
+    known, _ = known_outcome(cause)
+    return {NOT_EXECUTED: "was not executed", NOT_STORED: "has happened"}.get(known, "may or may not have happened")
 
 
 def how_to_answer(run: str, question: str) -> str:

@@ -23,7 +23,7 @@ from agentbook.journal.records import Record, Resolution, ToolIntent
 from agentbook.journal.saga_compensation import CallToUndo
 from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.journal.workflow_records import NamedRecords
-from agentbook.notices import NOT_STORED
+from agentbook.notices import RETURNED_BUT
 from agentbook.worker.sub_agents import SubAgents
 from agentbook.worker.task_context import TaskContext
 from agentbook.worker.turn import Turn
@@ -111,7 +111,7 @@ def _halted(made: CallToUndo) -> Halted:
     if result is None:
         return Halted(made.call, DIED)
     if result.error is not None:
-        return Halted(made.call, f"{result.error.type}: {NOT_STORED}: {result.error.message}")
+        return Halted(made.call, f"{RETURNED_BUT}{result.error.message}")
     return Halted(made.call, result.interrupted.cause if result.interrupted is not None else DIED)
 
 

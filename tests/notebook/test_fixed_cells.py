@@ -56,7 +56,7 @@ def test_run_halted_by_a_wrong_api_key_resumes_with_a_new_one(kernel, ledger, pr
     provider.say(Answer(calls=(Call("pay", {"what": "order"}),)), Refusal(401, "Incorrect API key"), Answer("Paid."))
     kernel.execute(PROVIDED.format(environment=provider.environment))
     halted = kernel.execute(f"%%turn buyer --run {run} --wait\nbuy").text
-    assert "the API key was rejected (401). Set a valid key, or use another model." in halted
+    assert "the API key was rejected (401). Set a valid key, or use another model." in " ".join(halted.split())
 
     kernel.execute("os.environ['OPENAI_API_KEY'] = 'sk-which-is-accepted'")
     cell = kernel.execute(AGAIN[way].format(run=run))

@@ -127,6 +127,14 @@ def unserializable_result(book):
     return in_workflow(book, lambda run: run.step("charge", threading.Lock))
 
 
+@says("charge has happened")
+def unserializable_tool_result(book):
+    def charge():
+        return threading.Lock()
+
+    return alone(book, clerk(charge))
+
+
 @says("asks for 'pay' instead")
 def renamed_step(book):
     return edited(book, charges(Bank(), "visa"), charges(Bank(), "visa", name="pay"))

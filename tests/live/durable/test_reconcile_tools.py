@@ -232,7 +232,7 @@ ENDS = {
     "no answer": (TimeoutError("no answer"), "TimeoutError: no answer"),
     "cut": (ConnectionResetError(), "ConnectionResetError"),
     "exits": (SystemExit(3), "SystemExit: 3"),
-    "no stored form": (None, "its result cannot be stored: result cannot be journaled"),
+    "no stored form": (None, "it returned, but result cannot be journaled"),
     "declined": (ValueError("no funds"), None),
     "never began": (NotStarted("no such account"), None),
     "refused": (ConnectionRefusedError("no bank"), None),

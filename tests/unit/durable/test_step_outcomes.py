@@ -203,7 +203,7 @@ def test_a_refused_connection_of_a_real_client_has_not_started_and_one_without_a
             server.listen()
 
 
-@pytest.mark.rule("no-second-payment")
+@pytest.mark.rule("at-most-once")
 @pytest.mark.parametrize(
     "read",
     [
