@@ -177,6 +177,23 @@ async def late_child_stays_late(run):
     await run.step("end", do, "end")
 
 
+@probe("alert end", CRASHES, COMPLETES)
+async def late_read_stays_late(run):
+    async def read():
+        if is_first("timeout"):
+            await outlast_timeout()
+
+    try:
+        async with asyncio.timeout(LIMIT):
+            await run.step("read", read, replay="safe")
+        await run.step("thanks", do, "thanks")
+    except TimeoutError:
+        await run.step("alert", do, "alert")
+    await run.step("read", read, replay="safe")
+    crash_once()
+    await run.step("end", do, "end")
+
+
 @probe("alert child end", CRASHES, Process("completes", after=resume_child))
 async def halt_of_a_child_is_replayed(run):
     other = await start_child("halts")
