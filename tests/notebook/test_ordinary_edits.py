@@ -134,7 +134,8 @@ def test_a_corrected_read_that_an_effect_followed_keeps_its_result_and_warns(not
     notebook.execute("def clean(x): return x + 1")
     output = notebook.block(CLEAN, PAY)
     assert "AgentbookWarning" in output
-    assert "'clean'" in output
+    assert "'pay'" in output
+    assert "another name" in output
     assert notebook["value"] == 9
     assert notebook["effects"] == ["pay"]
 

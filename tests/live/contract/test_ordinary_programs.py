@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 import tiers
@@ -64,6 +65,10 @@ def start(book, function, attempts=1):
     return book.start(workflow(retry=retry)(function))
 
 
+def warning_of(run):
+    return next(info.warning for info in run.book.runs() if info.id == run.id)
+
+
 @pytest.mark.rule("plain-python")
 @pytest.mark.parametrize("waits", ["in place", tiers.slow("replayed")])
 @pytest.mark.parametrize("name", PROGRAMS)
@@ -89,12 +94,16 @@ def test_a_program_without_its_option_is_told_the_option(book, recwarn, name):
     async def without_option(run, value):
         return await program.function(WithoutOption(run, program.needs), value)
 
+    run = start(book, without_option)
     try:
-        start(book, without_option).wait()
+        run.wait()
     except RunHalted as halted:
         message = str(halted)
     else:
         message = " ".join(str(warning.message) for warning in recwarn)
+        assert {Path(warning.filename).parent for warning in recwarn} == {Path(__file__).parent}
+        assert "equal" in [call.source for call in run.calls()]
+        assert "equal step" in warning_of(run)
     assert f"{program.needs}=" in message
 
 
@@ -105,5 +114,7 @@ def test_a_clean_up_that_a_cancellation_prevents_is_named(book):
     with suppress(RunCancelledError):
         run.wait()
 
-    wait_until(lambda: "delete" in [call.name for call in run.calls()])
+    wait_until(lambda: warning_of(run))
+    assert "delete" in warning_of(run)
+    wait_until(lambda: ("delete", "prevented") in [(call.name, call.source) for call in run.calls()])
     assert world.effects == ["create machine"]

@@ -217,8 +217,8 @@ def test_every_class_that_a_page_mentions_is_public():
     elsewhere = {
         "Command", "Counter", "DataFrame", "Decimal", "Field", "Path", "PurePosixPath", "SecretStr", "Series",
         "Axes", "BinaryContent", "Figure", "HasMatchingSpan", "DeferredToolRequests", "ModelRetry", "ToolFailed",
-        "StreamEvent", "TaskGroup", "ToolReturn", "TypedDict", "ZoneInfo",
-        "ConcurrencyLimitedModel", "Dockerfile", "Host", "ImportString", "TimeoutStopSec",
+        "StreamEvent", "TaskGroup", "ToolReturn", "TypedDict", "ZoneInfo", "AlreadyDone",
+        "ConcurrencyLimitedModel", "Dockerfile", "Host", "ImportString", "TimeoutStopSec", "SetToolMetadata",
     }  # fmt: skip
     known = {*dir(agentbook), *adapter_api.__all__, *dir(builtins), *elsewhere}
     assert [(page, name) for page, (name,) in mentions(r"([A-Z][a-z]\w+)(?:[(.]|$)") if name not in known] == []
