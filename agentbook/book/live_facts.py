@@ -160,6 +160,7 @@ async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
 
 
 async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> Ask:
+    assert waiting.kind != "key", "only `Book.pending` lists waits for effect keys, which need no decision"
     if waiting.mismatch:
         return await _mismatch_ask(connection, run, waiting, waiting.mismatch)
     name, cause = visible(waiting.name), prose(waiting.cause, 2_000)

@@ -17,6 +17,7 @@ import agentbook
 from agentbook import (
     Agent,
     AgentbookWarning,
+    AlreadyDone,
     ConfigError,
     OperationRejected,
     RunFailed,
@@ -25,7 +26,6 @@ from agentbook import (
     ScriptedModel,
     Task,
     ToolCall,
-    ToolError,
     UsageError,
     tool,
     workflow,
@@ -439,7 +439,7 @@ def test_already_done_holds_the_next_call_without_a_key(book, host):
     async def code(run, _):
         try:
             await run.step("card", done.append, "card", once="pay:42")
-        except ToolError:
+        except AlreadyDone:
             await run.step("alert", done.append, "alert", once="alert:42")
             await run.step("transfer", done.append, "transfer")
 
@@ -465,7 +465,7 @@ def test_added_outlasts_a_cells_retry_of_an_already_done_step(new_book):
 
     async def cell():
         async with book.run("cell") as run:
-            with suppress(ToolError):
+            with suppress(AlreadyDone):
                 await run.step("card", done.append, "card", once="pay:42")
             await run.step("ship", done.append, "ship")
 

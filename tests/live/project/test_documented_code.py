@@ -217,7 +217,7 @@ def test_every_class_that_a_page_mentions_is_public():
     elsewhere = {
         "Command", "Counter", "DataFrame", "Decimal", "Field", "Path", "PurePosixPath", "SecretStr", "Series",
         "Axes", "BinaryContent", "Figure", "HasMatchingSpan", "DeferredToolRequests", "ModelRetry", "ToolFailed",
-        "StreamEvent", "TaskGroup", "ToolReturn", "TypedDict", "ZoneInfo", "AlreadyDone",
+        "StreamEvent", "TaskGroup", "ToolReturn", "TypedDict", "ZoneInfo",
         "ConcurrencyLimitedModel", "Dockerfile", "Host", "ImportString", "TimeoutStopSec", "SetToolMetadata",
     }  # fmt: skip
     known = {*dir(agentbook), *adapter_api.__all__, *dir(builtins), *elsewhere}
