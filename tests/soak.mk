@@ -32,6 +32,15 @@ ROUNDS ?= 10000
 races: setup ## Race two writers for one sequence number, ROUNDS times. CLUSTER=1 also kills leaders.
 	$(MODULE) crash.races --rounds $(ROUNDS) $(if $(CLUSTER),--cluster) $(ARGS)
 
+KEYS ?= 500
+effect-keys: setup ## Race six processes for KEYS effect keys, under kills and stalls. Options: SEED, CLUSTER=1.
+	$(MODULE) crash.effect_keys --keys $(KEYS) $(if $(SEED),--seed $(SEED)) $(if $(CLUSTER),--cluster) $(ARGS)
+
+effect-keys-model: ## Model-check the protocol of effect keys, with and without each guard. Needs spin, gcc and 4 GB.
+	@command -v spin >/dev/null && command -v gcc >/dev/null || { \
+	  echo "This needs the spin model checker and gcc: sudo apt-get install spin gcc"; exit 2; }
+	$(PYTHON) tests/model/effect_keys.py $(ARGS)
+
 topology: setup ## Run the documented compose file as plain processes, and kill each in turn under load.
 	$(MODULE) crash.topology $(ARGS)
 

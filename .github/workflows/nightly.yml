@@ -32,6 +32,9 @@ jobs:
           - make chaos MINUTES=20 CLUSTER=1
           - make soak NAME=races
           - make soak NAME=races CLUSTER=1
+          - make soak NAME=effect-keys
+          - make soak NAME=effect-keys CLUSTER=1
+          - sudo apt-get update && sudo apt-get install -y spin && make soak NAME=effect-keys-model
           - make soak NAME=topology
           - make soak NAME=programs
           - make soak NAME=differential
