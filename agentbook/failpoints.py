@@ -80,6 +80,7 @@ FAILPOINTS: dict[str, str] = {
     **INPUT_FAILPOINTS,
     **STEP_FAILPOINTS,
     **SAGA_FAILPOINTS,
+    "after_reservation": "the call's effect key is reserved, its intent is not stored",
     # With `Fault.nth`, a test can crash at each write in turn.
     "after_append": "a record of any kind is stored; the subject is the kind",
 }

@@ -45,7 +45,7 @@ ACK_WAIT = 3.0
 DECLINED = "declined"
 
 FAULTS = ("kill", "kill", "kill", "kill", "stall", "stall", "server kill")
-FAILPOINTS = ("after_intent", "after_step_attempt", "inside_tool", "inside_step", "after_append")
+FAILPOINTS = ("after_reservation", "after_intent", "after_step_attempt", "inside_tool", "inside_step", "after_append")
 
 STUCK_AFTER = 180.0
 """Seconds without progress after which the check fails."""
@@ -172,7 +172,7 @@ def request_orders(url: str, options: argparse.Namespace, seed: str) -> None:
     rng, bank = random.Random(seed), Bank(options.folder)
     fault = rng.choice((crashlab.crash, crashlab.crash, crashlab.stall))
     failpoint = rng.choice(FAILPOINTS)
-    nth = rng.randint(1, 2 if failpoint.startswith("inside") else 12)
+    nth = rng.randint(1, 20 if failpoint == "after_append" else 3)
     with suppress(*AWAY), open_book(url, options) as book, fault(failpoint, nth=nth):
         shop = Shop(book, bank, has_keys=not options.without_keys, rng=rng, declines=0.2)
         while multiprocessing.parent_process().is_alive():
@@ -322,6 +322,8 @@ def audit(shop: Shop, keys: int, progress: Progress) -> int:
     """Assert that each order was paid once, and that each run has its receipt. Return the number of runs."""
     receipts = shop.bank.receipts()
     assert set(receipts) == set(range(keys)), f"never paid: {set(range(keys)) - set(receipts)}"
+    states = {effect.key: effect.state for effect in shop.book.effects(limit=keys + 1)}
+    assert states == {f"pay:{order}": "done" for order in receipts}, f"the ledger has {Counter(states.values())}"
     runs = [shop.book.get(info.id) for info in shop.book.runs(limit=sys.maxsize)]
     for number, run in enumerate(runs):
         progress.update(f"{number} of {len(runs)} runs audited")

@@ -124,8 +124,15 @@ def caused(error, cause):
 
 # Kills
 
-NOT_OF_AGENTS = {*SAGA_FAILPOINTS, "after_timer", "after_timer_fired", "after_timers", "after_wake"}
-"""These need a saga or a timer, which are a workflow's (tests/crash/test_failpoints.py)."""
+NOT_OF_AGENTS = {
+    *SAGA_FAILPOINTS,
+    "after_timer",
+    "after_timer_fired",
+    "after_timers",
+    "after_wake",
+    "after_reservation",
+}
+"""These need a workflow's saga or timer (tests/crash/test_failpoints.py), or an effect key (crash/effect_keys.py)."""
 
 SYNONYMS = {"after_step_attempt", "inside_step", "after_step_value", "after_append"}
 """An agent reaches these where it reaches another failpoint. The differential test crashes at every record."""
