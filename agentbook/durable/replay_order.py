@@ -46,12 +46,13 @@ class ReplayOrder:
     Attributes:
         callbacks: how many callbacks the code has scheduled; `UserLoop` counts them.
         cell_loop: the kernel's loop, if the code is a cell.
+        held_calls: how many calls are in `hold`. Meanwhile the replay is not stalled, although it makes no progress.
         first_released: the sequence of the earliest record that was released; None before the first.
     """
 
     __slots__ = (
         "_calls", "_patience", "_recorded", "_releasing", "_unmatched_before", "_unreleased", "_waiting", "callbacks",
-        "cell_loop", "first_released",
+        "cell_loop", "first_released", "held_calls",
     )  # fmt: skip
 
     def __init__(self, recorded: Iterable[int], unmatched_before: Callable[[int], bool], patience: float) -> None:
@@ -60,6 +61,7 @@ class ReplayOrder:
         A result waits up to `patience` seconds while `unmatched_before` finds an earlier unsafe call unmatched.
         """
         self.callbacks = 0
+        self.held_calls = 0
         self.cell_loop: asyncio.AbstractEventLoop | None = None
         self.first_released: int | None = None
         self._recorded = sorted(recorded)
@@ -111,6 +113,14 @@ class ReplayOrder:
             await asyncio.sleep(_POLL)
         await self._let_code_run()
 
+    async def hold(self, seconds: float) -> None:
+        """Hold a cell's call that timed out in the recorded run, so that the cell's timeout can cancel it again."""
+        self.held_calls += 1
+        try:
+            await asyncio.sleep(seconds)
+        finally:
+            self.held_calls -= 1
+
     async def _release_all(self) -> None:
         try:
             while self._waiting:
@@ -141,7 +151,9 @@ class ReplayOrder:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._patience
         while self._waiting[0][2] is future and not future.done() and self._unmatched_before(seq):
-            if loop.time() >= deadline:
+            if self.held_calls:
+                deadline = loop.time() + self._patience
+            elif loop.time() >= deadline:
                 self._patience = 0
                 return
             await asyncio.sleep(_POLL)
