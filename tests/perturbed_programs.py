@@ -1,8 +1,8 @@
 """Seeded programs that pay orders, each in two versions, and the bank that counts their payments.
 
 The second version is *perturbed*: it differs from the first in ways that real code differs between two executions.
-Every program pays each order at most once when it runs as plain Python. The bank knows nothing of the journal, so a
-second payment for an order is a fault of the library, whatever the journal says.
+Where a program would pay twice as plain Python, it declares an effect key, or ``repeat=True`` for installments. The
+bank knows nothing of the journal, so any other payment is a fault of the library, whatever the journal says.
 
 There are two forms. A *script* is Python source that uses named steps. A *plan* lists the tool calls that a model
 requests, reply by reply.
@@ -15,10 +15,10 @@ import threading
 from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from itertools import count
+from itertools import count, cycle
 
 from agentbook.durable.reconcilers import did_not_happen, happened
-from agentbook.errors import SagaAborted
+from agentbook.errors import Failure, OutcomeUnknown, RunFailed, RunHalted, SagaAborted, ToolError
 
 TASK_ORDER, TICKS, THREADS, CLOCK, GLOBAL = "task order", "extra ticks", "threads", "another clock", "changed global"
 REORDER, RENAME, MUTATE = "reordered list", "renamed step", "mutated argument"
@@ -28,6 +28,13 @@ OF_SCRIPTS = (TASK_ORDER, TICKS, THREADS, CLOCK, GLOBAL, REORDER, RENAME, MUTATE
 OF_PLANS = (*OF_SCRIPTS, ASKS_AGAIN, ASKS_AGAIN, ASKS_AGAIN)
 
 UNKNOWN_OUTCOME, NEW_TRY, LATE_VALUE = "an unknown outcome", "a new try", "a payment that outlasted its time-out"
+PERTURBED, ALREADY_DONE = "a perturbation", "a duplicate with other arguments"
+
+KEY, REPEAT, RAISE = "once=", "repeat=True", 'on_unknown="raise"'
+CHILD_RUNS = PAYING_CHILD, FAILING_CHILD, HALTING_CHILD, LATE_CHILD = "pays", "fails", "halts", "is late"
+
+FEATURES = (KEY, PAYING_CHILD, RAISE, FAILING_CHILD, LATE_CHILD, REPEAT, HALTING_CHILD)
+"""The optional constructs of a program. They have their own random numbers, so a seed without them stays the same."""
 
 
 class PaymentFailed(Exception):
@@ -40,16 +47,19 @@ class Bank:
 
     Attributes:
         payments: the number of payments for each order.
+        installments: the number of payments that are due, for each order that is paid with ``repeat=True``.
         approvals: the number of calls that the user approved for each order.
         receipts: the receipt of each payment, by idempotency key.
         calls: how often each service was called.
         pending: the number of payments that the program has requested and that have not returned yet.
         declined: True once a payment was declined.
-        events: which of `UNKNOWN_OUTCOME`, `NEW_TRY` and `LATE_VALUE` have occurred. They justify a halt.
-        wrong_values: values that the program received for another call.
+        events: what has occurred that justifies a halt, such as `UNKNOWN_OUTCOME` or `NEW_TRY`.
+        wrong_values: results and errors that the program received, and that contradict what happened.
+        reached: the `FEATURES` that have made a difference, such as a key that has stopped a payment.
     """
 
     payments: dict = field(default_factory=partial(defaultdict, int))
+    installments: dict = field(default_factory=dict)
     approvals: dict = field(default_factory=partial(defaultdict, int))
     receipts: dict = field(default_factory=dict)
     calls: dict = field(default_factory=partial(defaultdict, int))
@@ -57,6 +67,7 @@ class Bank:
     declined: bool = False
     events: set = field(default_factory=set)
     wrong_values: list = field(default_factory=list)
+    reached: set = field(default_factory=set)
 
     def after_crash(self):
         """Return a copy of the bank as it is if the process dies now."""
@@ -67,12 +78,14 @@ class Bank:
         return bank
 
     def paid_twice(self):
-        """Return the orders with more payments than one, or than the user approved."""
-        return sorted(order for order, payments in self.payments.items() if payments > 1 + self.approvals[order])
+        """Return the orders with more payments than are due, or than the user approved."""
+        allowed = {order: self.installments.get(order, 1) + self.approvals[order] for order in self.payments}
+        return sorted(order for order, payments in self.payments.items() if payments > allowed[order])
 
-    def receipt(self, subject):
-        """Return the receipt of a call, or None if it paid nothing. `subject` is its key, or the end of its key."""
-        return next((receipt for key, receipt in self.receipts.items() if key.endswith(subject)), None)
+    def expect(self, is_true, value):
+        """Note that the program has received `value`, which is wrong unless `is_true`."""
+        if not is_true:
+            self.wrong_values.append(value)
 
 
 current = contextvars.ContextVar("current")
@@ -99,6 +112,8 @@ async def charge(key, order, by="card", takes=1, declines=0, wraps=None, **_):
         bank.declined = True
         raise PaymentFailed(f"{by} declined for {order}")
     bank.payments[order] += 1
+    if order in bank.installments:
+        bank.expect(key not in bank.receipts, f"one idempotency key for two installments of {order}")
     bank.receipts[key] = receipt = f"{order} paid by {by}"
     process.may_crash()
     await asyncio.sleep(takes / 2)
@@ -120,7 +135,7 @@ def _raise_wrapped_timeout(how):
 
 async def reconcile(_, key):
     """Look a payment up by its idempotency key."""
-    receipt = current.get().bank.receipt(key)
+    receipt = current.get().bank.receipts.get(key)
     return did_not_happen if receipt is None else happened(receipt)
 
 
@@ -136,20 +151,37 @@ async def refund(_):
     await asyncio.sleep(1)
 
 
-async def pay(step, name, *, fee=0, reconciled=False, wraps=None, undo=None, **details):
-    """Pay through `run.step` or `saga.do`. The step's function gets `details` as an argument, `fee` by its closure."""
+async def pay(step, name, *, fee=0, reconciled=False, wraps=None, key_of=None, **details):
+    """Pay through `run.step` or `saga.do`. The step's function gets `details` as an argument, `fee` by its closure.
+
+    Args:
+        key_of: the `key` method of the run, if that is a child run.
+        details: the arguments of `charge`, and the step's options.
+    """
     process = current.get()
+    options = {name: details.pop(name) for name in ("undo", "once", "repeat", "on_unknown") if name in details}
+    if reconciled:
+        options["reconcile"] = reconcile
     process.bank.calls[details["order"], "requested"] += 1
-    _request.set((name, wraps))
+    _request.set((name, wraps, key_of or process.key))
 
     async def function(details):
-        name, wraps = _request.get()
-        return await charge(current.get().key(name), **details, fee=fee, wraps=wraps)
+        name, wraps, key_of = _request.get()
+        return await charge(key_of(name), **details, fee=fee, wraps=wraps)
 
-    options = ({"reconcile": reconcile} if reconciled else {}) | ({"undo": undo} if undo else {})
     process.bank.pending += 1
     try:
         receipt = await step(name, function, details, **options)
+    except ToolError as error:
+        if error.type != "AlreadyDone" or "once" not in options:
+            raise
+        process.bank.reached.add(KEY)
+        process.bank.events.add(ALREADY_DONE)
+        receipt = f"{details['order']} was already paid"
+    except OutcomeUnknown:
+        process.bank.reached.add(RAISE)
+        process.bank.expect(UNKNOWN_OUTCOME in process.bank.events, f"OutcomeUnknown for {details}")
+        raise
     finally:
         process.bank.pending -= 1
         if not process.sees_timers and asyncio.current_task().cancelling():
@@ -157,6 +189,49 @@ async def pay(step, name, *, fee=0, reconciled=False, wraps=None, undo=None, **d
     if receipt.split()[0] != details["order"] or not process.bank.payments[details["order"]]:
         process.bank.wrong_values.append(f"{receipt!r} for {details}")
     return receipt
+
+
+def installments(order, number):
+    """Yield once for each installment of an order, and then check that all were paid."""
+    bank = current.get().bank
+    bank.installments[order] = number
+    yield from range(number)
+    bank.reached.add(REPEAT)
+    bank.expect(bank.payments[order] == number, f"{number} receipts for {bank.payments[order]} payments of {order}")
+
+
+async def child_program(run, payment):
+    """Pay in a child run. A declined payment fails or halts that run."""
+    details = dict(payment)
+    fate = details.pop("fate")
+    if delay := details.pop("after", 0):
+        await run.sleep("delay", delay)
+    try:
+        return await pay(run.step, "pay", key_of=run.key, **details)
+    except PaymentFailed as error:
+        if fate == FAILING_CHILD:
+            raise Failure(str(error)) from error
+        raise
+
+
+async def child_pays(patience=None, **payment):
+    """Start a child run and await it. Return False if it fails, halts, or takes longer than `patience` seconds."""
+    process, order = current.get(), payment["order"]
+    bank = process.bank
+    child = await process.start_child(f"child-{order}", payment)
+    try:
+        async with asyncio.timeout(patience):
+            receipt = await child
+    except (RunFailed, RunHalted, TimeoutError) as error:
+        fate = {RunFailed: FAILING_CHILD, RunHalted: HALTING_CHILD, TimeoutError: LATE_CHILD}[type(error)]
+        bank.reached.add(fate)
+        bank.expect(fate == payment["fate"], f"{error!r} from a child run that {payment['fate']}")
+        return False
+    bank.reached.add(PAYING_CHILD)
+    bank.expect(receipt.split()[0] == order and bank.payments[order], f"{receipt!r} from the child run of {order}")
+    if PERTURBED not in bank.events:  # otherwise the recorded time-out may belong to another task now
+        bank.expect(not bank.calls[order, "voucher"], f"{receipt!r} from a child run, after its fallback")
+    return True
 
 
 async def look(step, name, what, takes):
@@ -197,8 +272,8 @@ def unpaid(orders, paid):
 @lru_cache(maxsize=2)
 def compiled(source):
     """Return the function that a script defines."""
-    names = (asyncio, pay, look, refund, ticks, thread, unpaid, PaymentFailed, SagaAborted)
-    namespace = {each.__name__: each for each in names}
+    names = (asyncio, pay, look, refund, ticks, thread, unpaid, installments, child_pays)
+    namespace = {each.__name__: each for each in (*names, PaymentFailed, SagaAborted, OutcomeUnknown)}
     exec(compile(source, "<program>", "exec"), namespace)
     return namespace["program"]
 
@@ -235,17 +310,25 @@ def _indented(lines):
     return [f"    {line}" for line in lines]
 
 
+def _catching(error, body, handler=("pass",)):
+    return ["try:", *_indented(body), f"except {error}:", *_indented(handler)]
+
+
 class Script:
     """Generates the source of a program that uses named steps.
 
     Args:
+        features: the `FEATURES` that the program may use.
         without: constructs that the host cannot run: ``saga``, ``new try``, and ``branch names`` (alternative
             payments for one order whose steps have different names, although no failed step separates them).
     """
 
-    def __init__(self, seed, perturbations=(), without=()):
+    def __init__(self, seed, perturbations=(), features=(), without=()):
         self._rng, self._perturbed, self._without = random.Random(seed), Perturbations(seed, perturbations), without
         self._numbers = count(1)
+        # In turn, so that a few seeds cover all features.
+        self._features = cycle(features[(seed + number) % len(features)] for number in range(len(features)))
+        self._feature_rng = random.Random(f"{seed} features") if features else None
         self._reconciled = self._rng.random() < 0.5
         body = [line for _ in range(self._rng.randint(1, 2)) for line in self._block(2)]
         self.source = "\n".join(["async def program(run):", *_indented(body)])
@@ -255,7 +338,20 @@ class Script:
         simple += [self._branch, self._sleep, self._race, self._first_quote, self._timeout]
         simple += [self._saga] * ("saga" not in self._without) + [self._uncaught] * ("new try" not in self._without)
         nested = [self._sequence, self._concurrent, self._concurrent, self._limited]
-        return self._rng.choice(nested)(depth - 1) if self._rng.random() < 0.3 * depth else self._rng.choice(simple)()
+        if self._rng.random() < 0.3 * depth:
+            return self._rng.choice(nested)(depth - 1)
+        if self._feature_rng and self._feature_rng.random() < 0.35:
+            return self._feature(next(self._features))
+        return self._rng.choice(simple)()
+
+    def _feature(self, feature):
+        if feature in CHILD_RUNS:
+            return self._child(feature)
+        if feature == REPEAT:
+            return self._installments()
+        if feature == RAISE:
+            return self._caught_unknown()
+        return self._rng.choice((self._shared_key, self._shared_key, self._keyed_timeout))()
 
     def _new(self, prefix):
         return f"{prefix}{next(self._numbers)}"
@@ -360,12 +456,12 @@ class Script:
         cards = self._perturbed.order(REORDER, order, [("visa", self._rng.choice((1, 9))), ("amex", 0)])
         name = f"pay {order}" + self._rng.choice(("", " by {card}"))
         payment = [*self._pay(order, name, by="card", declines="declines"), "break"]
-        attempt = ["try:", *_indented(payment), "except PaymentFailed:", "    pass"]
+        attempt = _catching("PaymentFailed", payment)
         return [f"for card, declines in {cards}:", *_indented(attempt)]
 
     def _retry(self):
         payment = [*self._pay(self._new("order"), declines=self._rng.randrange(3)), "break"]
-        return ["for _ in range(3):", *_indented(["try:", *_indented(payment), "except PaymentFailed:", "    pass"])]
+        return ["for _ in range(3):", *_indented(_catching("PaymentFailed", payment))]
 
     def _branch(self):
         """Return a payment whose method depends on a global or on the clock."""
@@ -419,6 +515,62 @@ class Script:
         timed = [f"async with asyncio.timeout({self._rng.choice((0.5, 1.5, 2.5, 9))}) as {limit}:", *_indented(inner)]
         return [f"{paid} = []", "try:", *_indented(timed), "except TimeoutError:", *_indented(vouchers)]
 
+    def _shared_key(self):
+        """Return two steps that pay the same order, with equal or different arguments. The first may be declined."""
+        order = self._new("order")
+        declines = self._rng.choice((0, 0, 1))
+        bodies = []
+        for name, by in ((f"pay {order}", "card"), (f"collect {order}", self._rng.choice(("card", "invoice")))):
+            payment = self._pay(order, name, takes=3, by=repr(by), declines=declines, once=repr(order))
+            bodies.append(_catching("PaymentFailed", payment))
+        return [*bodies[0], *bodies[1]] if self._rng.random() < 0.5 else self._together(bodies)
+
+    def _keyed_timeout(self):
+        """Return a payment that continues after its caller has stopped waiting, and a fallback with the same key."""
+        order, task = self._new("order"), self._new("payment")
+        lines, [call] = self._tasks([self._pay(order, once=repr(order))])
+        return [
+            *lines,
+            f"{task} = asyncio.create_task({call})",
+            f"await asyncio.wait([{task}], timeout=1.5)",
+            *self._voucher(order, once=repr(order)),
+            f"await {task}",
+        ]
+
+    def _voucher(self, order, **options):
+        return self._pay(order, f"voucher for {order}", by="'voucher'", **options)
+
+    def _installments(self):
+        """Return equal payments that must all be made, with or without a sleep between them."""
+        order = self._new("order")
+        payment = self._pay(order, repeat=True)
+        if self._rng.random() < 0.4:
+            payment.append(f"await run.sleep(f'{self._new('pause')} {{month}}', 1)")
+        return [f"for month in installments({order!r}, {self._rng.randint(2, 3)}):", *_indented(payment)]
+
+    def _caught_unknown(self):
+        """Return a payment whose unknown outcome is ignored, or followed by the same step or by a keyed fallback."""
+        order, reaction = self._new("order"), self._rng.choice(("ignore", "same step", "fallback"))
+        options = {"on_unknown": "'raise'"} | ({"once": repr(order)} if reaction == "fallback" else {})
+        payment = self._pay(order, f"attempt {order}", wraps=self._rng.choice((None, "'cause'")), **options)
+        if reaction == "ignore":
+            return _catching("OutcomeUnknown", payment)
+        second = payment if reaction == "same step" else self._voucher(order, **options)
+        return _catching("OutcomeUnknown", payment, _catching("OutcomeUnknown", second))
+
+    def _child(self, fate):
+        """Return a child run that pays an order, and a fallback. Only a late child would pay twice without a key."""
+        order = self._new("order")
+        is_keyed = fate == LATE_CHILD or self._rng.random() < 0.3
+        key = {"once": repr(order)} if is_keyed else {}
+        source = {"order": repr(order), "fate": repr(fate), "reconciled": self._reconciled, **key}
+        if fate == LATE_CHILD:
+            source |= {"patience": 1.5, "takes": 3, "after": self._rng.choice((0, 2))}
+        elif fate != PAYING_CHILD:
+            source["declines"] = 1
+        arguments = ", ".join(f"{name}={value}" for name, value in source.items())
+        return [*self._delay(), f"if not await child_pays({arguments}):", *_indented(self._voucher(order, **key))]
+
     def _saga(self):
         saga = self._new("saga")
         declines = [0, self._rng.choice((0, 0, 1)), self._rng.choice((0, 1))]
@@ -444,17 +596,19 @@ class Plan:
         replies: the calls that the model requests together, each a tool's name and input.
         tool: the name of the tool that pays.
         options: the options of that tool.
+        once: the template of that tool's effect key, or None. With a key, the model also requests duplicates.
         asks_again: whether the model repeats a call whose outcome is unknown.
         limit: how many calls run at once; None for all.
     """
 
-    def __init__(self, seed, perturbations=()):
+    def __init__(self, seed, perturbations=(), features=()):
         rng, numbers = random.Random(seed), count(1)
         self._perturbed = perturbed = Perturbations(seed, perturbations)
         self.tool = "pay_v2" if perturbed.at(RENAME, "tool") else "pay"
         self.options = rng.choice(({}, {}, {}, {"on_unknown": "refuse"}, {"on_unknown": "halt"}))
         self.asks_again = ASKS_AGAIN in perturbations
         self.limit = rng.choice((None, None, 1, 2))
+        self.once = "pay:{order}" if KEY in features and seed % 3 == 1 else None
         replies = []
         for number in range(rng.randint(1, 3)):
             payments = [
@@ -462,6 +616,10 @@ class Plan:
                 for _ in range(rng.randint(1, 3))
             ]
             calls = [(self.tool, payment) for payment in payments]
+            if self.once:
+                earlier = f"order{rng.randint(1, number + 1)}"
+                other_arguments = {"order": earlier, "takes": 4 + number, "declines": 0}
+                calls.append((self.tool, rng.choice((payments[0], other_arguments))))
             if rng.random() < 0.4:
                 calls.append(("stock", {"item": f"item{number}"}))
             replies.append(perturbed.order(TASK_ORDER, number, calls))
@@ -469,7 +627,7 @@ class Plan:
 
     @property
     def source(self):
-        lines = [f"tool {self.tool}, options {self.options}, at most {self.limit} calls at once"]
+        lines = [f"tool {self.tool}, options {self.options}, once={self.once!r}, at most {self.limit} calls at once"]
         lines += [f"reply: {[(name, self._worded(given)) for name, given in calls]}" for calls in self.replies]
         orders = [given["order"] for calls in self.replies for _, given in calls if "order" in given]
         return "\n".join([*lines, *(f"code adds to {o}: {added}" for o in orders if (added := self.added(o)))])

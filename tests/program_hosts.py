@@ -4,8 +4,9 @@ To add a host, subclass `Process`, implement `declare` (or `run`, if no worker r
 """
 
 import asyncio
-import concurrent.futures
+import contextvars
 import re
+from contextlib import asynccontextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from fnmatch import fnmatchcase
 from functools import cache
@@ -20,12 +21,14 @@ from pydantic_ai import ToolFailed
 from agentbook import Agent, RetryPolicy, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.book.cell_runs import Cells
 from agentbook.book.run_blocks import InCells, enclosing_run
-from agentbook.book.starting import first_snapshot
+from agentbook.book.starting import Starting, first_snapshot
 from agentbook.durable.code_tasks import UserLoop
+from agentbook.durable.provenance import ChangeWarnings
 from agentbook.errors import AgentbookError, OperationRejected, ResumeHalt, RunHalted, Signal
+from agentbook.ids import root_of
 from agentbook.jetstream.refusals import Ack, Stored, WrongLastSequence
 from agentbook.jetstream.streams import HISTORY, Names
-from agentbook.journal.records import decode
+from agentbook.journal.records import decode, timestamp
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.runs import answers, control, idempotent_start, storage
@@ -79,12 +82,14 @@ class World:
 
     settings, names, max_payload, server_instance = SETTINGS, Names(None), 1 << 20, ""
     outages = SimpleNamespace(recent=False, newcomer=False)
+    effect_salt = b"salt"
     has_jumped, lost = False, staticmethod(lambda: 0.0)
 
     def __init__(self, stored=(), bank=None, started=datetime(2026, 1, 1, tzinfo=UTC), deliveries=0):
         self.stored, self.bank, self.started, self.deliveries = list(stored), bank or Bank(), started, deliveries
         self.api = self.clock = self.server_clock = self
-        self.changed, self.on_record = asyncio.Event(), lambda: None
+        self.on_record = lambda: None
+        self._listeners, self._subscribed = {}, {}
 
     def after_crash(self):
         """Return a copy of the world as the next process finds it if this one dies now."""
@@ -114,8 +119,10 @@ class World:
             raise WrongLastSequence("another message came first")
         if subject.startswith("journal."):
             self.on_record()
-        self.stored.append(Stored(len(self.stored) + 1, subject, data))
-        self.changed.set()
+        self.stored.append(Stored(len(self.stored) + 1, subject, data, time=timestamp(self.now())))
+        for noticed, (pattern, wanted) in self._listeners.items():
+            if fnmatchcase(subject, pattern) and wanted(data):
+                noticed.set()
         return Ack(len(self.stored))
 
     publish_decided = publish
@@ -125,6 +132,9 @@ class World:
 
     async def last(self, _, subject, **__):
         return next(reversed(self._matching(subject)), None)
+
+    async def next(self, _, subject, seq):
+        return next((each for each in self._matching(subject) if each.seq >= seq), None)
 
     async def at(self, _, seq):
         return self.stored[seq - 1]
@@ -144,19 +154,65 @@ class World:
         return "0" * 16
 
     async def _nothing(self, *_, **__):
-        """Do nothing: no other process listens, and no message needs to be removed."""
+        """Do nothing: no other process listens or fetches, and no message needs to be removed."""
 
-    send = request = purge = close = _nothing
+    send = purge = fetching = _nothing
 
-    async def subscribe(self, *_, **__):
-        return self
+    async def subscribe(self, subject, *_, **__):
+        subscription = object()
+        self._subscribed[subscription] = subject
+
+        async def close():
+            self._subscribed.pop(subscription, None)
+
+        return SimpleNamespace(close=close)
+
+    async def request(self, subject, *_):
+        """Answer a liveness probe: a holder is connected, but too busy to reply."""
+        if subject in self._subscribed.values():
+            raise TimeoutError
+
+    @asynccontextmanager
+    async def notices(self, subject, wanted=lambda _: True):
+        noticed = asyncio.Event()
+        self._listeners[noticed] = subject, wanted
+        try:
+            yield noticed
+        finally:
+            del self._listeners[noticed]
+
+
+_CHILD = workflow("child")(programs.child_program)
+
+
+class _Book(Starting, InCells):
+    """A book whose only loop is that of a `Process`, which also does the work of its engine and worker."""
+
+    unrecorded = start_fork = None
+
+    def __init__(self, process):
+        loop, context = process.loops.user_loop, contextvars.copy_context()
+
+        def submit(work):
+            return asyncio.run_coroutine_threadsafe(work, loop)
+
+        def submit_service(work):
+            return context.copy().run(submit, work)  # or its timers would count as those of the calling run
+
+        self.id, self.connection, self.redactor = process.loops.book, process.world, Redactor()
+        self.cells = Cells(process.loops, SETTINGS, "kernel")
+        self.user = SimpleNamespace(loop=loop, submit=submit, closing=False)
+        self.service = SimpleNamespace(submit=submit_service, closing=False)
+        self.engine = SimpleNamespace(keep=lambda stored: process.serve_child(stored.snapshot.run))
+        self.worker = SimpleNamespace(known=KnownCode(self.id), pull=process.world.send, room_for_others=nullcontext)
+        self._started, self._changes = {_CHILD: None}, ChangeWarnings()
 
 
 class _Execution(Execution):
     """An execution that always runs the code of its process."""
 
     async def _code_for(self, *_):
-        return current.get().declared
+        return current.get().declared if self.run == RUN else _CHILD
 
 
 class Process:
@@ -169,11 +225,15 @@ class Process:
         crashes: the world after a crash at each crash point so far: before each record, and inside each payment.
         halts: the reason of each halt so far, and ``approval`` for each request for one.
         perturbations: the kinds of perturbation that apply to this host.
+        features: the optional constructs that this host can run.
+        without: the other constructs that it cannot run; see `Script`.
         sees_timers: False if the host takes every cancellation of a task for a time-out, which is a documented limit.
         is_slow: True if ``make test`` runs only a sample of the programs in this host.
     """
 
     perturbations = programs.OF_SCRIPTS
+    features = programs.FEATURES
+    without = ()
     sees_timers = True
     is_slow = False
 
@@ -181,12 +241,13 @@ class Process:
         self.world, self.bank, self.program, self.rng = world, world.bank, program, rng
         self.crashes, self.halts, self.declared = [], [], None
         self.tries_left = _TRIES
+        self._children = []
         world.on_record = self.may_crash
 
-    @staticmethod
-    def generate(seed, perturbations):
+    @classmethod
+    def generate(cls, seed, perturbations, features):
         """Return a version of the program of a seed."""
-        return Script(seed, perturbations)
+        return Script(seed, perturbations, features, cls.without)
 
     @staticmethod
     def is_covered(perturbations):
@@ -214,10 +275,16 @@ class Process:
 
     async def _main(self):
         current.set(self)
+        self.book = _Book(self)
+        async for run in storage.every(self.world):
+            if run.type == _CHILD.name:
+                self.serve_child(run.run)
         running = asyncio.create_task(self.run())
         await asyncio.wait([running], timeout=_TIME_LIMIT)
         end = running.result() if running.done() else "hangs"
         await asyncio.sleep(30)  # for tasks that outlive the program
+        for child in filter(asyncio.Task.done, self._children):
+            child.result()
         self.world.on_record = lambda: None
         self.bank.pending = 0
         left, self.bank = self.world.after_crash(), Bank()
@@ -244,15 +311,25 @@ class Process:
             if stored.snapshot.step.halt.startswith(_OWN_ERRORS):
                 self.bank.events.add(NEW_TRY)
             await self.continue_halted()
-        while not (run := (await storage.load(world, RUN)).snapshot).ended:
+        return await self._serve(RUN, self._attend)
+
+    async def start_child(self, run_id, payment):
+        return await self.book.astart(_CHILD, payment, run_id=run_id)
+
+    def serve_child(self, run_id):
+        self._children.append(asyncio.create_task(self._serve(run_id, self._attend_child)))
+
+    async def _serve(self, run_id, attend):
+        world = self.world
+        while not (run := (await storage.load(world, run_id)).snapshot).ended:
             if run.step.status == "running":
                 await self._deliver(dispatch_of(run))
             elif run.step.status == "waiting":
                 await self._wait(run)
-            elif end := await self._attend(run):
+            elif end := await attend(run):
                 return end
-            if (event := await world.last(HISTORY, world.names.history(RUN))) is not None:
-                await self._advance(decode_event(event.data))
+            if (event := await world.last(HISTORY, world.names.history(run_id))) is not None:
+                await self._advance(run_id, decode_event(event.data))
         return "gave up" if run.final.error and run.final.error.type in _OWN_ERRORS else run.status
 
     async def continue_halted(self):
@@ -272,8 +349,8 @@ class Process:
         await _Execution(self.loops, SETTINGS, "worker", KnownCode("book"), delivery).execute(_TIME_LIMIT)
         await asyncio.sleep(0.01)
 
-    async def _advance(self, happened):
-        stored = await storage.load(self.world, RUN)
+    async def _advance(self, run_id, happened):
+        stored = await storage.load(self.world, run_id)
         if isinstance(decision := advance(stored.snapshot, happened, at=now_of(self.world)), Accepted):
             await storage.save(self.world, decision.snapshot, stored.seq)
 
@@ -282,14 +359,14 @@ class Process:
         if step.wait and step.wait.questions:
             self.may_crash()
             await self._approve(question := step.wait.questions[0])
-            return await self._advance(Arrival(RUN, run.step_name, "answer", f"answer:{question}"))
+            return await self._advance(RUN, Arrival(RUN, run.step_name, "answer", f"answer:{question}"))
         wake = min(timers_of(run), key=lambda each: each.until)
-        world.changed.clear()
+        seconds = (datetime.fromisoformat(wake.until) - world.now()).total_seconds()
         try:
-            async with asyncio.timeout((datetime.fromisoformat(wake.until) - world.now()).total_seconds() + 0.001):
-                await world.changed.wait()
+            async with asyncio.timeout(seconds + 0.001), world.notices("*") as changed:
+                await changed.wait()
         except TimeoutError:
-            await self._advance(wake)
+            await self._advance(run.run, wake)
 
     async def _approve(self, question):
         self.halts.append("approval")
@@ -298,24 +375,42 @@ class Process:
         orders = re.findall(r"order\d+", prompt.partition("It may repeat")[0]) or list(self.bank.payments)
         approved = self.rng.random() < 0.5
         await answers.answer(self.world, RUN, question, approved, by="user", reason=None, redactor=Redactor())
+        if getattr(self.program, "once", None):
+            return  # no approval overrides a key
         for order in orders:
             self.bank.approvals[order] += approved and self.bank.payments[order] > 0
 
-    def truth(self, subject):
+    def truth(self, halt):
         """Return the outcome of a call as the bank knows it."""
-        receipt = self.bank.receipt(subject)
+        receipt = self.bank.receipts.get(halt.key)
         return StatedOutcome("did_not_happen" if receipt is None else "happened", "user", receipt)
 
-    async def _resolve(self, subject):
-        await answers.resolve(self.world, RUN, subject, self.truth(subject), redactor=Redactor())
+    async def _resolve(self, halt):
+        await answers.resolve(self.world, root_of(halt.run), halt.subject, self.truth(halt), redactor=Redactor())
+
+    async def _attend_child(self, run):
+        """Resolve a child's unknown outcome. After its own error, only its parent may resume it."""
+        async with self.world.notices(self.world.names.run(run.run)) as changed:
+            if await halts_of(self.world, run) == []:
+                if not run.step.halt.startswith(_OWN_ERRORS):
+                    self.halts.append(run.step.halt)
+                await changed.wait()
+                return
+        await asyncio.sleep(5)
+        for halt in await halts_of(self.world, run) or ():
+            self.halts.append(f"ResumeHalt: {halt.name}")
+            await self._resolve(halt)
 
     async def _attend(self, run):
         """Respond to a halt. Return how the process ends, or None if the run continues."""
         await asyncio.sleep(10)
         self.may_crash()
         if unknown := await halts_of(self.world, run):
-            self.halts.append("ResumeHalt")
-            await self._resolve(unknown[0].subject)
+            self.halts.append(f"ResumeHalt: {unknown[0].name}")
+            await self._resolve(unknown[0])
+        elif "waits for run child-" in run.step.halt:
+            self.halts.append("ResumeHalt: in a child run")  # `_attend_child` has resolved it by now
+            await control.resume(self.world, RUN)
         elif not run.step.halt.startswith(_OWN_ERRORS):
             self.halts.append(run.step.halt)
             return "halted"
@@ -365,9 +460,11 @@ async def checkout(note: str = "", *, call: ToolCall) -> None:
 class InSafeTool(Process):
     """Named steps in a safe tool. If the other tool of the reply stalls, a new attempt runs the tool again."""
 
-    @staticmethod
-    def generate(seed, perturbations):
-        script = Script(seed, perturbations, without=("saga", "new try"))
+    without = ("saga", "new try")
+
+    @classmethod
+    def generate(cls, seed, perturbations, features):
+        script = super().generate(seed, perturbations, features)
         script.stalls, script.note = seed % 3 == 0, "reworded" * (programs.MUTATE in perturbations)
         return script
 
@@ -387,31 +484,15 @@ class InCell(Process):
     """Named steps in `book.run`. The cell shares the book's loop, so that a seed is reproducible."""
 
     sees_timers = False
-
-    @staticmethod
-    def generate(seed, perturbations):
-        return Script(seed, perturbations, without=("branch names",))
+    without = ("branch names",)
 
     @staticmethod
     def is_covered(perturbations):
         """A cell cannot recognize a step whose name and arguments have both changed."""
         return programs.RENAME not in perturbations or set(perturbations) <= {programs.RENAME, programs.WRAPPED}
 
-    def book(self):
-        """Return the parts of a book that `book.run` and ``Durable(ID)`` use."""
-
-        def discard(work):
-            work.close()
-            return concurrent.futures.Future()
-
-        user = SimpleNamespace(loop=self.loops.user_loop, submit=self._submit, closing=False)
-        return SimpleNamespace(
-            cells=Cells(self.loops, SETTINGS, "kernel"), connection=self.world, check_open=lambda: None,
-            user=user, service=SimpleNamespace(submit=discard),
-        )  # fmt: skip
-
     async def run(self):
-        book = self.book()
+        book = self.book
         while self.tries_left:
             if self.bank.declined:
                 self.bank.events.add(NEW_TRY)  # each execution of a cell is one
@@ -419,10 +500,10 @@ class InCell(Process):
                 await asyncio.create_task(self._cell(book))
                 return "completed"
             except* ResumeHalt as halts:
-                subjects = {each.subject for each in _leaves(halts)}
-                self.halts.append("ResumeHalt")
+                subjects = {each.subject: each for each in _leaves(halts) if each.run == RUN}
+                self.halts += [f"ResumeHalt: {each.name}" for each in _leaves(halts)]
             except* PaymentFailed:
-                subjects, self.tries_left = set(), self.tries_left - 1
+                subjects, self.tries_left = {}, self.tries_left - 1
             except* (AgentbookError, Signal) as errors:
                 subjects = None
                 self.halts += [f"{type(each).__name__}: {each}" for each in _leaves(errors)]
@@ -431,14 +512,11 @@ class InCell(Process):
                 return "halted"
             for subject in sorted(subjects):
                 try:
-                    await book.cells.resolve(RUN, subject, self.truth(subject), min_age=None)
+                    await book.cells.resolve(RUN, subject, self.truth(subjects[subject]), min_age=None)
                 except OperationRejected as refusal:
                     if refusal.reason != "not_halted":  # a task that the cell left running has reconciled the step
                         raise
         return "gave up"
-
-    def _submit(self, work):
-        return asyncio.run_coroutine_threadsafe(work, self.loops.user_loop)
 
     async def _cell(self, book):
         async with InCells.run(book, RUN) as run:
@@ -476,6 +554,8 @@ async def stock(item: str) -> str:
 
 
 def _outcome(error, interrupted):
+    if error and error.type == "AlreadyDone":
+        current.get().bank.reached.add(programs.KEY)
     if error:
         return "failed" if error.type == "PaymentFailed" else "refused"
     return "unknown" if interrupted else "done"
@@ -485,6 +565,7 @@ class WithModel(Process):
     """A host in which a model requests the payments as tool calls."""
 
     perturbations = programs.OF_PLANS
+    features = (programs.KEY,)
     generate = Plan
 
     def may_crash(self):
@@ -502,7 +583,7 @@ class WithModel(Process):
         try:
             await control.retry(self.world, RUN)
         except RunHalted as refusal:
-            await self._resolve(refusal.halt.subject)
+            await self._resolve(refusal.halt)
             await control.resume(self.world, RUN)
 
     async def perform(self, key, name, given):
@@ -535,7 +616,7 @@ class InAgent(WithModel):
 
     def declare(self):
         plan = self.program
-        pay = _payment_tool(plan.tool, **plan.options)
+        pay = _payment_tool(plan.tool, once=plan.once, **plan.options)
 
         async def model(request):
             inputs, results = {}, []
@@ -585,6 +666,13 @@ async def _hosted_stock(_, given):
     return await stock.function(given["item"])
 
 
+def _hosted_outcome(entry):
+    if "already done" in str(entry.content):
+        current.get().bank.reached.add(programs.KEY)
+        return "refused"
+    return "refused" if entry.kind == "denied" else entry.kind
+
+
 class InPydanticAI(WithModel):
     """A started Pydantic AI agent. A failed payment is reported to the model, or else ends the loop until a new try."""
 
@@ -594,10 +682,10 @@ class InPydanticAI(WithModel):
         plan = self.program
 
         async def model(entries):
-            outcomes = {"denied": "refused"}
-            return plan.reply([(each.input, outcomes.get(each.kind, each.kind)) for each in entries[1:]]) or "Done."
+            return plan.reply([(each.input, _hosted_outcome(each)) for each in entries[1:]]) or "Done."
 
-        tools = [HostedTool(plan.tool, _hosted_pay, **plan.options), HostedTool("stock", _hosted_stock, "safe")]
+        pay = HostedTool(plan.tool, _hosted_pay, once=plan.once and "pay:{given.order}", **plan.options)
+        tools = [pay, HostedTool("stock", _hosted_stock, "safe")]
         return with_pydantic_ai(
             "program", model, tools, max_concurrency=plan.limit, timeout=_TURN_TIMEOUT, retry=_RETRY
         )
@@ -610,6 +698,10 @@ class InOwnLoop(WithModel):
     def is_covered(perturbations):
         """The repetition of a call with an unknown outcome is recognized by the name of its tool."""
         return not {programs.RENAME, programs.ASKS_AGAIN} <= set(perturbations)
+
+    def options_of(self, payment):
+        plan = self.program
+        return plan.options | ({"once": plan.once.format(**payment)} if plan.once else {})
 
 
 class InHandlerLoop(InOwnLoop):
@@ -625,7 +717,7 @@ class InHandlerLoop(InOwnLoop):
 
             calls, stalled = await journal.model(model), False
             for name, given in calls:
-                replay, options = ("safe", {}) if name == "stock" else ("unsafe", self.program.options)
+                replay, options = ("safe", {}) if name == "stock" else ("unsafe", self.options_of(given))
                 call = ToolCall(name if name == "stock" else self.program.tool, self.with_added(given))
                 ended = await journal.tool(call, replay, lambda c: self.perform(c.key, c.name, c.input), **options)
                 results = [*results, (given, _outcome(ended.error, ended.interrupted))]
@@ -659,6 +751,8 @@ class InRemoteWorker(InOwnLoop):
             one_request = asyncio.Lock()
 
             async def run(position, call, instruction):
+                if instruction.do == "wait":
+                    return None
                 if instruction.do == "use":
                     return instruction.result
                 result = await self._result(instruction.key, call)
@@ -666,8 +760,10 @@ class InRemoteWorker(InOwnLoop):
                     await turn.result(position, result)
                 return result
 
-            instructions = await turn.tools(1, calls)
-            ended = await asyncio.gather(*map(run, range(1, len(calls) + 1), calls, instructions))
+            ended = [None]
+            while None in ended:
+                instructions = await turn.tools(1, calls)
+                ended = await asyncio.gather(*map(run, range(1, len(calls) + 1), calls, instructions))
             if any(each.output == "stalled" for each in ended):
                 return await turn.end(PauseTask(error={"type": "Stalled", "message": "no response"}))
             results += [[call.input, _outcome(e.error, e.interrupted)] for call, e in zip(calls, ended, strict=True)]
@@ -678,7 +774,7 @@ class InRemoteWorker(InOwnLoop):
     def _call(self, name, given):
         if name == "stock":
             return RemoteCall(name=name, input=given, replay="safe")
-        return RemoteCall(name=self.program.tool, input=self.with_added(given), **self.program.options)
+        return RemoteCall(name=self.program.tool, input=self.with_added(given), **self.options_of(given))
 
     async def _result(self, key, call):
         try:

@@ -45,13 +45,13 @@ class Plain(Process):
 
 class WithId(InCell):
     async def run(self):
-        self.answer = await GeneratedAgent(self.program, durable(RUN, book=self.book())).answer()
+        self.answer = await GeneratedAgent(self.program, durable(RUN, book=self.book)).answer()
         return "completed"
 
 
 class InBlock(InCell):
     async def run(self):
-        async with InCells.run(self.book(), RUN):
+        async with InCells.run(self.book, RUN):
             self.answer = await GeneratedAgent(self.program, durable()).answer()
         return "completed"
 

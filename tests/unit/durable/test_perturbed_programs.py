@@ -11,22 +11,26 @@ from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
-from perturbed_programs import CLOCK, LATE_VALUE, NEW_TRY, UNKNOWN_OUTCOME
+from perturbed_programs import ALREADY_DONE, CLOCK, LATE_VALUE, NEW_TRY, PERTURBED, UNKNOWN_OUTCOME
 from program_hosts import HOSTS, World
 from tiers import slow, times
 
 from agentbook.journal.check import check
 
-PROGRAMS = int(os.environ.get("PERTURBED_PROGRAMS") or 200)
+pytestmark = pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
+
+DEFAULT_PROGRAMS = 200
+
+PROGRAMS = int(os.environ.get("PERTURBED_PROGRAMS") or DEFAULT_PROGRAMS)
 """The number of programs for all hosts together."""
 
 SEEDS = [int(os.environ["SEED"])] if os.environ.get("SEED") else range(-(-PROGRAMS // len(HOSTS)))
 
-PERTURBED = "a perturbation"
-
 JUSTIFIED_BY = {
+    "ResumeHalt: attempt": {PERTURBED},  # these steps have on_unknown="raise"
     "ResumeHalt": {UNKNOWN_OUTCOME},
     "approval": {UNKNOWN_OUTCOME, NEW_TRY},
+    "(?s)StepMismatch: .* has already done": {ALREADY_DONE},
     "StepMismatch": {PERTURBED, NEW_TRY, LATE_VALUE},
     "ReplayMismatch": {PERTURBED},
     "compensating .* the code no longer calls": {PERTURBED},
@@ -34,6 +38,7 @@ JUSTIFIED_BY = {
     "ConfigError: Saga .* has ended": {PERTURBED},
     "ConfigError: The call was not started: .* first: Saga": {UNKNOWN_OUTCOME},  # its rollback has halted
     "UsageError: Non-deterministic replay": {PERTURBED, NEW_TRY, UNKNOWN_OUTCOME},
+    "RunEnded: Run run is completed": {PERTURBED},  # a child run has outlived the cell
     "The model called the tool": {PERTURBED},
 }
 """How the reason of each permitted halt starts, and the events of which one must have occurred before."""
@@ -42,10 +47,11 @@ JUSTIFIED_BY = {
 class Trial:
     """The executions of one program in one host."""
 
-    def __init__(self, host, seed):
+    def __init__(self, host, seed, features=None):
         self.host, self.seed, self.rng = HOSTS[host], seed, random.Random(f"{host} {seed}")
         self.kinds = self._draw_perturbations()
-        self.original, self.perturbed = (self.host.generate(seed, kinds) for kinds in ((), self.kinds))
+        features = self.host.features if features is None else features
+        self.original, self.perturbed = (self.host.generate(seed, kinds, features) for kinds in ((), self.kinds))
 
     def _draw_perturbations(self):
         while True:
@@ -121,7 +127,6 @@ def faults(end, halts, world):
 
 
 @pytest.mark.rule("changed-code-halts")
-@pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
 @pytest.mark.parametrize("quarter", [0, slow(1), slow(2), slow(3)])
 @pytest.mark.parametrize("host", HOSTS)
 def test_no_order_is_paid_twice_and_every_halt_has_a_cause(host, quarter):
@@ -131,19 +136,46 @@ def test_no_order_is_paid_twice_and_every_halt_has_a_cause(host, quarter):
             Trial(host, seed).run()
 
 
-@pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
+@pytest.mark.parametrize("host", [host if host == "workflow" else slow(host) for host in HOSTS])
+def test_the_programs_reach_every_feature_of_their_host(host):
+    missing = set(HOSTS[host].features)
+    for seed in range(DEFAULT_PROGRAMS // len(HOSTS)):
+        trial = Trial(host, seed)
+        _, _, left = trial.execute(World(), trial.original, [])
+        missing -= left.bank.reached
+        if not missing:
+            break
+    assert not missing
+
+
+@pytest.mark.rule("errors-are-ordinary-exceptions")
+def test_a_completed_cell_replays_the_timeout_of_its_wait_for_a_child_run():
+    Trial("cell", 9).run()
+
+
+def test_a_step_of_a_cell_waits_for_a_sibling_that_replays_a_long_timeout():
+    Trial("cell", 32).run()
+
+
+@pytest.mark.rule("at-most-once")
+def test_the_unknown_outcome_of_a_child_run_halts_a_task_group_without_an_error():
+    Trial("workflow", 29).run()
+
+
+def test_the_audit_needs_no_approval_for_a_duplicate_of_an_effect_key():
+    Trial("agent", 46).run()
+
+
 def test_a_cell_refuses_the_fallback_for_a_cancelled_step_that_has_not_started_yet():
-    Trial("cell", 300).run()
+    Trial("cell", 300, features=()).run()
 
 
-@pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
 def test_a_renamed_tool_of_a_pydantic_ai_agent_does_not_repeat_an_unknown_call():
-    Trial("pydantic-ai", 111).run()
+    Trial("pydantic-ai", 111, features=()).run()
 
 
-@pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
 def test_a_pydantic_ai_agent_replays_the_denials_and_approval_requests_of_a_removed_tool():
-    Trial("pydantic-ai", 453).run()
+    Trial("pydantic-ai", 453, features=()).run()
 
 
 @pytest.mark.rule("no-second-payment")
@@ -158,6 +190,5 @@ async def program(run):
     assert (end, list(faults(end, process.halts, left))) == ("completed", [])
 
 
-@pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
 def test_a_run_does_not_halt_again_for_a_step_that_was_resolved_beside_a_refused_call():
-    Trial("handler", 457).run()
+    Trial("handler", 457, features=()).run()
