@@ -18,7 +18,7 @@ from functools import lru_cache, partial
 from itertools import count, cycle
 
 from agentbook.durable.reconcilers import did_not_happen, happened
-from agentbook.errors import Failure, OutcomeUnknown, RunFailed, RunHalted, SagaAborted, ToolError
+from agentbook.errors import AlreadyDone, Failure, OutcomeUnknown, RunFailed, RunHalted, SagaAborted
 
 TASK_ORDER, TICKS, THREADS, CLOCK, GLOBAL = "task order", "extra ticks", "threads", "another clock", "changed global"
 REORDER, RENAME, MUTATE = "reordered list", "renamed step", "mutated argument"
@@ -172,9 +172,7 @@ async def pay(step, name, *, fee=0, reconciled=False, wraps=None, key_of=None, *
     process.bank.pending += 1
     try:
         receipt = await step(name, function, details, **options)
-    except ToolError as error:
-        if error.type != "AlreadyDone" or "once" not in options:
-            raise
+    except AlreadyDone:
         process.bank.reached.add(KEY)
         process.bank.events.add(ALREADY_DONE)
         receipt = f"{details['order']} was already paid"

@@ -312,8 +312,10 @@ def resolve(shop: Shop, halt: ResumeHalt) -> None:
     outcome = {"value": receipt} if receipt else {"did_not_happen": True}
     try:
         shop.book.get(halt.run).resolve(halt.subject, **outcome)
-    except OperationRejected as refusal:  # the resolution of another run with this key may have come first
+    except OperationRejected as refusal:
+        # Another run has taken the key since, and the engine's periodic repair will wake this one.
         logging.getLogger(__name__).warning("Cannot resolve %s: %s", halt.subject, refusal)
+        time.sleep(0.2)
     else:
         shop.bank.note("resolved", order, run=halt.run)
 
