@@ -214,3 +214,21 @@ async def test_a_fallback_in_the_next_block_gets_the_result_of_the_late_step_wit
             await under_timeout(lambda: run.step("card", bank.charge_after(outlast_timeout), "ada", once="pay:1"))
     receipt = await in_cell(book, lambda run: run.step("invoice", lambda card: bank.charge(card), "ada", once="pay:1"))
     assert (receipt, bank.asked) == ("receipt for ada", ["ada"])
+
+
+@pytest.mark.rule("no-fallback-after-an-abandoned-call")
+@pytest.mark.parametrize(("key", "effects"), [("pay:1", ["ada", "parcel"]), ("alert:1", ["ada", "ada"])])
+def test_a_run_continues_once_a_fallback_with_the_same_key_has_received_the_result(book, key, effects):
+    bank = Bank()
+
+    @workflow()
+    async def sells(run, _):
+        try:
+            await gathered(lambda: run.step("card", bank.charge_after(outlast_timeout), "ada", once="pay:1"))
+        except TimeoutError:
+            await run.step("invoice", lambda card: bank.charge(card), "ada", once=key)
+        await run.step("ship", bank.charge, "parcel")
+
+    with suppress(RunHalted):
+        book.start(sells).wait()
+    assert bank.asked == effects
