@@ -25,7 +25,7 @@ function dashboardCells(line) {
   const isAskedAbove = line.asks.length > 0;
   const asked = line.name.startsWith(line.asked.replace(/…$/, "")) ? "" : `asked: ${line.asked}`;
   return [
-    [bdi(line.agent)],
+    [bdi(line.agent), isAskedAbove && note(line.batch)],
     [make("span", { class: `ab-state ab-tone-${line.tone} ab-is-${line.status}` }, line.status_label)],
     [line.answer && bdi(line.answer), !isAskedAbove && note(line.detail), note(asked)],
     [line.age],
@@ -43,7 +43,7 @@ class Dashboard {
     this.title = make("b", {}, "Runs");
     this.headline = make("span", { class: "ab-quiet" }, "Loading…");
     this.alarm = make("span", { class: "ab-state ab-tone-you", role: "status" });
-    const named = make("div", { class: "ab-named" }, this.title, this.headline);
+    const named = make("div", { class: "ab-about" }, this.title, this.headline);
     this.top = make("div", { class: "ab-top", tabindex: -1 }, named, this.alarm);
     this.needs = new Needs(this);
     this.report = make("div", { class: "ab-report", role: "status" });

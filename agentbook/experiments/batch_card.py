@@ -25,8 +25,10 @@ from agentbook.views.words import joined, plural
 _STATIC_ROWS = 20
 _CAUSES = 3
 _LONGEST = 120
+_LONGEST_REASON = 400
 
 _brief = reprlib.Repr()
+_brief.maxdict = _brief.maxlist = 20
 _brief.maxstring = _brief.maxother = sys.maxsize  # a secret that is cut in half could not be redacted
 
 
@@ -151,7 +153,7 @@ class BatchCard:
         about = escape(joined(visible(self._batch.what.name), self.progress()))
         named = f'<b><bdi>{escape(self.title)}</bdi></b> <span class="ab-quiet">{about}</span>'
         counts = " ".join(count.to_html() for count in self._counts())
-        return f'<div class="ab-named">{named}</div> {counts}'
+        return f'<div class="ab-about">{named}</div> <div class="ab-counts">{counts}</div>'
 
     def _counts(self) -> list[_Cell]:
         counts = Counter(map(self._verdict, self._started()))
@@ -240,7 +242,7 @@ class BatchCard:
         calls = [name if count == 1 else f"{name} ×{count:,}" for name, count in row.tools.items()]
         tools = _Cell(_text(", ".join(calls)), "position")
         if self._is_evaluation:
-            return [output, _Cell(_text(row.expected)), score, tools]
+            return [output, _expected(row), score, tools]
         return [output, score, tools]
 
     def _table(self, rows: Sequence[BatchRow]) -> str:
@@ -274,12 +276,22 @@ def _name(row: BatchRow) -> str:
     return name if row.repetition == 1 else f"{name} #{row.repetition}"
 
 
-def _text(value: object) -> str:
+def _expected(row: BatchRow) -> _Cell:
+    text = _text(row.expected)
+    expected_type = type(row.expected).__name__
+    output_type = type(row.output).__name__
+    # Otherwise, "590" would seem to have failed against 590 for no reason.
+    if text and text == _text(row.output) and expected_type != output_type:
+        return _Cell(text, note=f"{expected_type}, not {output_type}")
+    return _Cell(text)
+
+
+def _text(value: object, limit: int = _LONGEST) -> str:
     if value is None:
         return ""
     text = value if isinstance(value, str) else _brief.repr(value)
     line = " ".join(redacted(text).split())
-    return line and sentence(line, _LONGEST)
+    return line and sentence(line, limit)
 
 
 def _describe(score: Score) -> str:
@@ -288,7 +300,7 @@ def _describe(score: Score) -> str:
         text += f" {score.value}"
     elif score.value is not None and not isinstance(score.value, bool):
         text += f" {score.value:.4g}"
-    return _text(f"{text}: {score.reason}" if score.reason else text)
+    return _text(f"{text}: {score.reason}" if score.reason else text, _LONGEST_REASON)
 
 
 def _average(values: Sequence[float | str]) -> str:

@@ -32,6 +32,9 @@ class BatchWidget(RunTableWidget):
         self._limit = _FIRST_ROWS
         self._text = ""
         self._graph = ""
+        self._bundle = self._card.to_bundle()
+        self._waiting = asyncio.Lock()
+        self._requests = 0
         self._refreshing = threading.Lock()
 
     def __repr__(self) -> str:
@@ -39,14 +42,17 @@ class BatchWidget(RunTableWidget):
 
     def show(self) -> Callable[[], None]:
         """Display the card, and return the function that refreshes it."""
-        self.display(self._card.to_bundle())
+        self.display(self._bundle)
         self.refresh()
         return self.refresh
 
     def refresh(self) -> None:
         with self._refreshing:
-            self.save(self._card.to_bundle(self._graph))
             message = self._card.to_message(self._limit, self._text, self._opened)
+            bundle = self._card.to_bundle(self._graph)
+            if bundle != self._bundle:
+                self._bundle = bundle
+                self.save(bundle)
             if not self._service.closing:
                 self._service.loop.call_soon_threadsafe(self.send, message)
 
@@ -62,7 +68,11 @@ class BatchWidget(RunTableWidget):
                 self._limit += _MORE_ROWS
             case "find":
                 self._text = str(message.get("text", ""))
-        await asyncio.to_thread(self.refresh)
+        self._requests += 1
+        request = self._requests
+        async with self._waiting:
+            if request == self._requests:  # a user types faster than thousands of rows are filtered
+                await asyncio.to_thread(self.refresh)
 
     def _draw(self) -> dict[str, object]:
         runs = [row.run for row in self._batch.rows if row.status not in (None, "purged", "unreadable")]

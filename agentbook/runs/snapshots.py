@@ -370,7 +370,8 @@ class RunSnapshot(_SnapshotPart):
     @property
     def shown_title(self) -> str:
         """The title to display: the run's title, or else an id chosen by the user, or else the start of the input."""
-        unnamed = is_generated_id(self.run) or (self.origin is not None and self.origin.turn == "unnamed")
+        is_generated = is_generated_id(self.run) or CODE_LABEL in self.labels
+        unnamed = is_generated or (self.origin is not None and self.origin.turn == "unnamed")
         text = " ".join(self.input.split()) if unnamed and isinstance(self.input, str) else ""
         return self.title or (text if len(text) <= _TITLE else f"{text[: _TITLE - 1].rstrip()}…") or self.run
 

@@ -104,8 +104,8 @@ class RunLine:
 
     @property
     def tone(self) -> Tone:
-        if self.size and self.status == "completed":
-            return "quiet"  # not green: its cases may have failed their assertions
+        if self.batch and self.status == "completed" and not self.detail:
+            return "quiet"  # not green: a case may have failed its assertions
         unsure = self.status == "completed" and self.detail
         return "you" if self.person or unsure else words.TONES.get(self.word) or words.TONES.get(self.status, "quiet")
 
@@ -329,6 +329,7 @@ def _batch_line(name: str, members: Sequence[RunLine]) -> RunLine:
     """Return the row of a batch, with the status of its most urgent run. The oldest of `members` comes first."""
     urgent = min(members, key=_urgency)
     counts = Counter(line.word for line in members)
+    breakdown = words.joined(*(f"{word}: {count:,}" for word, count in counts.most_common()))
     # One failed or cancelled row does not make a failed or cancelled batch.
     is_mixed = urgent.status in TERMINAL and len(counts) > 1
     return RunLine(
@@ -338,7 +339,7 @@ def _batch_line(name: str, members: Sequence[RunLine]) -> RunLine:
         created=members[0].created,
         turns=sum(line.turns for line in members),
         title=f"{visible(name)} · {plural(len(members), 'run')}",
-        detail=words.joined(*(f"{word}: {count:,}" for word, count in counts.most_common())),
+        detail=breakdown if len(counts) > 1 else urgent.detail,
         status_text=f"{counts[urgent.word]:,} {urgent.word}" if is_mixed else urgent.word,
         batch=name,
         size=len(members),

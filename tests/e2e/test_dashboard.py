@@ -60,7 +60,7 @@ def test_a_run_in_the_dashboard_is_followed_and_opens_its_card_by_the_enter_key(
     board = page.page.locator(".ab-dashboard")
     line = board.locator(".ab-line", has_text="board-holder")
     line.locator(".ab-is-running").wait_for()
-    board.locator(".ab-line", has_text="board-payer").get_by_text("needs your answer").wait_for()
+    board.locator(".ab-line", has_text="refund order 42").get_by_text("needs your answer").wait_for()
     board.get_by_role("group", name="board-broken").get_by_text("raised a ZeroDivisionError in cell [1]").wait_for()
     board.locator(".ab-line", has_text="board-lead").locator(".ab-is-completed").wait_for()
     shoot(board, "08-dashboard-light")
