@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextvars
 import sys
 import threading
+import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
@@ -12,6 +13,7 @@ from agentbook.experiments.batch import Batch
 from agentbook.experiments.batch_card import BatchCard
 
 _REFRESH_SECONDS = 0.5
+_SHARE = 20  # refreshing takes at most a twentieth of the time, so that it does not slow down a large batch
 
 Refresh = Callable[[], object]
 
@@ -50,8 +52,11 @@ def refreshing(refresh: Refresh) -> Generator[None]:
     done = threading.Event()
 
     def repeat() -> None:
-        while not done.wait(_REFRESH_SECONDS):
+        took = 0.0
+        while not done.wait(max(_REFRESH_SECONDS, _SHARE * took)):
+            started = time.thread_time()
             refresh()
+            took = time.thread_time() - started
 
     # With the caller's context, by which a kernel attributes output to a cell.
     thread = threading.Thread(target=contextvars.copy_context().run, args=(repeat,), name="agentbook-progress")

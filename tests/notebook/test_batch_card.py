@@ -63,7 +63,8 @@ def test_a_report_shows_its_scores_in_a_later_cell_and_says_what_they_omit(kerne
     assert kernel.value("pickle.loads(pickle.dumps(report)) == report") == "True"
 
 
-def test_the_card_filters_its_rows_and_draws_all_runs_in_one_graph(kernel, evaluated):
+@pytest.mark.usefixtures("evaluated")
+def test_the_card_filters_its_rows_and_draws_all_runs_in_one_graph(kernel):
     comm = kernel.execute("report").batch
     kernel.send(comm, {"type": "find", "text": "wanted PAY"})
     assert [line["name"] for line in told(kernel, comm, text="wanted PAY")["lines"]] == ["held"]
@@ -82,3 +83,17 @@ def test_the_dashboard_and_its_copy_have_one_row_for_an_evaluation_and_none_for_
     assert [line["name"] for line in lines if "halves" in line["name"]] == ["halves-v1 · 4 runs"]
     kernel.send(cell.dashboard, {"type": "batch", "name": "halves-v1"})
     assert len(told(kernel, cell.dashboard, batch="halves-v1")["order"]) == 4
+
+
+@pytest.mark.slow
+def test_without_the_extension_the_card_is_static_and_lists_an_adapters_tools(kernel):
+    cell = kernel.execute(
+        "import pydantic_ai\n"
+        "def stock() -> int: return 3\n"
+        "%unload_ext agentbook\n"
+        "rows = book.map(pydantic_ai.Agent('test', name='theirs', tools=[stock]), ['cups'], name='plain')\n"
+        "%load_ext agentbook"
+    )
+    assert len(cell.displays) == 1
+    updates = [heard.content["data"] for heard in kernel.heard if heard.kind == "update_display_data"]
+    assert updates[-1]["text/plain"].endswith("✓ finished  stock")
