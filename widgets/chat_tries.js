@@ -33,6 +33,8 @@ export class Tries {
     this.back = this.action("Back to the original", "show_original", () => this.showComparison(false));
     this.notice = make("div", { role: "status" });
     this.bar = make("div", { class: "ab-bar ab-news", hidden: true }, this.notice, this.fork, this.back, this.newRun);
+    this.changes = make("div", { class: "ab-changes", role: "group", "aria-label": "Changes", tabindex: 0 });
+    this.bar.append(this.changes);
     this.unfinished = make("div", { role: "status" });
     this.notices = make("div", {}, this.bar, this.unfinished);
   }
@@ -78,8 +80,10 @@ export class Tries {
     const isEdited = this.cell.changes.length > 0;
     if (changed("cell")) this.showCell(this.cell);
     if (changed("cell", "lead", "news")) {
-      this.notice.replaceChildren(make("b", {}, frame.lead), ` ${frame.news}`);
-      if (isEdited) this.notice.prepend(make("b", {}, AGENT_CHANGED), ...this.cell.changes.map(changeRow));
+      const lead = isEdited ? `${AGENT_CHANGED} ${frame.lead}` : frame.lead;
+      this.notice.replaceChildren(make("b", {}, lead), ` ${frame.news}`);
+      this.changes.replaceChildren(...this.cell.changes.map(changeRow));
+      this.changes.hidden = !isEdited;
     }
     this.root.hidden = this.steps.hidden && !frame.original;
     this.fork.hidden = !isEdited || frame.tone === "busy";

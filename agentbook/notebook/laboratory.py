@@ -174,7 +174,7 @@ class Experiment:
     """
 
     def __init__(self, book: Book, agent: BaseAgent, text: str, fault: Fault | None) -> None:
-        self.run = Run(book, f"crash-{new_run_id()[-6:]}")
+        self.run = Run(book, new_run_id())
         self.is_struck = False
         self._book = book
         self._agent = agent

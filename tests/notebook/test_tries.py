@@ -24,6 +24,13 @@ payer = Agent("payer", model=ScriptedModel([asks("pay", "what"), refuses]), tool
 pays_and_quotes = ScriptedModel([asks("pay", "what"), lambda request: "Paid. " + request.system])
 """
 
+WAITER = """
+async def waits(request):
+    return await hold("soup") if request.system == "Wait." else "Here."
+
+waiter = Agent("waiter", model=waits, instructions={!r})
+"""
+
 MEASURER = """
 @tool(read_only=True)
 def measure(what: str):
@@ -118,6 +125,21 @@ def test_fork_and_compare_runs_an_edited_tool_for_the_last_message(kernel):
     fork = chat(kernel, card, "completed")
     assert answers(fork) == ["door in cm", "desk in inches"]
     assert fork["frame"]["cell"]["number"] == 2
+
+
+def test_a_fork_in_flight_is_resumed_by_its_cell_after_a_restart(kernel, ledger, setup_cell):
+    kernel.execute(WAITER.format("Hurry."))
+    kernel.execute("%%turn waiter --wait\nsoup", cellId="restart")
+    kernel.execute(WAITER.format("Wait."))
+    ask(kernel, kernel.execute("%%turn waiter\nsoup", cellId="restart").chat, type="fork_and_compare")
+    kernel.until(lambda: ledger.count("hold"))
+    kernel.stop()
+    kernel.open_gate("soup")
+    kernel.start().execute(setup_cell + AGENTS + WAITER.format("Wait."))
+    card = kernel.execute("%%turn waiter\nsoup", cellId="restart").chat
+    _, fork = chat(kernel, card, "completed")["frame"]["cell"]["tries"]
+    ask(kernel, card, type="show_try", run=fork)
+    assert answers(chat(kernel, card, "completed")) == ["held"]
 
 
 def test_again_replaces_a_halted_run_that_made_no_unsafe_call(kernel):
