@@ -49,4 +49,4 @@ def test_a_fork_marks_where_it_leaves_the_original(new_book):
     run.wait()
     fork = run.fork(at=run.calls()[-1])
     fork.wait()
-    assert lines(fork)[1] == "1.1 search · ⑂ from the original → 2.0 model (fork: leaves first)"
+    assert lines(fork)[1] == "1.1 search · ↳ from the original → 2.0 model (fork: leaves first)"
