@@ -137,13 +137,13 @@ def test_chat_snapshot_has_the_transcript(talk):
 def test_an_edited_message_opens_a_fork_in_the_card_with_a_way_back(talk):
     comm = start(talk, "greeter", "forked")
     until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
-    assert ask(talk, comm, type="edit", entry="0")["field"]["text"] == "forked"
-    fork = ask(talk, comm, type="fork", entry="0", value='"edited"', request="one")["run"]
+    assert ask(talk, comm, type="edit", position="")["field"]["text"] == "forked"
+    fork = ask(talk, comm, type="fork", position="", value='"edited"', request="one")["run"]
     found = until_chat(talk, comm, lambda now: "You said: edited" in texts(now))
     assert (found["head"]["run"], found["frame"]["original"]) == (fork, "forked")
-    *_, reply = (entry["id"] for entry in found["entries"] if entry["kind"] == "model")
-    assert ask(talk, comm, type="edit", entry=reply)["field"]["text"] == "You said: edited"
-    assert "20 requests" in ask(talk, comm, type="estimate", entry=reply)["text"]
+    *_, reply = (entry["position"] for entry in found["entries"] if entry["kind"] == "model")
+    assert ask(talk, comm, type="edit", position=reply)["field"]["text"] == "You said: edited"
+    assert "20 requests" in ask(talk, comm, type="estimate", position=reply)["text"]
     ask(talk, comm, type="show_original")
     assert texts(chat(talk, comm)) == ["forked", "You said: forked"]
 

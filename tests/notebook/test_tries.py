@@ -156,7 +156,7 @@ def test_a_run_that_halted_after_an_unsafe_call_must_be_cancelled_before_a_new_o
     halted = chat(kernel, cell.chat, "halted")
     assert halted["frame"]["cancel"]
     assert halted["frame"]["new_run"]
-    assert [entry for entry in halted["entries"] if entry.get("state") == "error" and not entry.get("asked")] == []
+    assert [entry for entry in halted["entries"] if "ab-note ab-bad" in entry["html"]] == []
     assert ask(kernel, cell.chat, type="new_run")["type"] == "error"
     assert ledger.count("pay") == paid + 1
     ask(kernel, cell.chat, type="cancel")
