@@ -40,11 +40,11 @@ if TYPE_CHECKING:
 Json = dict[str, object]
 
 COLUMNS = (
-    "seq", "at", "run", "step", "iteration", "attempt", "position", "kind", "name", "declared", "ms", "tokens",
-    "replayed", "holder", "claim", "worker", "key", "value",
+    "seq", "record", "at", "run", "step", "iteration", "attempt", "position", "kind", "name", "declared", "ms", "tokens",
+    "replayed", "process", "claim", "worker", "key", "value",
 )  # fmt: skip
 
-_INTEGERS = ("iteration", "attempt", "tokens", "replayed", "holder")
+_INTEGERS = ("iteration", "attempt", "tokens", "replayed", "process")
 _VALUES = ("output", "error", "action", "reason")
 """For a record that belongs to no call, the column `value` shows the first of these fields that is set."""
 
@@ -136,10 +136,10 @@ class Readable(ABC):
     def frame(self, *, children: bool = False) -> pd.DataFrame:
         """Return the records as a pandas DataFrame with one row per record, indexed by `seq`.
 
-        Steps that were stored as a group share a `seq`. Besides the record's own fields, the columns are `declared`
-        (safe or unsafe), `ms` (the call's duration), `tokens`, `replayed` (how often a later holder reused the record),
-        `holder` (numbered from 1, and empty for an operator's record), `worker`, `key` and `value` (the record's
-        response, input, output, error or action).
+        Steps that were stored as a group share a `seq`. Besides the record's own fields, the columns are `record`
+        (its number within the run), `position`, `declared` (safe or unsafe), `ms` (the call's duration), `tokens`,
+        `replayed` (by how many later processes), `process` (numbered from 1, and empty for an operator's record),
+        `worker`, `key` and `value` (the record's response, input, output, error or action).
 
         Args:
             children: Include the records of sub-agents, which have their own `run`.
@@ -332,29 +332,30 @@ def frame(timelines: Sequence[Timeline]) -> pd.DataFrame:
 
 
 def _rows(timeline: Timeline) -> Iterator[dict[str, object]]:
-    workers = {claim: record.worker for claim, record in timeline.history.claims.items()}
-    numbers = {worker: number for number, worker in enumerate(dict.fromkeys(workers.values()), 1)}
-    for event in timeline.history.events:
-        record, worker = event.record, workers.get(event.claim)
+    history = timeline.history
+    for event in history.events:
+        record = event.record
+        process = history.process_of(event.claim)
         call = event.call
         values = (getattr(record, field) for field in _VALUES if field in record.model_fields_set)
         yield {
             "seq": record.seq,
+            "record": history.number_of(record.seq),
             "at": record.at,
             "run": record.run,
             "step": record.step,
             "iteration": record.iteration,
             "attempt": record.attempt,
-            "position": event.call.position if event.call and not event.hidden else None,
+            "position": call.position if call and not event.hidden else None,
             "kind": record.kind,
             "name": event.name or getattr(record, "name", None),
             "declared": event.replay,
             "ms": event.ms,
             "tokens": int(tokens) if (tokens := read_usage(event.usage).tokens) is not None else None,
             "replayed": countOf(call.origins.values(), "from the journal") if call and call.end is event else 0,
-            "holder": worker and numbers[worker],
+            "process": process and process.number,
             "claim": event.claim,
-            "worker": worker,
+            "worker": process and process.worker,
             "key": event.call.key if event.call and (event.of, event.kind) == ("tool", "started") else None,
             "value": (event.error or event.value) if event.call else next(values, None),
         }

@@ -38,7 +38,6 @@ from agentbook.journal.records import (
     Role,
     StepAttempt,
     StepError,
-    StepRuling,
     StepSkipped,
     StepStarted,
     StepValue,
@@ -71,7 +70,6 @@ class History:
         claims: the claim records, by claim id.
         endings: the commit or pause that ended each claim.
         changed_code: the claims whose code differs from that of the previous claim.
-        removed: for each step that the code no longer calls, the time at which an operator confirmed that.
         agents: the sequence and the agent's name of each step that names its agent.
     """
 
@@ -82,7 +80,6 @@ class History:
         self.claims: dict[str, Claim] = {}
         self.endings: dict[str, Commit | Pause] = {}
         self.changed_code: set[str] = set()
-        self.removed: dict[str, str] = {}
         self.agents: list[tuple[int, str]] = []
         self._log = ProcessLog()
         self.processes = self._log.processes
@@ -188,8 +185,6 @@ class History:
             self._read_claim(event, record)
         elif isinstance(record, Commit | Pause):
             self.endings[event.claim] = record
-        elif isinstance(record, StepRuling) and record.ruling == "removed" and record.was:
-            self.removed.setdefault(record.was, record.at)
         elif (call := self._call_of(event)) is not None:
             event.call = call
             self._read_outcome(event)

@@ -11,7 +11,7 @@ from agentbook.journal.records import ErrorInfo
 from agentbook.views import tables, words
 from agentbook.views.untrusted_text import visible
 
-_COLUMNS = ("record", "time (UTC)", "turn", "kind", "name", "took", "by", "value")
+_COLUMNS = ("record", "time (UTC)", "position", "kind", "name", "took", "by", "value")
 _ROWS_PER_END = 50
 
 
@@ -38,13 +38,13 @@ def _bundle(frame: Any) -> dict[str, str]:
 
 def _cells(record: Any) -> list[str]:
     return [
-        str(record.Index),
+        str(record.record),
         f"{record.at:%H:%M:%S}" if record.at else "",
-        str(record.iteration + 1),
+        visible(record.position or "", 30),
         record.kind,
         visible(record.name, 30) if record.name else "",
         "" if record.ms is None else words.duration(record.ms),
-        visible(record.worker, 30) if record.worker else "",
+        f"process {record.process}" if record.process else "",
         _value(record.value),
     ]
 

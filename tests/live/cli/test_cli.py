@@ -289,7 +289,7 @@ def test_calls_lists_the_calls_and_shows_the_request_of_one(book, cli):
     two_turns(book)
     listed = cli.json("calls", "r")
     assert [call["kind"] for call in listed] == [call.kind for call in book.get("r").calls()]
-    last = str(listed[-1]["number"])
+    last = listed[-1]["position"]
     request = book.get("r").calls()[-1].request
     assert cli.json("calls", "r", last)["request"] == request.model_dump(mode="json")
     assert str(request) in cli("calls", "r", last)

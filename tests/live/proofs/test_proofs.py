@@ -394,7 +394,7 @@ sys.addaudithook(lambda event, _: event in ("socket.__new__", "subprocess.Popen"
 def test_the_command_line_proves_and_verifies_offline_with_three_exit_codes(book, settings, tmp_path):
     run, file = finished(book), tmp_path / "proof"
     key = command(settings, "key", "--name", "example.com/shop").strip()
-    command(settings, "prove", run.id, "1", "-o", file)
+    command(settings, "prove", run.id, run.calls()[1].position, "-o", file)
     command(settings, "journal", "check", run.id, "--key", PUBLIC, code=1)
     book.purge(run.id)
     verify = partial(command, replace(settings, dir=tmp_path / "none"), "verify", prelude=OFFLINE)

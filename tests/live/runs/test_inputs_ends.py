@@ -65,7 +65,7 @@ def test_views_and_inputs_agree_on_an_input_that_a_failed_turn_read(book):
     assert began.wait(DEADLINE)
     read, unread = run.steer("use staging"), run.follow_up("and then?")
     gate.set()
-    assert read.wait().status_text == "unanswered: read in turn 1, position 0, which failed or was interrupted"
+    assert read.wait().status_text == "unanswered: read in a turn that failed or was interrupted"
     assert unread.wait().status_text == "unanswered: the run ended before it was read"
     assert repr(unread.wait()).startswith(f"<Input {unread.request_id}: follow_up 'and then?', unanswered: ")
     assert "✓ read" in str(run.timeline)
