@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 Json = dict[str, object]
 
 COLUMNS = (
-    "seq", "record", "at", "run", "step", "iteration", "attempt", "position", "kind", "name", "declared", "ms", "tokens",
-    "replayed", "process", "claim", "worker", "key", "value",
+    "seq", "record", "at", "run", "step", "iteration", "attempt", "position", "kind", "name", "declared", "ms",
+    "tokens", "replayed", "process", "claim", "worker", "key", "value",
 )  # fmt: skip
 
 _INTEGERS = ("iteration", "attempt", "tokens", "replayed", "process")

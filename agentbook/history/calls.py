@@ -180,7 +180,8 @@ class Call:
         """How the latest process got the outcome: ``ran``, ``from the journal``, ``ran again`` and so on."""
         if self.events[-1].resolution:
             return "resolved"
-        return next(reversed(self.origins.values()), "ran")
+        origins = self.origins
+        return origins.popitem()[1] if origins else "ran"
 
     @property
     def is_named(self) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from agentbook.journal.records import Claim, Commit, Pause, Resolution, StepError, StepRuling, Stopped
+from agentbook.journal.records import Claim, Commit, ErrorInfo, Pause, Resolution, StepError, StepRuling, Stopped
 
 if TYPE_CHECKING:
     from agentbook.history.calls import Call, Event
@@ -201,10 +201,9 @@ class ProcessLog:
         """Return the origin in a process, from the last event that the process has recorded for the call."""
         if event.reuses:
             return "from the journal"
-        if event.error and event.error.type == "Stopped":
-            return "stopped"
-        if call.source is not None:
-            return "from the original" if call.is_copied else _OF_SOURCE.get(call.source.split()[0], "supplied")
+        unexecuted = _why_not_executed(call, event)
+        if unexecuted is not None:
+            return unexecuted
         if call.kind in ("input", "question", "sleep"):
             return "ran" if event.is_outcome or call.elapsed else "started"
         if event.kind in ("unknown", "interrupted"):
@@ -254,6 +253,21 @@ class ProcessLog:
         if holding.ended in ("lost", "abandoned"):
             return "interrupted"
         return "ran again" if call.child is None else "continued"
+
+
+def _why_not_executed(call: Call, event: Event) -> Origin | None:
+    if event.kind == "not_started":
+        return "started" if call.source else "skipped"  # with a source, it waits for its effect key
+    if call.source is not None:
+        return "from the original" if call.is_copied else _OF_SOURCE.get(call.source.partition(" ")[0], "supplied")
+    # The user's own exceptions may have the same names.
+    match event.error:
+        case ErrorInfo(type="Stopped", message=message) if "the user stopped the answer" in message:
+            return "stopped"
+        case ErrorInfo(type="Denied", traceback=None):
+            return "skipped"
+        case _:
+            return None
 
 
 def _last_before(events: Sequence[Event], seq: int) -> Event | None:

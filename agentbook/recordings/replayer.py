@@ -186,7 +186,10 @@ class Drift(Signal):
     """The code diverged from the recording. This is a signal so that no handler can swallow it."""
 
     def __init__(self, place: Place, position: int, what: str) -> None:
-        self.where, self.what = f"run {place.run}, call {place.iteration + 1}.{position}", what
+        turn = place.iteration + 1
+        # Steps do not advance the position, so 0 need not stand for a call.
+        where = f"call {turn}.{position}" if position else f"turn {turn}"
+        self.where, self.what = f"run {place.run}, {where}", what
         super().__init__(f"{self.where}{what}")
 
     @classmethod

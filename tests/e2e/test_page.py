@@ -335,7 +335,7 @@ def test_a_proof_is_downloaded_once_the_server_has_a_key(served, visit, shoot, t
     button(page, "Download proof").click()
     shows(page, "agentbook key", "details [role=alert]")  # a request over HTTP creates no key
     key = served.book.key()
-    for option, kind in (("0", "question"), ("", "end")):
+    for option, kind in (("which", "question"), ("", "end")):
         page.get_by_label("call to prove").select_option(option)
         with page.expect_download() as download:
             button(page, "Download proof").click()

@@ -160,7 +160,7 @@ def test_steer_is_read_by_the_next_model_call(talk):
     assert queued["delivery"] == "queued · will be read at the next turn, after this turn's tool calls"
     talk.open_gate("steered")
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
-    assert ended["queue"][0]["delivery"] == "read by the model of turn 3, position 0"
+    assert ended["queue"][0]["delivery"] == "read"
     assert "be brief" in texts(ended)
     assert ended["box"] == {"mode": "follow_up", "hint": "Ask something else…"}
 

@@ -41,6 +41,15 @@ def test_the_call_of_a_sub_agent_is_approved_and_resolved_by_its_position(book, 
     assert {call.position: call.origin for call in run.calls() if call.origin != "ran"} == {"1.1/1.1": "resolved"}
 
 
+@pytest.mark.parametrize("kind", ["ours", "theirs"])
+def test_a_denied_call_is_not_said_to_have_run(book, kind):
+    run = book.start(payer(kind), "Pay.")
+    assert run.pending(DEADLINE)
+    run.deny("1.1")
+    run.wait()
+    assert run.calls()["1.1"].origin == "skipped"
+
+
 def test_an_adapter_counts_turns_across_answers_but_each_agent_of_a_workflow_counts_its_own(book):
     async def look() -> str:
         return "found"

@@ -195,7 +195,7 @@ def test_halted_run_tells_the_user_how_to_resolve_it(book):
     assert run.status == "halted"
     assert run.info.cause == "charge may or may not have happened (r.agent.0.1): the bank did not answer"
     assert caught.value.cause == run.info.cause
-    assert "book.get('r').resolve('r.agent.0.1'" in str(caught.value)
+    assert "book.get('r').resolve('1.1'" in str(caught.value)
     halt = caught.value.halt
     assert (halt.run, halt.subject, halt.name, halt.input) == ("r", "r.agent.0.1", "charge", {"cents": 100})
     assert halt.cause == "the bank did not answer"
@@ -496,7 +496,7 @@ def test_resolve_requires_exactly_one_outcome(book):
     with pytest.raises(ValueNotJournalable, match="value"):
         run.resolve("r.agent.0.1", value=object())
     for wrong in ("r", "x.agent.0.1", "r.other.0.1", ""):
-        with raises_reason(OperationRejected, "not_halted", match=r"r\.agent\.0\.1"):
+        with raises_reason(OperationRejected, "not_halted", match="Pass a position"):
             run.resolve(wrong, value=1)
     assert "resolution" not in [record.kind for record in run.journal()]
 

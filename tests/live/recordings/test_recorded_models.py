@@ -208,7 +208,7 @@ async def test_a_golden_run_names_each_turn_with_a_changed_request(recording):
     with pytest.raises(AssertionError) as drifted:
         assert_replays(recording, desk(Untouched(), Untouched(), instructions="Be long."))
     told = str(drifted.value)
-    assert "run first, call 1.0 (and in 3 more turns): the model's request has changed" in told
+    assert "run first, turn 1 (and in 3 more turns): the model's request has changed" in told
     assert "  - Be brief.\n  + Be long." in told
     assert "~agent" not in told, "the sub-agents are as they were"
     assert_replays(recording, desk(Untouched(), Untouched(), instructions="Be long."), strict=False)
@@ -218,7 +218,7 @@ def test_a_golden_run_reaches_into_sub_agents(recording):
     other = Agent("clerk", model=Untouched(), instructions="You lose things.")
     tools = [search, untouched, sub_agent("file", "Files it.", other)]
     agent = Agent("desk", model=Untouched(), instructions="Be brief.", tools=tools)
-    with pytest.raises(AssertionError, match=r"run first~agent~1~1, call 1.0.*request has changed"):
+    with pytest.raises(AssertionError, match=r"run first~agent~1~1, turn 1.*request has changed"):
         assert_replays(recording, agent)
 
 

@@ -22,6 +22,7 @@ from views_stories import (
 
 from agentbook import Image, codec
 from agentbook.journal.records import Answer, ErrorInfo, FailedRequest, Question, StepValue, Wait
+from agentbook.runs.inputs import StoredInput
 from agentbook.runs.snapshots import StepSnapshot
 from agentbook.views import chat_display, markdown
 from agentbook.views.card import for_execution
@@ -29,7 +30,7 @@ from agentbook.views.chat import SIGNS, build, written
 from agentbook.views.chat_display import Chat
 from agentbook.views.chat_types import Ask, InputStatus
 from agentbook.views.run_facts import RunFacts
-from agentbook.views.words import input_note
+from agentbook.views.words import input_status
 
 HOSTILE = "<img src=x onerror=alert(1)></div><script>"
 FACTS = RunFacts(agent="billing", status="running", input="refund order 42")
@@ -178,12 +179,17 @@ def test_message_box_follows_the_status(status, more, asks, mode, hint) -> None:
     assert (box.mode, box.hint, box.only_if_typed) == (mode, hint, bool(asks))
 
 
+def input_note(mode, state, iteration=None, position=None, at=""):
+    stored = StoredInput.model_construct(mode=mode, state=state, iteration=iteration, position=position, at=at)
+    return input_status(stored)
+
+
 @pytest.mark.parametrize("state", SIGNS)
 @pytest.mark.parametrize("mode", ["steer", "follow_up", "answer"])
 def test_every_input_state_has_a_description(mode: str, state: str) -> None:
     assert input_note(mode, state)
     assert input_note(mode, state, 1, 0)
-    assert input_note(mode, "done", 1, 0) == "read by the model of turn 2, position 0"
+    assert input_note(mode, "done", 1, 0) == "read"
 
 
 def test_input_of_a_timed_out_question_shows_the_time() -> None:
@@ -193,8 +199,8 @@ def test_input_of_a_timed_out_question_shows_the_time() -> None:
 
 def test_input_placed_after_a_call_is_read_by_the_next_model_call() -> None:
     """A follow-up is placed after the final answer of one turn, and it is the next turn's model that reads it."""
-    assert input_note("follow_up", "placed", 1, 1) == "joined after turn 2, position 0: the next model call reads it"
-    assert input_note("follow_up", "done", 1, 1) == "joined after turn 2, position 0: the next model call read it"
+    assert input_note("follow_up", "placed", 1, 1) == "joined the conversation: the next model call reads it"
+    assert input_note("follow_up", "done", 1, 1) == "read"
 
 
 def hostile_chat() -> Chat:

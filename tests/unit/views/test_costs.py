@@ -101,7 +101,7 @@ def test_dataframe_has_holders_replays_and_tokens():
     used = {"usage": {"input_tokens": 5, "output_tokens": 2}}
     records = [record.model_copy(update=used) if record.kind == "model" else record for record in story.records]
     table = frame([build(records)])
-    assert list(table["holder"]) == [1, 1, 1, 1, 2, 2, 2]
+    assert list(table["process"]) == [1, 1, 1, 1, 2, 2, 2]
     assert list(table["replayed"]) == [0, 1, 0, 1, 0, 0, 0]
     assert list(table["tokens"].dropna()) == [7, 7]
     assert list(table[table["kind"] == "tool.result"]["name"]) == ["charge"]
