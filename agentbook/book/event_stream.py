@@ -169,7 +169,7 @@ class _Stream:
             if self._listener.accepts(preview):
                 return views.events.StreamEvent(
                     kind="token", run=preview.run, step=preview.step, iteration=preview.iteration,
-                    attempt=preview.attempt, position=None if preview.name else preview.position, name=preview.name,
+                    attempt=preview.attempt, position=preview.call_position, name=preview.name,
                     text=preview.text, value=preview.text,
                 )  # fmt: skip
         return None

@@ -58,6 +58,10 @@ class Positions:
         self._own_turns: dict[tuple[str, int], int] = {}
         self._last_index = Counter[str]()
 
+    def continue_turns(self, earlier: Positions) -> None:
+        self._own_scopes = earlier._own_scopes
+        self._own_turns = earlier._own_turns
+
     def note_scope(self, record: Record) -> None:
         """Note if a record starts an invocation of an adapter's agent, or belongs to one."""
         if not isinstance(record, StepAttempt | StepValue) or record.role is None or not record.role.agent:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from agentbook.ids import is_own_reply
+from agentbook.ids import call_position, is_own_reply
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import PublishError
 from agentbook.journal.records import (
@@ -85,6 +85,11 @@ class Preview(BaseModel):
     def request(self) -> tuple[int, int, int, int]:
         """A sort key for the model request that produced this chunk. A later request compares greater."""
         return self.iteration, self.attempt, self.position, self.after
+
+    @property
+    def call_position(self) -> str | None:
+        """The `Call.position` of the request that streams the text; None if a step does."""
+        return None if self.name else call_position(self.iteration + 1, self.position, self.attempt)
 
 
 @dataclass(slots=True)

@@ -107,6 +107,12 @@ class History:
         self._log.add(events[-1])
         return events
 
+    def for_later_turns(self) -> History:
+        """Return an empty history that continues this one's count of turns."""
+        later = History()
+        later._positions.continue_turns(self._positions)
+        return later
+
     def adopt(self, call: Call, child: History) -> None:
         """Link the sub-agent that `call` has started. Its calls, also later ones, get positions below it."""
         child._parent = call

@@ -64,7 +64,7 @@ class StreamEvent:
     Attributes:
         text: safe to print, because control characters and direction marks are escaped.
         seq: the sequence of the event's record; None for ``token`` and ``finished``.
-        position: the call's position in its turn, if it has one.
+        position: the `Call.position` of the event's call in its own run. None for the ``token`` of a step.
         key: the `Call.key` of the event's call, if it has one.
         value: serialized JSON, for an event that has a record.
         error: the error as ``TypeName: message``, if the call failed.
@@ -80,7 +80,7 @@ class StreamEvent:
     step: str = ""
     iteration: int = 0
     attempt: int = 1
-    position: int | None = None
+    position: str | None = None
     key: str = ""
     seq: int | None = None
     name: str = ""
@@ -114,7 +114,7 @@ class EventTranslator:
         for source in self._history.add(record):
             event = partial(
                 StreamEvent, run=record.run, step=record.step, iteration=record.iteration, attempt=record.attempt,
-                position=source.position, seq=record.seq, replayed=record.seq <= self.recorded,
+                position=source.call and source.call.position, seq=record.seq, replayed=record.seq <= self.recorded,
                 name=source.name, error=_error_text(source.error), key=source.call.key if source.call else "",
             )  # fmt: skip
             if source.kind == "started":
@@ -126,7 +126,7 @@ class EventTranslator:
             elif (found := _of_call(source, source.call, event)) is not None:
                 yield found
         if isinstance(record, Commit) and record.advancing:
-            self._history = History()  # bound the memory of a long stream: later turns need only the names
+            self._history = self._history.for_later_turns()  # bounds the memory of a long stream
 
     def _of_run(self, record: Record, event: Callable[..., StreamEvent]) -> Iterator[StreamEvent]:
         match record:

@@ -8,6 +8,7 @@ from deadlines import DEADLINE
 from pydantic_ai.models.test import TestModel
 
 from agentbook import Agent, Durable, OutcomeUnknown, RunHalted, ScriptedModel, ToolCall, sub_agent, tool, workflow
+from agentbook.views.events import EventTranslator
 
 
 async def wire() -> str:
@@ -65,6 +66,9 @@ def test_an_adapter_counts_turns_across_answers_but_each_agent_of_a_workflow_cou
     talk.follow_up("Thanks.")
     talk.wait()
     assert positions(talk) == ["1.0", "1.1", "2.0", "3.follow_up", "3.0"]
+    translator = EventTranslator()
+    streamed = {event.position for record in talk.journal() for event in translator.events(record)}
+    assert streamed == {None, *positions(talk)}
 
     clerk.run_sync("Look.", capabilities=[Durable("own")])
     assert positions(book.get("own")) == ["1.prompt", "1.0", "1.1", "2.0"]

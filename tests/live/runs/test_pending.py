@@ -220,7 +220,7 @@ def test_waiting_until_a_pause_also_ends_at_a_sleep(book):
 
 def test_halt_and_question_show_the_next_step(book):
     run = book.start(agent(charge, "payer", cents=5), run_id="h")
-    with pytest.raises(RunHalted, match=r"\.resolve\('h.agent.0.1', value=…\)\n.*agentbook pending"):
+    with pytest.raises(RunHalted, match=r"\.resolve\('1.1', value=…\)\n.*agentbook pending"):
         run.wait()
     asked = book.start(agent(send, "sender", to="ada"), run_id="a")
     with pytest.raises(RunWaiting, match=r"run.approve\('a.agent.0.1'\).*agentbook approve a a.agent.0.1"):

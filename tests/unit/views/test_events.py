@@ -101,7 +101,7 @@ def test_emitted_output_has_the_position_of_its_tool():
     intent = story.intent(3, "fetch")
     story.add(ToolPartial(intent=intent.seq, output="half"))
     event = told(story)[-1]
-    assert (event.kind, event.position, event.name, event.value) == ("tool_emitted", 3, "fetch", "half")
+    assert (event.kind, event.position, event.name, event.value) == ("tool_emitted", "1.3", "fetch", "half")
 
 
 def test_a_call_of_a_sub_agent_names_its_run():
