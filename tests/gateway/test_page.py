@@ -49,6 +49,8 @@ def test_a_message_needs_the_right_for_what_it_does(gateway):
     for kind in ("estimate", "sample"):
         assert send(talker, run.id, kind).status_code == 403
     assert send(gateway.http, run.id, "new_run").status_code == 422
+    send(reader, run.id, "cancel", part="graph")  # a tab's message needs only the right to read, and is no command
+    assert run.pending(DEADLINE)
 
 
 def test_a_token_for_one_run_sees_no_other(gateway):
@@ -58,8 +60,7 @@ def test_a_token_for_one_run_sees_no_other(gateway):
         with http.stream("GET", "/page/stream", params=query) as response:
             assert response.status_code == 403
     assert send(http, other.id, "earlier").status_code == 403
-    wait_until(other.journal)
-    assert send(http, mine.id, "record", seq=other.journal()[0].seq).json()["type"] == "error"
+    assert send(http, other.id, "snapshot", part="timeline").status_code == 403
 
 
 def test_another_gateway_answers_a_page_in_its_readers_name(gateway):
@@ -70,7 +71,7 @@ def test_another_gateway_answers_a_page_in_its_readers_name(gateway):
     run = gateway.book.start(agent, "Pay.")
     with watching(gateway.http, run=run.id) as told, serving(gateway.book) as other:
         ada, subject = other.client(other.issue("ada", "talk")), first_ask(told)["subject"]
-        assert send(ada, run.id, "record", seq=run.journal()[0].seq).json()["type"] == "record"
+        assert send(ada, run.id, "panel", position="1.0").json()["kind"] == "model"
         assert send(ada, run.id, "say", mode="steer", text="Hurry.", request="r", by="eve").status_code == 200
         assert send(ada, run.id, "approve", subject=subject).json() == {"type": "done", "id": "1"}
         assert any("paid" in message.get("entry", {}).get("html", "") for message in told)

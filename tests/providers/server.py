@@ -10,6 +10,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+from deadlines import DEADLINE
+
 from providers.gemini import read
 from providers.script import Answer, Cut, Held, Item, Refusal
 from providers.wire import Malformed
@@ -139,7 +141,7 @@ class ModelServer:
                 break
             if isinstance(item, Held) and number == item.after:
                 item.reached.set()
-                item.released.wait(30)
+                item.released.wait(DEADLINE)
             data = event.encode()
             http.wfile.write(f"{len(data):x}\r\n".encode() + data + b"\r\n")
             http.wfile.flush()

@@ -57,7 +57,7 @@ async def shown(run):
     rows = [row for row in run.timeline.rows() if row.position[-1:].isdigit()]
     return {
         "chat": [
-            (each.kind, each.who, each.text, each.call, each.state, each.error and each.error[:19])
+            (each.kind, each.who, each.text, each.call, each.origin, each.error and each.error[:19])
             for each in run.chat.entries
         ],
         "timeline": [(row.position, row.label, row.result, row.unsafe, row.cells) for row in rows],
@@ -89,7 +89,7 @@ async def test_a_call_that_halts_a_block_is_shown_with_its_input_and_not_as_runn
             await theirs().run("Refund it.", capabilities=[Durable(on_unknown="halt")])
         assert halt.value.input == {"order": 42}
         last = book.get("r").chat.entries[-1]
-        assert (last.call, last.state) == ("refund(42)", "unknown")
+        assert (last.call, last.origin) == ("refund(42)", "outcome unknown")
 
 
 async def test_the_card_of_a_halt_names_the_tool_resolves_it_and_says_how_to_go_on(book):
