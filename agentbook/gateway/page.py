@@ -145,7 +145,8 @@ class Pages:
         await handle(self._book, run)
         replies: list[Message] = []
         with self._runs.use(run) as views, closing(CardPresenter(replies.append, views)) as card:
-            await read_now(views.timeline, views.chat)
+            if message.part is None:  # a refresh is throttled, and would make the slider lag
+                await read_now(views.timeline, views.chat)
             await card.answer(message.model_dump())
         return replies[0] if replies else chat_display.done(message.id)
 
