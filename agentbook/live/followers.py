@@ -93,6 +93,7 @@ class LiveRun:
         self.inputs_changed = True
         self._growing = TimelineBuilder(self.history)
         self._building = asyncio.Lock()  # no record is added meanwhile
+        self._catching_up = asyncio.Lock()  # or views that open together would each read the whole journal
         self._views: dict[LiveView, asyncio.Event] = {}
         self._changed = asyncio.Event()
         self._idle_callbacks: list[Callable[[], None]] = []
@@ -220,11 +221,12 @@ class LiveRun:
     async def _catch_up(self) -> None:
         """Read the stored records in one pass. Rebuilding the views after each page would be too slow."""
         connection = self.book.connection
-        start = max(self.records, default=0) + 1
         try:
-            async for stored in connection.read(JOURNAL, connection.names.journal(self.run, "*"), start=start):
-                with storage.unless_unreadable(self.run):
-                    await self._add([decode(stored.data, stored.seq)])
+            async with self._catching_up:
+                start = max(self.records, default=0) + 1
+                async for stored in connection.read(JOURNAL, connection.names.journal(self.run, "*"), start=start):
+                    with storage.unless_unreadable(self.run):
+                        await self._add([decode(stored.data, stored.seq)])
         except JournalError as error:
             log.debug("run %s: could not read the whole journal yet: %s", self.run, error)
 

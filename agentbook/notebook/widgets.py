@@ -44,6 +44,7 @@ from agentbook.views.html import stylesheet
 from agentbook.views.timeline import Timeline
 from agentbook.views.widget_sources import module
 
+_LONG_RUN = 2000  # records
 _SAVED = "agentbook-saved"
 _OUTPUT = ".jp-OutputArea-child"
 # A live view hides its static copy (widgets/shell.js). These rules hide JupyterLab's "Loading widget…" when there is no
@@ -158,7 +159,9 @@ class CardWidget(LiveWidget):
         self._service.call(read_now, self._views.timeline, self._views.chat)
         self.display(self._static())
         self._displayed = True
-        if self._frame().tone != "busy":  # tools that execute notebooks drop the updates of a cell that has ended
+        # Tools that execute notebooks drop the updates of a cell that has ended. But no tab can load until it has.
+        is_long = len(self._views.live.records) > _LONG_RUN
+        if self._frame().tone != "busy" and (self._card.tab == "graph" or not is_long):
             self._service.call(self._save_with_graph)
         return self._keep_saved()
 
