@@ -185,15 +185,18 @@ def _with_model(agent: Agent, model: Model) -> Agent:
 class Drift(Signal):
     """The code diverged from the recording. This is a signal so that no handler can swallow it."""
 
-    def __init__(self, place: Place, position: int, what: str) -> None:
+    def __init__(self, place: Place, position: int | str, what: str) -> None:
         turn = place.iteration + 1
-        # Steps do not advance the position, so 0 need not stand for a call.
-        where = f"call {turn}.{position}" if position else f"turn {turn}"
+        if isinstance(position, str):
+            where = f"call {position}"
+        else:
+            # Steps do not advance the index, so 0 need not stand for a call.
+            where = f"call {turn}.{position}" if position else f"turn {turn}"
         self.where, self.what = f"run {place.run}, {where}", what
         super().__init__(f"{self.where}{what}")
 
     @classmethod
-    def between(cls, place: Place, position: int, recorded: str, attempted: str) -> Drift:
+    def between(cls, place: Place, position: int | str, recorded: str, attempted: str) -> Drift:
         return cls(place, position, f":\n  recorded:  {recorded}\n  attempted: {attempted}")
 
 

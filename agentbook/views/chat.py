@@ -574,14 +574,6 @@ class Drafts:
 
     def shown(self) -> tuple[Draft, ...]:
         return tuple(
-            Draft(step, _draft_position(held.of), prose(held.text, LONGEST))
+            Draft(step, held.of.call_position or "", prose(held.text, LONGEST))
             for step, held in sorted(self._texts.items())
         )
-
-
-def _draft_position(piece: Preview) -> str:
-    """Return the position of a streaming request. One that is a step gets its position only with its record."""
-    if piece.name:
-        return ""
-    attempt = f"·{piece.attempt}" if piece.attempt > 1 else ""
-    return f"{piece.iteration + 1}.{piece.position}{attempt}"

@@ -70,7 +70,7 @@ def test_an_adapter_counts_turns_across_answers_but_each_agent_of_a_workflow_cou
     streamed = {event.position for record in talk.journal() for event in translator.events(record)}
     assert streamed == {None, *positions(talk)}
 
-    clerk.run_sync("Look.", capabilities=[Durable("own")])
+    asyncio.run(clerk.run("Look.", capabilities=[Durable("own")]))
     assert positions(book.get("own")) == ["1.prompt", "1.0", "1.1", "2.0"]
 
     run = book.start(both)
