@@ -85,7 +85,8 @@ async def test_a_step_is_recorded_once_across_turns_and_attempts(runs):
     assert await run.step("charge", runs.does("charge")) == "charge"
     await runs.journal.commit("continue", state=None)
     run = await runs.holder(iteration=1)
-    assert await run.step("charge", runs.does("charge")) == "charge"
+    with pytest.warns(UserWarning, match="equal arguments"):
+        assert await run.step("charge", runs.does("charge")) == "charge"
     assert runs.starts == ["charge"]
 
 
@@ -449,7 +450,8 @@ async def test_a_large_value_of_an_earlier_turn_is_returned(runs):
     await run.step("fetch", runs.does("fetch", "x" * 1_000_000))
     await runs.journal.commit("continue", state=None)
     run = await runs.holder(iteration=1)
-    assert await run.step("fetch", runs.does("fetch")) == "x" * 1_000_000
+    with pytest.warns(UserWarning, match="equal arguments"):
+        assert await run.step("fetch", runs.does("fetch")) == "x" * 1_000_000
 
 
 @pytest.mark.parametrize("kind", ["lambda", "partial", "callable"])
@@ -502,7 +504,7 @@ async def test_two_functions_under_one_name_in_one_execution_are_rejected_and_na
 async def test_a_repeated_event_is_handled_once_with_a_warning(runs):
     run = await runs.holder("pauses")
     assert await run.step("one", functools.partial(lambda: 1)) == 1
-    with pytest.warns(UserWarning, match=r"'one' of run .* is recorded with equal arguments: its result is returned"):
+    with pytest.warns(UserWarning, match="'one' is recorded with equal arguments: its result is returned"):
         assert await run.step("one", functools.partial(lambda: 1)) == 1
     assert await runs.told("one") == ["start", "value"]
 
