@@ -300,8 +300,8 @@ def finish_runs(shop: Shop, progress: Progress) -> None:
         except RunHalted as halted:
             assert halted.halt, f"needless halt: {halted}"  # noqa: PT017 - no exception is expected
             resolve(shop, halted.halt)
-        except AWAY:
-            pass
+        except TimeoutError:
+            run.resume()  # its starter may have died before the dispatch, and the periodic repair takes minutes
         unfinished.append(run.id)
 
 
@@ -313,9 +313,10 @@ def resolve(shop: Shop, halt: ResumeHalt) -> None:
     try:
         shop.book.get(halt.run).resolve(halt.subject, **outcome)
     except OperationRejected as refusal:
-        # Another run has taken the key since, and the engine's periodic repair will wake this one.
         logging.getLogger(__name__).warning("Cannot resolve %s: %s", halt.subject, refusal)
-        time.sleep(0.2)
+        if refusal.reason == "moved_on":  # a later call has paid, so this duplicate has to ask for its key again
+            with suppress(OperationRejected):
+                shop.book.get(halt.run).resolve(halt.subject, did_not_happen=True)
     else:
         shop.bank.note("resolved", order, run=halt.run)
 
