@@ -172,7 +172,7 @@ def request_orders(url: str, options: argparse.Namespace, seed: str) -> None:
     rng, bank = random.Random(seed), Bank(options.folder)
     fault = rng.choice((crashlab.crash, crashlab.crash, crashlab.stall))
     failpoint = rng.choice(FAILPOINTS)
-    nth = rng.randint(1, 20 if failpoint == "after_append" else 3)
+    nth = rng.randint(1, 20) if failpoint == "after_append" else 1  # few processes live to make a second payment
     with suppress(*AWAY), open_book(url, options) as book, fault(failpoint, nth=nth):
         shop = Shop(book, bank, has_keys=not options.without_keys, rng=rng, declines=0.2)
         while multiprocessing.parent_process().is_alive():
