@@ -172,7 +172,7 @@ def request_orders(url: str, options: argparse.Namespace, seed: str) -> None:
     rng, bank = random.Random(seed), Bank(options.folder)
     fault = rng.choice((crashlab.crash, crashlab.crash, crashlab.stall))
     failpoint = rng.choice(FAILPOINTS)
-    nth = rng.randint(1, 20 if failpoint == "after_append" else 3)
+    nth = rng.randint(1, 20) if failpoint == "after_append" else 1  # few processes live to make a second payment
     with suppress(*AWAY), open_book(url, options) as book, fault(failpoint, nth=nth):
         shop = Shop(book, bank, has_keys=not options.without_keys, rng=rng, declines=0.2)
         while multiprocessing.parent_process().is_alive():
@@ -300,8 +300,8 @@ def finish_runs(shop: Shop, progress: Progress) -> None:
         except RunHalted as halted:
             assert halted.halt, f"needless halt: {halted}"  # noqa: PT017 - no exception is expected
             resolve(shop, halted.halt)
-        except AWAY:
-            pass
+        except TimeoutError:
+            run.resume()  # its starter may have died before the dispatch, and the periodic repair takes minutes
         unfinished.append(run.id)
 
 
@@ -313,9 +313,10 @@ def resolve(shop: Shop, halt: ResumeHalt) -> None:
     try:
         shop.book.get(halt.run).resolve(halt.subject, **outcome)
     except OperationRejected as refusal:
-        # Another run has taken the key since, and the engine's periodic repair will wake this one.
         logging.getLogger(__name__).warning("Cannot resolve %s: %s", halt.subject, refusal)
-        time.sleep(0.2)
+        if refusal.reason == "moved_on":  # a later call has paid, so this duplicate has to ask for its key again
+            with suppress(OperationRejected):
+                shop.book.get(halt.run).resolve(halt.subject, did_not_happen=True)
     else:
         shop.bank.note("resolved", order, run=halt.run)
 
