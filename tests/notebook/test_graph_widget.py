@@ -15,8 +15,11 @@ def ask(kernel, comm, **question):
     """Send a request as a view does, and wait for its reply."""
     request = f"view.{next(numbers)}"
     kernel.send(comm, {**question, "id": request})
-    (answer,) = kernel.until(lambda: [each for each in kernel.told(comm) if each.get("id") == request])
-    return answer
+
+    def replies():
+        return [each for each in kernel.told(comm) if each.get("id") == request and each["type"] != "heard"]
+
+    return kernel.until(replies)[0]
 
 
 def told(kernel, comm, kind):
@@ -34,11 +37,14 @@ def test_live_graph_follows_a_run_and_its_sub_agent(kernel):
         "script = ScriptedModel([ToolCall('ask', {'input': 'grows'}), 'done'])\n"
         "run = book.start(Agent('outer', model=script, tools=[sub_agent('ask', 'Ask it.', holder)]), 'x')"
     )
-    graph = kernel.execute("%graph run").graph
+    card = kernel.execute("%graph run")
+    graph = card.graph
     ask(kernel, graph, type="snapshot")
     kernel.until(lambda: "1.1/2.1 hold · ⋯ started" in labels(kernel, graph))
     kernel.open_gate("grows")
     kernel.until(lambda: labels(kernel, graph)[-4:] == ["1.1/2.1 hold", "1.1/3.0 model", "2.0 model", "finished"])
+    hold = told(kernel, graph, "graph")[-1]["forms"][0]["nodes"][-4]
+    assert "held" in str(ask(kernel, card.chat, type="panel", position=hold["position"]))
 
 
 PROCESSES = """
