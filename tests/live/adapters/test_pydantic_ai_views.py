@@ -60,7 +60,9 @@ async def shown(run):
             (each.kind, each.who, each.text, each.call, each.origin, each.error and each.error[:19])
             for each in run.chat.entries
         ],
-        "timeline": [(row.position, row.label, row.result, row.unsafe, row.cells) for row in rows],
+        "timeline": [
+            (row.position.removeprefix("clerk/"), row.label, row.result, row.unsafe, row.cells) for row in rows
+        ],
         "head": (run.timeline.head.agent, run.timeline.head.check),
         "costs": (run.costs().total, len(run.costs().by_turn), run.result().usage),
         "graph": [line for line in str(run.graph()).replace("clerk/", "").splitlines() if line[0].isdigit()],
