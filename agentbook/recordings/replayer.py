@@ -25,7 +25,7 @@ from agentbook.errors import ConfigError, JournalError, NotRecorded, ReplayMisma
 from agentbook.history.run_history import History
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import Names
-from agentbook.journal.fenced_writer import Place, Writer
+from agentbook.journal.fenced_writer import Before, Place, Writer
 from agentbook.journal.fold import Fold
 from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import (
@@ -38,6 +38,7 @@ from agentbook.journal.records import (
     Resolution,
     StepDraft,
     StepRuling,
+    StepSkipped,
     Wait,
 )
 from agentbook.journal.redaction import Redactor
@@ -62,6 +63,7 @@ class _NoServer:
     settings = Settings()
     names = Names()
     clock = SystemClock()
+    effect_salt = b"replay"  # a call with an effect key reaches its intent, which the writer rejects
 
 
 _NO_SERVER = cast("Connection", _NoServer())
@@ -215,8 +217,8 @@ class ReadOnlyWriter(Writer):
         self._end = end
         self._strict = strict
 
-    async def append(self, record: Record | StepDraft, *, what: str = "a record") -> Record:
-        del what
+    async def append(self, record: Record | StepDraft, *, what: str = "a record", before: Before = None) -> Record:
+        del what, before
         if isinstance(record, StepDraft):
             record = record.read_back(record.data)
         if self._end is None or not isinstance(record, Commit):
@@ -233,7 +235,11 @@ class ReadOnlyWriter(Writer):
         """Drop the record: it concerns only later replays."""
 
     async def append_claim(
-        self, claim: Claim | Resolution | StepRuling | Purged, *, what: str = "the claim", ttl: str | None = None
+        self,
+        claim: Claim | Resolution | StepRuling | StepSkipped | Purged,
+        *,
+        what: str = "the claim",
+        ttl: str | None = None,
     ) -> Record:
         raise self._drift("nothing more", what)
 

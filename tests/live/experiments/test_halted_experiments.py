@@ -65,7 +65,7 @@ def test_a_run_that_a_fork_started_resumes_with_registered_code(book):
     original = book.start(Agent("starter", model=ScriptedModel(replies), tools=[delegate]), "Go.")
     original.wait()
     inner = original.fork(at="delegate").wait()
-    assert f"book.register() and call book.get({inner!r}).resume()" in cause_of(book.get(inner))
+    assert f"book.register() the new code and call book.get({inner!r}).resume()" in cause_of(book.get(inner))
     book.register(clerk(fixed))
     book.get(inner).resume()
     assert book.get(inner).wait() == "fixed"

@@ -250,6 +250,22 @@ def test_a_golden_run_of_a_workflow_says_which_step_is_new(book, tmp_path):
         assert_replays(golden, charged("invoice", "refund", replay="unsafe"))
 
 
+def test_a_golden_run_says_that_a_step_with_an_effect_key_is_new(book):
+    def paying(orders):
+        @workflow("pay")
+        async def pay(run, _):
+            for order in orders:
+                await run.step(f"pay {order}", str, order, once=f"pay:{order}")
+
+        return pay
+
+    run = book.start(paying([1]))
+    run.wait()
+    assert_replays(run, paying([1]))
+    with pytest.raises(AssertionError, match="attempted: step pay 2"):
+        assert_replays(run, paying([1, 2]))
+
+
 def publishing(instructions, ending):
     checker = Agent("checker", model=ScriptedModel(["Fine."]), instructions=instructions)
     script = ScriptedModel([ToolCall("check", {"input": "it"}), "Approved."])
