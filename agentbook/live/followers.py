@@ -659,7 +659,7 @@ class LiveRuns:
             siblings = self._children.setdefault(root_of(run), [])
             if run not in self._stored:
                 siblings.append(run)
-        elif snapshot.status == "purged" or is_judge(snapshot.title):
+        elif snapshot.status == "purged" or is_judge(run, snapshot.title):
             self._lines.pop(run, None)
             self._runs.pop(run, None)
         else:

@@ -259,8 +259,8 @@ def batch_of(labels: Mapping[str, str]) -> str:
     return labels.get(BATCH_LABEL, "") if CODE_LABEL in labels else ""
 
 
-def is_judge(title: str | None) -> bool:
-    return title is not None and title.startswith(JUDGE_TITLE)
+def is_judge(run: str, title: str | None) -> bool:
+    return run.startswith("once-") and title is not None and title.startswith(JUDGE_TITLE)
 
 
 def in_one_line(value: JsonValue) -> str:
