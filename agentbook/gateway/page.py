@@ -281,6 +281,7 @@ async def page_calls(run: str, book: TheBook, _: MayRead) -> list[tuple[str, str
 @router.post("/page/messages")
 async def page_book_message(message: ViewMessage, book: TheBook, caller: MayRun) -> Response:
     require(caller, "run", "*")
-    if (reply := await book.service.acall(act_on_book(book, message.model_dump(), caller.name))) is None:
+    reply = await book.service.acall(act_on_book(book, message.model_dump(exclude_unset=True), caller.name))
+    if reply is None:
         raise Refused(422, "invalid_request", f"Invalid message type {message.type!r:.40}.", "Reload the page.")
     return Response(json.dumps(reply), media_type="application/json")
