@@ -62,18 +62,21 @@ def _heading(column: Column) -> str:
 
 
 def _position(row: Row, live: bool) -> str:
-    if not row.position:
+    # The position of an input would only repeat its label.
+    if not row.position or (row.is_input and not live):
         return "<td></td>"
-    shown = f"<bdi>{escape(visible(row.position))}</bdi>"
+    position = escape(visible(row.position))
+    shown = "→" if row.is_input else f"<bdi>{position}</bdi>"
     if live:
-        shown = f'<button type="button" tabindex="-1" data-position="{quote(row.position)}">{shown}</button>'
+        name = f' aria-label="{position}" title="{position}"' if row.is_input else ""
+        shown = f'<button type="button" tabindex="-1" data-position="{quote(row.position)}"{name}>{shown}</button>'
     order = f" <small>#{row.order}</small>" if row.order else ""
     return f'<th scope="row">{shown}{order}</th>'
 
 
 def _call(row: Row) -> str:
     indent = f'<span class="ab-indent" aria-hidden="true">{"│&nbsp;" * row.depth}</span>' if row.depth else ""
-    kind = "ab-invocation" if row.position else "ab-quiet"
+    kind = "ab-invocation" if row.position and row.label != "step" else "ab-quiet"
     label = f'<bdi class="{kind}">{escape(row.label)}</bdi>'
     unsafe = ' <span class="ab-unsafe">unsafe</span>' if row.unsafe else ""
     result = f' <bdi class="ab-returned">→ {escape(row.result)}</bdi>' if row.result else ""

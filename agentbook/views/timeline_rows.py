@@ -70,6 +70,7 @@ class Row:
     command: str = ""
     depth: int = 0
     turn: int = 1
+    is_input: bool = False
     is_current: bool = False
 
 
@@ -97,6 +98,7 @@ def call_row(call: Call) -> Row:
         cells={process: _origin(call, origin) for process, origin in call.origins.items()},
         notes=list(_notes(call)),
         took="" if call.ms is None or call.source else words.duration(call.ms),
+        is_input=call.kind == "input",
         depth=call.depth,
         turn=call.turn,
     )

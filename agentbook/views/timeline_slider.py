@@ -92,7 +92,7 @@ def _predicted(
     folded: dict[Line, list[Call]] = {}
     for _, grouped in groupby(outline(timeline), key=lambda line: line.turn):
         turn = list(grouped)
-        calls = [line.call for line in turn if line.call in predictions]
+        calls = [line.call for line in turn if line.call and line.call in predictions]
         is_committed = calls and all(predictions[call].fate == _COMMITTED for call in calls)
         if is_committed and turn[0].event.record.iteration < timeline.history.events[-1].record.iteration:
             folded[turn[0]] = calls
@@ -109,7 +109,7 @@ def _predicted(
         row.took = ""
         row.is_current = _shows(line, current)
         call = folded[line][0] if line in folded else line.call
-        if call in predictions:
+        if call and call in predictions:
             fate, reason = predictions[call]
             word = words.FATES[fate]
             text = f"{word.sign} {fate}: {reason}" if reason and line not in folded else f"{word.sign} {fate}"
