@@ -67,7 +67,8 @@ export class Card {
     this.summary = make("span");
     this.runId = make("bdi", { class: "ab-id" });
     const copy = copyButton("the run's id", () => this.run);
-    const foot = make("div", { class: "ab-bar ab-foot" }, this.summary, this.runId, copy, this.cancel);
+    const identity = make("span", {}, this.runId, " ", copy);
+    const foot = make("div", { class: "ab-bar ab-foot" }, this.summary, identity, this.cancel);
     return [this.log.root, this.box.root, foot];
   }
 

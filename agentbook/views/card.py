@@ -104,5 +104,5 @@ def for_execution(frame: Frame, found: Found | None, at: str, *, tab: TabName, n
         return replace(frame, lead="", news=words.RECORDED_RESULT, recorded=bool(frame.ended), new_run=new_run)
     if found == "taken_up" and not frame.eventful:
         frame = replace(frame, lead="Resumed.", news="This run was started earlier. Completed calls are not repeated.")
-    unsuccessful = frame.halted or (frame.ended is not None and frame.tone != "ok")
+    unsuccessful = frame.halted or (frame.ended is not None and not frame.state.startswith(words.FINISHED))
     return replace(frame, new_run=new_run and unsuccessful)

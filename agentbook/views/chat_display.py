@@ -218,7 +218,7 @@ def _by(entry: Entry) -> str | None:
 
 def _label(call: Call) -> str:
     """Return the start of a row. The position of a step is its name, which follows, so a step shows its order."""
-    return visible(call.position) if call.kind in ("model", "tool") else str(call.order)
+    return visible(call.position) if call.kind in ("model", "tool") else f"#{call.order}"
 
 
 def _called(entry: Entry, call: Call) -> str:

@@ -50,6 +50,7 @@ async def slowly(request):
 @tool(replay="safe")
 async def write_receipt(order: int) -> str:
     """Writes the receipt."""
+    await asyncio.sleep(1)
     return "sent"
 
 
@@ -102,12 +103,13 @@ STATES = {
     "recovered": ("%%turn billing", "sent the receipt"),
 }
 CRASHES = {"unknown": "%crash inside_tool:refund", "recovered": "%crash inside_tool:write_receipt"}
-TABS = {"Chat": ".ab-entries", "Timeline": ".ab-tab:not([hidden]) table", "Graph": ".ab-tab svg"}
+TABS = {"Chat": ".ab-entries", "Timeline": ".ab-tab:not([hidden]) table", "Graph": ".ab-tab svg .node"}
 
 FLAWS = """(card) => {
   const seen = (node) => node.checkVisibility() && !node.closest('.ab-spoken, .ab-named');
+  const clips = (style) => style.overflowX !== 'visible' && style.textOverflow !== 'ellipsis';
   const wide = [card, ...card.querySelectorAll('*')].filter(
-    (node) => seen(node) && getComputedStyle(node).overflowX !== 'visible' && node.scrollWidth > node.clientWidth + 1);
+    (node) => seen(node) && clips(getComputedStyle(node)) && node.scrollWidth > node.clientWidth + 1);
   const flaws = wide.map((node) => `too wide: ${node.className}`);
   const texts = document.createTreeWalker(card, NodeFilter.SHOW_TEXT);
   for (let text; (text = texts.nextNode()); ) {
