@@ -258,9 +258,10 @@ class CardWidget(LiveWidget):
 
     async def _switch_to(self, card: RunCard) -> None:
         facts = await asyncio.to_thread(card.facts)
-        if self._presenter is not None:
-            self._presenter.close()
-        if self._presenter is None or card.run.id != self._card.run.id:
+        previous = self._presenter
+        if previous is not None:
+            previous.close()
+        if previous is None or card.run.id != self._card.run.id:
             self._made = timestamp(card.run.book.connection.clock.now())
         self._present(card, facts)
         await read_now(self._views.timeline, self._views.chat)
