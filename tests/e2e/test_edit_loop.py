@@ -77,6 +77,7 @@ def test_a_changed_agent_is_tried_again_and_halts_are_left(open_cells, shoot):
     expect(halted.locator(".ab-ask")).to_contain_text("longer than the context")
     look(halted, "halted")
     press(halted, "Cancel run")
+    press(halted, "Cancel run permanently?")
     expect(halted.locator(".ab-top")).to_contain_text("cancelled")
 
     board = page.cell("the dashboard").locator(".ab-dashboard")
