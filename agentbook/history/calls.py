@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal
@@ -11,7 +12,6 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.history.model_requests import Request, RequestLog
-from agentbook.history.processes import Origin, ProcessLog
 from agentbook.journal.records import ErrorInfo, InputPlaced, Record, Replay, Resolution, WithRequest
 from agentbook.usage import amounts
 
@@ -21,6 +21,23 @@ EventKind = Literal[
     "started", "emitted", "returned", "failed", "not_started", "unknown", "interrupted", "did_not_happen", "unanswered",
     "skipped", "stopped", "other",
 ]  # fmt: skip
+
+Origin = Literal[
+    "ran",
+    "from the journal",
+    "ran again",
+    "interrupted",
+    "outcome unknown",
+    "stopped",
+    "from the original",
+    "already done",
+    "started",
+    "continued",
+    "resolved",
+    "supplied",
+    "skipped",
+]
+"""How a process got the outcome of a call, or why it has none. `views.words.ORIGINS` explains each."""
 
 PROMPT = "prompt"
 """The input name under which the initial prompt of an adapter's agent is listed."""
@@ -160,7 +177,7 @@ class Call:
     children: list[Call] = field(default_factory=list["Call"])
     events: list[Event] = field(default_factory=list[Event])
     _requests: RequestLog = field(default_factory=RequestLog)
-    _processes: ProcessLog = field(default_factory=ProcessLog)
+    _origins_of: Callable[[Call], dict[int, Origin]] | None = None
 
     def __repr__(self) -> str:
         return f"<Call {self.position}: {self.kind} {self.name!r}, {self.status}>"
@@ -173,7 +190,7 @@ class Call:
     @property
     def origins(self) -> dict[int, Origin]:
         """The call's `origin` in each process that has met it, such as ``{1: "interrupted", 2: "ran again"}``."""
-        return self._processes.origins(self)
+        return {} if self._origins_of is None else self._origins_of(self)
 
     @property
     def origin(self) -> Origin:

@@ -8,29 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
+from agentbook.history.calls import Call, Event, Origin
 from agentbook.journal.records import Claim, Commit, ErrorInfo, Pause, Resolution, StepError, StepRuling, Stopped
-
-if TYPE_CHECKING:
-    from agentbook.history.calls import Call, Event
-
-Origin = Literal[
-    "ran",
-    "from the journal",
-    "ran again",
-    "interrupted",
-    "outcome unknown",
-    "stopped",
-    "from the original",
-    "already done",
-    "started",
-    "continued",
-    "resolved",
-    "supplied",
-    "skipped",
-]
-"""How a process got the outcome of a call, or why it has none. `views.words.ORIGINS` explains each."""
 
 Ending = Literal["released", "lost", "abandoned"]
 """How a claim ended: by a commit, pause or stop; without a record, as in a crash; or by a new attempt of its turn."""

@@ -16,9 +16,9 @@ from operator import itemgetter
 from pydantic import JsonValue
 from pydantic_core import from_json
 
-from agentbook.history.calls import PROMPT, Call, Event
+from agentbook.history.calls import PROMPT, Call, Event, Origin
 from agentbook.history.previews import Listener, Preview
-from agentbook.history.processes import Handover, Origin
+from agentbook.history.processes import Handover
 from agentbook.history.run_history import History, outcome_in
 from agentbook.journal.approval_requests import key_of_approval
 from agentbook.journal.error_locations import place_in_user_code

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal
 
-from agentbook.history.processes import Origin
+from agentbook.history.calls import Origin
 from agentbook.journal.records import Replay
 from agentbook.views.call_panel import Panel
 from agentbook.views.forms import FormField, Pieces

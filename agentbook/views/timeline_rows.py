@@ -8,8 +8,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import NamedTuple
 
-from agentbook.history.calls import Call
-from agentbook.history.processes import Origin
+from agentbook.history.calls import Call, Origin
 from agentbook.ids import root_of
 from agentbook.journal.approval_requests import key_of_approval
 from agentbook.journal.error_locations import place_in_user_code
