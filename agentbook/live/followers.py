@@ -359,7 +359,7 @@ def _trouble(book: BookBase) -> str:
 
 def report(task: asyncio.Task[None] | Future[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
-        log.error("a live view failed: %s", error)
+        log.error("a live view failed: %s", error, exc_info=error)
 
 
 class LiveView(ABC):
