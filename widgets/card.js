@@ -113,8 +113,9 @@ export class Card {
     this.lost = true;
     for (const id of [...this.pending.keys()]) this.settle(id, `${why} Run this cell again, then retry.`);
     this.listen();
-    if (this.frame?.ended) return "To use this card, rerun this cell and the cells above it. Completed calls are not repeated.";
-    return "To continue, rerun this cell and the cells above it (Run All). Completed calls are not repeated, and an unsafe call that was in flight is not started again.";
+    const rerun = "rerun this cell and the cells above it (Run All). Completed calls are not repeated";
+    if (this.frame?.ended) return `To use this card, ${rerun}.`;
+    return `To continue, ${rerun}, and an unsafe call that was in flight is not started again.`;
   }
 
   action(label, type, title) {
@@ -166,7 +167,8 @@ export class Card {
   listen(silent = false) {
     this.silent = silent;
     window.clearTimeout(this.silence);
-    if (!silent && !this.lost && this.frame?.tone === "busy") this.silence = window.setTimeout(() => this.listen(true), SILENT);
+    const expectsHeartbeat = !silent && !this.lost && this.frame?.tone === "busy";
+    if (expectsHeartbeat) this.silence = window.setTimeout(() => this.listen(true), SILENT);
     this.showBusy();
   }
 
@@ -174,8 +176,8 @@ export class Card {
     const late = [...this.pending.values()].some((held) => held.late);
     const cell = !this.silent && this.model.widget_manager?.kernel?.status === "busy";
     const text = cell
-      ? "⋯ The kernel is busy with a cell and will handle this when the cell finishes. The run's progress is still shown here."
-      : "⋯ The kernel is not responding. If a cell is running, wait for it to finish. If the kernel was restarted, run this cell again.";
+      ? "⋯ The kernel is busy with a cell and will handle this when the cell finishes. The chat keeps updating."
+      : "⋯ The kernel is not responding. If a cell is running, wait for it. After a restart, run this cell again.";
     this.busy.hidden = !late && !this.silent;
     if (this.busy.hidden || this.busy.textContent !== text) this.busy.textContent = this.busy.hidden ? "" : text;
   }
@@ -271,7 +273,8 @@ export class Card {
     const ago = recorded && (Date.now() - Date.parse(ended) < 60_000 ? "just now" : `${age(ended, Date.now())} ago`);
     this.state.className = `ab-state ab-tone-${tone}`;
     this.state.setAttribute("aria-live", recorded ? "off" : "polite");
-    this.state.replaceChildren(`● ${[ago ? `${first} ${ago}` : first, ...more].join(" · ")}`, since ? counting(since) : "");
+    const label = [ago ? `${first} ${ago}` : first, ...more].join(" · ");
+    this.state.replaceChildren(`● ${label}`, since ? counting(since) : "");
   }
 
   fail({ id, message }) {

@@ -173,7 +173,7 @@ def test_each_tab_in_each_state_width_and_theme(open_cells, browser):
                 card.locator(TABS[tab]).first.wait_for()
                 take(card, state, f"{tab.lower()}-{theme}-{width}")
         resize(page, 900)
-        page.cell("%%turn unsure").screenshot(path=ROOT / f".github/run-{theme}.png")
+        page.cell("%%turn billing").screenshot(path=ROOT / f".github/run-{theme}.png")
     page.restart()
     take(page.chat("%%turn working").filter(has_text="The kernel was restarted"), "restarted", "chat-light-900")
 
