@@ -104,7 +104,6 @@ class BookBase(ABC):
     def embedded(self) -> bool:
         return self._lease is not None
 
-    @property
     @abstractmethod
     def wait_for_run(
         self, run: str, wait: Wait, *, inputs: str = "", blocking: bool = False
@@ -116,6 +115,7 @@ class BookBase(ABC):
             blocking: True if the caller blocks its thread while another loop runs the coroutine.
         """
 
+    @property
     @abstractmethod
     def unrecorded(self) -> list[str]: ...
 

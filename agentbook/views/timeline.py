@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
 from html import escape
 
 from pydantic import JsonValue
@@ -13,46 +12,15 @@ from agentbook.journal.records import Record
 from agentbook.views import html, timeline_html, timeline_text
 from agentbook.views.messages import to_json
 from agentbook.views.run_facts import RunFacts
-from agentbook.views.run_head import Head, HeadBuilder
-from agentbook.views.timeline_outline import outline
+from agentbook.views.run_head import HeadBuilder
+from agentbook.views.timeline_outline import RunTree, outline
 from agentbook.views.timeline_rows import Row, row_of
 from agentbook.views.timeline_table import shortened
 from agentbook.views.words import joined, plural
 
 
-@dataclass(frozen=True, slots=True, repr=False, eq=False)
-class Timeline:
-    """A run as a table, with a row for each call and a column for each process. ``print`` shows it as text.
-
-    Attributes:
-        children: the timelines of the run's direct sub-agents, by run id.
-    """
-
-    head: Head
-    history: History
-    facts: RunFacts
-    children: dict[str, Timeline] = field(default_factory=dict[str, "Timeline"])
-
-    def adopt(self, child: Child) -> Timeline:
-        """Look up the sub-agents at every depth, link them to the calls that started them, and return this timeline."""
-        seen = {self.facts.run}
-        for part in self.tree():
-            part.children.clear()
-            for call in part.history.calls:
-                if call.child is None or call.child in seen:
-                    continue
-                seen.add(call.child)
-                below = child(call.child)
-                if below is not None:
-                    part.history.adopt(call, below.history)
-                    part.children[call.child] = below
-        return self
-
-    def tree(self) -> Iterator[Timeline]:
-        """Yield this timeline, and then those of its sub-agents at every depth."""
-        yield self
-        for child in self.children.values():
-            yield from child.tree()
+class Timeline(RunTree):
+    """A run as a table, with a row for each call and a column for each process. ``print`` shows it as text."""
 
     def rows(self) -> list[Row]:
         """Return all rows of the table."""

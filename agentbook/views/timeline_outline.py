@@ -5,18 +5,48 @@ The outline covers the whole run, so it holds no text. `timeline_rows` describes
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import Any, Literal, Self
 
 from agentbook.history.calls import Call, Event
 from agentbook.history.run_history import History
 from agentbook.journal.records import Claim, Commit, Pause, SagaCompensated, SagaFailed
-
-if TYPE_CHECKING:
-    from agentbook.views.timeline import Timeline
+from agentbook.views.run_facts import RunFacts
+from agentbook.views.run_head import Head
 
 LineKind = Literal["call", "record", "fence", "refused", "attempt", "saga", "parallel"]
+
+
+@dataclass(frozen=True, slots=True, repr=False, eq=False)
+class RunTree:
+    """The data of a `Timeline`. `children` holds the run's direct sub-agents, by run id."""
+
+    head: Head
+    history: History
+    facts: RunFacts
+    children: dict[str, Self] = field(default_factory=dict[str, Any])
+
+    def adopt(self, child: Callable[[str], Self | None]) -> Self:
+        """Look up the sub-agents at every depth, link them to the calls that started them, and return this run."""
+        seen = {self.facts.run}
+        for part in self.tree():
+            part.children.clear()
+            for call in part.history.calls:
+                if call.child is None or call.child in seen:
+                    continue
+                seen.add(call.child)
+                below = child(call.child)
+                if below is not None:
+                    part.history.adopt(call, below.history)
+                    part.children[call.child] = below
+        return self
+
+    def tree(self) -> Iterator[Self]:
+        """Yield this run, and then its sub-agents at every depth."""
+        yield self
+        for child in self.children.values():
+            yield from child.tree()
 
 
 @dataclass(slots=True, eq=False)
@@ -31,7 +61,7 @@ class Line:
     """
 
     kind: LineKind
-    timeline: Timeline
+    timeline: RunTree
     event: Event
     previous: Event | None = None
     below: list[Line] = field(default_factory=list["Line"])
@@ -50,7 +80,7 @@ class Line:
         return self.call.status != "completed"
 
 
-def outline(timeline: Timeline) -> list[Line]:
+def outline(timeline: RunTree) -> list[Line]:
     """Return the lines of a run and of its sub-agents, from top to bottom."""
     lines = list(_flattened(_Tree(timeline).lines, 0, set()))
     turn = 1
@@ -79,7 +109,7 @@ def _flattened(lines: list[Line], depth: int, listed_runs: set[str]) -> Iterator
 class _Tree:
     """Nests the lines of one run."""
 
-    def __init__(self, timeline: Timeline) -> None:
+    def __init__(self, timeline: RunTree) -> None:
         self.lines: list[Line] = []
         self._timeline = timeline
         self._history = history = timeline.history

@@ -5,18 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
-from typing import TYPE_CHECKING
 
 from agentbook.history.calls import Call
 from agentbook.history.processes import Process
 from agentbook.views import words
 from agentbook.views.timeline_bars import bars
-from agentbook.views.timeline_outline import Line, outline
+from agentbook.views.timeline_outline import Line, RunTree, outline
 from agentbook.views.timeline_rows import Mark, Row, call_row, row_of
 from agentbook.views.untrusted_text import is_whole, visible
-
-if TYPE_CHECKING:
-    from agentbook.views.timeline import Timeline
 
 CRASH = 0
 """The key of a crash prediction in `Row.cells`. Processes are numbered from 1."""
@@ -63,7 +59,7 @@ class Section:
     rows: list[Row]
 
 
-def shortened(timeline: Timeline) -> list[Section]:
+def shortened(timeline: RunTree) -> list[Section]:
     """Return the table for a static view, which keeps the ends and the newest incidents of a long run."""
     lines = outline(timeline)
     incidents = [index for index, line in enumerate(lines) if line.is_incident]
@@ -86,7 +82,7 @@ def rows_of(lines: Sequence[Line]) -> list[Row]:
     return rows
 
 
-def sections(rows: list[Row], timeline: Timeline | None) -> list[Section]:
+def sections(rows: list[Row], timeline: RunTree | None) -> list[Section]:
     """Put rows under their processes. With too many processes, each turn has only its own."""
     if rows and len(_processes(rows)) <= _MOST_COLUMNS:
         return [Section(_columns(_processes(rows), timeline), rows)]
@@ -121,7 +117,7 @@ def _processes(rows: Sequence[Row]) -> list[int]:
     return sorted({number for row in rows for number in row.cells})
 
 
-def _columns(numbers: Sequence[int], timeline: Timeline | None) -> list[Column]:
+def _columns(numbers: Sequence[int], timeline: RunTree | None) -> list[Column]:
     if len(numbers) > _MOST_COLUMNS:
         return [Column(None, f"processes {words.spans(numbers)}")]
     columns = {number: Column(number, f"process {number}") for number in numbers}
@@ -138,7 +134,7 @@ def _columns(numbers: Sequence[int], timeline: Timeline | None) -> list[Column]:
     return list(columns.values())
 
 
-def _state(process: Process, timeline: Timeline) -> str:
+def _state(process: Process, timeline: RunTree) -> str:
     facts = timeline.facts
     if any(timeline.history.process_of(refused.claim) is process for refused in facts.refused):
         return "stalled"

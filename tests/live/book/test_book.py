@@ -163,6 +163,8 @@ class Calls:
             "costs": book.costs,
             "purge": lambda: book.purge(run.id),
             "prune": lambda: book.prune(60),
+            "effects": book.effects,
+            "release": lambda: book.release("key"),
             "dead_letters": book.dead_letters,
             "pending": book.pending,
             "on_pending": lambda: book.on_pending("console", print),
