@@ -89,7 +89,7 @@ class Bank:
 
 
 current = contextvars.ContextVar("current")
-"""The process that runs the program. It has a `bank`, and a method `may_crash` that marks a crash point."""
+"""The process that runs the program. See `program_hosts.Process`."""
 
 _request = contextvars.ContextVar("request")
 """What the function of a step needs besides its arguments. In a closure, it would count as one of them."""
@@ -105,6 +105,7 @@ async def charge(key, order, by="card", takes=1, declines=0, wraps=None, **_):
     """
     process = current.get()
     bank = process.bank
+    process.charges.append((key, len(process.world.stored)))
     process.may_crash()
     await asyncio.sleep(takes / 2)
     bank.calls[order, by] += 1

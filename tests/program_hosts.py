@@ -223,6 +223,7 @@ class Process:
 
     Attributes:
         crashes: the world after a crash at each crash point so far: before each record, and inside each payment.
+        charges: the idempotency key of each payment that it has started, and the number of messages by then.
         halts: the reason of each halt so far, and ``approval`` for each request for one.
         perturbations: the kinds of perturbation that apply to this host.
         features: the optional constructs that this host can run.
@@ -240,6 +241,7 @@ class Process:
     def __init__(self, world, program, rng):
         self.world, self.bank, self.program, self.rng = world, world.bank, program, rng
         self.crashes, self.halts, self.declared = [], [], None
+        self.charges = []
         self.tries_left = _TRIES
         self._children = []
         world.on_record = self.may_crash

@@ -11,7 +11,20 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from agentbook.history.calls import Call, Event, Origin
-from agentbook.journal.records import Claim, Commit, ErrorInfo, Pause, Resolution, StepError, StepRuling, Stopped
+from agentbook.ids import CELL_CODE
+from agentbook.journal.records import (
+    Claim,
+    Commit,
+    ErrorInfo,
+    Observed,
+    Pause,
+    Question,
+    Resolution,
+    StepAttempt,
+    StepError,
+    StepRuling,
+    Stopped,
+)
 
 Ending = Literal["released", "lost", "abandoned"]
 """How a claim ended: by a commit, pause or stop; without a record, as in a crash; or by a new attempt of its turn."""
@@ -89,6 +102,7 @@ class ProcessLog:
         self._newest: _Holding | None = None
         self._replays: dict[tuple[int, int | None], dict[Process, list[_Holding]]] = {}
         self._removed: dict[str, int] = {}
+        self._pinned_errors: set[int] = set()
 
     def process_of(self, claim: str) -> Process | None:
         holding = self._holdings.get(claim)
@@ -102,6 +116,8 @@ class ProcessLog:
             return
         if isinstance(record, StepRuling) and record.ruling == "removed":
             self._removed[record.was or record.name] = record.seq
+        if isinstance(record, StepAttempt | Question | Observed | StepRuling):
+            self._pinned_errors.update(record.after)
         holding = self._holdings.get(event.claim)
         if holding is None:
             return
@@ -224,7 +240,8 @@ class ProcessLog:
         if before.is_outcome:
             if before.resolution:
                 return "resolved"
-            return "from the journal" if _is_replayable(before) else None
+            is_replayed = _is_replayable(before) and not self._is_retried(before, holding.claim)
+            return "from the journal" if is_replayed else None
         if call.kind in ("question", "sleep"):
             return None if self.process_of(before.claim) is holding.process else "from the journal"
         if call.replay == "unsafe" and call.child is None:
@@ -235,10 +252,22 @@ class ProcessLog:
             return "interrupted"
         return "ran again" if call.child is None else "continued"
 
+    def _is_retried(self, outcome: Event, claim: Claim) -> bool:
+        """Return whether a claim runs a failed step again, if it gets that far. See `Facts.seen_error`."""
+        error = outcome.record
+        if not isinstance(error, StepError) or outcome.of != "step" or error.seq in self._pinned_errors:
+            return False
+        intent = outcome.start and outcome.start.record
+        if isinstance(intent, StepAttempt) and intent.saga:
+            return False
+        return claim.code == CELL_CODE or claim.attempt > error.attempt
+
 
 def _why_not_executed(call: Call, event: Event) -> Origin | None:
     if event.kind == "not_started":
         return "started" if call.source else "skipped"  # with a source, it waits for its effect key
+    if event.kind in ("unknown", "interrupted") and (call.source or "").startswith("once "):
+        return "outcome unknown"  # like that of the call that has its effect key
     if call.source is not None:
         return "from the original" if call.is_copied else _OF_SOURCE.get(call.source.partition(" ")[0], "supplied")
     # The user's own exceptions may have the same names.

@@ -41,6 +41,8 @@ from agentbook import (
 from agentbook.book.starting import first_snapshot
 from agentbook.crashlab import fork_server
 from agentbook.failpoints import FAILPOINTS, SAGA_FAILPOINTS
+from agentbook.history.crash_prediction import predict
+from agentbook.history.run_history import History
 from agentbook.settings import Settings
 
 HOSTS = [name for name in AGENT_HOSTS if EXHAUSTIVE or name != "hand-written"]
@@ -203,6 +205,8 @@ def test_after_a_kill_only_unrecorded_safe_work_is_repeated(place, name, fault):
         with crashlab.holder(f"agents.checkout:{name}", settings=place.settings, fault=fault) as victim:
             approve_until(run, lambda: victim.state != "running" or run.info.ended)
             assert victim.wait(DEADLINE) == system.KILLED
+        before = History(run.journal())
+        work_before = len(ledger.read_text().splitlines()) if ledger.exists() else 0
         with place.book() as successor:
             successor.register(agent)
             approve_until(run, lambda: run.status == "completed")
@@ -211,6 +215,22 @@ def test_after_a_kill_only_unrecorded_safe_work_is_repeated(place, name, fault):
         expected = ["request 1", "look", "request 2", *["pay"] * payments, "request 3", *filter(None, [repeated])]
         assert Counter(ledger.read_text().splitlines()) == Counter(expected)
         assert sum(record.kind == "question" for record in run.journal()) == 1
+        assert_recovered_as_predicted(run, before, ledger.read_text().splitlines()[work_before:], outcome)
+
+
+def assert_recovered_as_predicted(run, before, work_after, outcome):
+    after = History(run.journal())
+    for call, prediction in predict(before).items():
+        if call.kind not in ("model", "tool"):
+            continue
+        work = f"request {call.turn}" if call.kind == "model" else call.name
+        if work in work_after:
+            expected = [("runs again", "ran again")]
+        elif (work, outcome) == ("pay", "unknown"):
+            expected = [("outcome unknown", "outcome unknown")]
+        else:
+            expected = [("from the journal", "from the journal"), ("not visited again", None)]
+        assert (prediction.fate, after.call_at(call.position).origins.get(2)) in expected, call.position
 
 
 # Results

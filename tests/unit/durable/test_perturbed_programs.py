@@ -12,7 +12,8 @@ from types import SimpleNamespace
 
 import pytest
 from perturbed_programs import ALREADY_DONE, CLOCK, LATE_VALUE, NEW_TRY, PERTURBED, UNKNOWN_OUTCOME
-from program_hosts import HOSTS, World
+from program_hosts import HOSTS, RUN, World
+from recovery_checks import disagreements
 from tiers import slow, times
 
 from agentbook.journal.check import check
@@ -85,8 +86,11 @@ class Trial:
             world.bank.events.add(PERTURBED)
         history.append("the perturbed version" if program is self.perturbed else "the original")
         process = self.host(world, program, self.rng)
+        crashed_at = len(world.stored)
         end, left = process.execute()
         fault = next(faults(end, process.halts, left), None)
+        if fault is None and crashed_at and PERTURBED not in left.bank.events:
+            fault = next(disagreements(RUN, left.journals(), crashed_at, process.charges), None)
         assert fault is None, self.describe(fault, history, left)
         return process.crashes, end, left
 
