@@ -18,6 +18,7 @@ from urllib.parse import unquote, urlsplit
 from agentbook.clock import SystemClock
 from agentbook.durable.step_functions import call
 from agentbook.errors import ConfigError
+from agentbook.history.stored_calls import with_positions
 from agentbook.ids import text_token
 from agentbook.jetstream.reading import Delivery
 from agentbook.jetstream.streams import MEMO, RUNS
@@ -170,6 +171,7 @@ class HookRunner:
             if id_ not in accepted:
                 address = await storage.gateway_address(connection)
                 url = f"{address.rstrip('/')}/#/runs/{run.run}" if address else None
+                (item,) = await with_positions(connection, [item])
                 item = replace(item, prompt=redact(item.prompt), cause=redact(item.cause))
                 if await self._call(Notification(id_, run.shown_type, url, item)):
                     accepted.add(id_)

@@ -153,10 +153,11 @@ def what_happened(cause: str) -> str:
     return {NOT_EXECUTED: "was not executed", NOT_STORED: "has happened"}.get(known, "may or may not have happened")
 
 
-def how_to_answer(run: str, question: str) -> str:
+def how_to_answer(run: str, question: str, positions: dict[str, str] | None = None) -> str:
     root, key = run.partition("~")[0], question.removeprefix("approve:")
     if key != question:
-        return f"To decide: run.approve({key!r}) or run.deny({key!r}), or `agentbook approve {root} {_quoted(key)}`"
+        call = (positions or {}).get(key, key)
+        return f"To decide: run.approve({call!r}) or run.deny({call!r}), or `agentbook approve {root} {_quoted(call)}`"
     return f"To answer: run.answer({question!r}, …), or `agentbook answer {root} {_quoted(question)} VALUE`"
 
 

@@ -11,6 +11,7 @@ from typing import Any
 from agentbook import codec, views
 from agentbook.book.base import BookBase
 from agentbook.errors import OperationRejected, RunEnded, UsageError
+from agentbook.history.stored_calls import advice_with_positions
 from agentbook.ids import run_of, subject_of
 from agentbook.jetstream.connection import Connection
 from agentbook.journal import effect_ledger
@@ -164,6 +165,7 @@ async def release_key(connection: Connection, key: str) -> None:
         advice = "Make a call with this key, and resolve it when it halts."
         if state.intent is not None:
             advice = f"Resolve it: book.get({state.root!r}).resolve({call_key(state.intent)!r}, …)"
+            advice = await advice_with_positions(connection, advice)
         raise UsageError(f"Cannot release {key!r}: its outcome in run {state.root} is unknown. {advice}")
     if state.status not in ("done", "failed"):
         raise UsageError(

@@ -19,6 +19,7 @@ from agentbook.codec import schemas
 from agentbook.durable.gate import why_abandoned
 from agentbook.experiments.forks import FOR_REAL, load_original
 from agentbook.halt_messages import how_to_resume
+from agentbook.history.stored_calls import with_positions
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import Mismatch, Record
@@ -74,10 +75,13 @@ async def inputs_of(connection: Connection, run: RunSnapshot) -> list[InputStatu
     return [_said(item, await _text_of(connection, item)) for item in messages[-_KEPT:]]
 
 
-async def asks_of(book: BookBase, run: RunSnapshot) -> list[Ask]:
+async def asks_of(book: BookBase, run: RunSnapshot, *, shows_commands: bool = False) -> list[Ask]:
+    """Return what a run needs from the user. With `shows_commands`, read its whole journal for their positions."""
     if run.ended:
         return []
     waiting = [item async for item in waiting_in(book.connection, run)]
+    if shows_commands:
+        waiting = await with_positions(book.connection, waiting)
     unknown = {call.subject: call for item in waiting for call in item.unknown}
     if (refused := book.cells.refused.get(run.run)) is not None:
         if refused.mismatch is None:

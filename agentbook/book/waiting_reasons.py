@@ -15,6 +15,7 @@ from agentbook.book.base import BookBase
 from agentbook.book.loop_thread import process_kind
 from agentbook.book.outcome import outcome_of, summary
 from agentbook.errors import AgentbookError
+from agentbook.history.stored_calls import with_positions
 from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.streams import TASKS
 from agentbook.journal.records import FailedRequest, Record, Timer
@@ -68,7 +69,7 @@ async def watch(book: BookBase, run: str, known: set[str], *, is_fork: bool = Fa
         while True:
             await asyncio.sleep(max(pause, len(_watched) / _POLLS_PER_SECOND))
             try:
-                found = await waiting_reasons(book, run)
+                found = await waiting_reasons(book, run, known)
             except AgentbookError as error:
                 log.debug("Cannot inspect run %s: %s", run, error)
                 continue
@@ -83,13 +84,16 @@ async def watch(book: BookBase, run: str, known: set[str], *, is_fork: bool = Fa
         _watched.discard(watching)
 
 
-async def waiting_reasons(book: BookBase, run: str) -> dict[str, str]:
+async def waiting_reasons(book: BookBase, run: str, known: set[str]) -> dict[str, str]:
     versioned = await storage.load(book.connection, run)
     if versioned is None or versioned.snapshot.ended:
         return {}
     snapshot = versioned.snapshot
     found: dict[str, str] = {}
-    async for item in waiting_in(book.connection, snapshot):
+    items = [item async for item in waiting_in(book.connection, snapshot)]
+    if any(item.subject not in known for item in items):  # a long wait must not read the journal at every poll
+        items = await with_positions(book.connection, items)
+    for item in items:
         asked = summary(item, 200)
         until = f" {still_waits(item.until)}" if item.until else ""
         found[item.subject] = f"{_NEEDS_INPUT}: {asked}{until} Run: {_for_this_book(book, item.command)}"

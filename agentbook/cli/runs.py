@@ -419,7 +419,7 @@ def pending(book: Book, json: AsJson = False) -> None:
         say("nothing is waiting for you")
     for item in found if not json else ():
         age = short_duration(book.connection.clock.now() - datetime.fromisoformat(item.since))
-        say(f"{item.kind}  run {item.run}  {item.name}  {age} ago", "bold")
+        say(f"{item.kind}  run {item.run}  {item.label}  {age} ago", "bold")
         say(f"    {item.prompt or item.cause}")
         if item.key:
             say(f"    to find its outcome, look up the key {item.key} at the service that it called")

@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import cast
+
+from agentbook.errors import AgentbookError, ResumeHalt, RunHalted
 from agentbook.history.calls import Call
 from agentbook.history.run_history import History, call_tree
 from agentbook.ids import AGENT_STEP, root_of, run_of, subject_of
@@ -9,26 +15,81 @@ from agentbook.jetstream.connection import Connection
 from agentbook.journal.approval_requests import APPROVAL_PREFIX, key_of_approval
 from agentbook.journal.reader import read_journal
 from agentbook.runs import storage
+from agentbook.runs.pending import Waiting, by_position
+
+# The layers that write this advice know only the current turn, and a position depends on the whole journal.
+_RESOLVE_ADVICE = re.compile(r"book\.get\('(?P<run>[\w~-]{1,500})'\)\.resolve\('(?P<key>[^'\\]+)'")
 
 
 async def key_at(connection: Connection, run: str, typed: str) -> str:
     """Return the key of the call at a position. Any other reference, such as a key, is returned unchanged."""
+    if _is_key(typed, run):
+        return typed
+    keys = await _keys_by_position(connection, run)
+    return keys.get(typed, typed)
+
+
+async def positions_in(connection: Connection, run: str) -> dict[str, str]:
+    """Return, by key, the latest position that leads back to that key when it is pasted into a command."""
+    try:
+        keys = await _keys_by_position(connection, run)
+    except AgentbookError:
+        return {}  # the key works too, and a damaged or purged journal must not hide the message
+    return {key: position for position, key in keys.items() if _can_be_pasted(position, run)}
+
+
+async def with_positions(connection: Connection, items: Iterable[Waiting]) -> list[Waiting]:
+    """Return pending items whose commands name calls by position. This reads the journals of their runs."""
+    positions: dict[str, dict[str, str]] = {}
+    shown: list[Waiting] = []
+    for item in items:
+        names_calls = item.kind in ("halt", "approval") or item.unknown
+        if names_calls and item.run not in positions:
+            positions[item.run] = await positions_in(connection, item.run)
+        cause = await advice_with_positions(connection, item.cause)
+        shown.append(by_position(replace(item, cause=cause), positions.get(item.run, {})))
+    return shown
+
+
+async def advice_with_positions(connection: Connection, text: str) -> str:
+    """Replace the key by the position in a message's advice to resolve a call."""
+    advice = _RESOLVE_ADVICE.search(text)
+    if advice is None:
+        return text
+    run, key = advice.groups()
+    positions = await positions_in(connection, run)
+    return text.replace(advice[0], f"book.get({run!r}).resolve({positions.get(key, key)!r}")
+
+
+async def show_positions(connection: Connection, error: BaseException) -> None:
+    """Apply `advice_with_positions` to the message of a halt, or of each halt in a group."""
+    if isinstance(error, ResumeHalt | RunHalted):
+        error.args = (await advice_with_positions(connection, error.args[0]),)
+    elif isinstance(error, BaseExceptionGroup):
+        for inner in cast("BaseExceptionGroup[BaseException]", error).exceptions:  # pyright: ignore[reportUnnecessaryCast]
+            await show_positions(connection, inner)
+
+
+def _is_key(typed: str, run: str) -> bool:
     subject = subject_of(typed, run).removeprefix(APPROVAL_PREFIX)
-    is_key = subject.count(".") >= 2 and root_of(run_of(subject)) == root_of(run)
-    if is_key:
-        return typed
-    calls = {call.position: call for call in await _read_calls(connection, run)}
-    # A call that waits for its approval has no record of its own yet.
-    call = calls.get(typed) or calls.get(f"{typed}/approval")
-    if call is None:
-        return typed
-    return key_of_approval(call.key) or call.key
+    return subject.count(".") >= 2 and root_of(run_of(subject)) == root_of(run)
 
 
-async def position_of(connection: Connection, key: str) -> str:
-    """Return the position of the latest call with this key in its root run, or the key if there is no such call."""
-    calls = await _read_calls(connection, root_of(run_of(key)))
-    return next((call.position for call in reversed(calls) if call.key == key and call.start), key)
+def _can_be_pasted(position: str, run: str) -> bool:
+    """Return False for a step whose name would be read as an option or as a key."""
+    return not position.startswith("-") and not _is_key(position, run)
+
+
+async def _keys_by_position(connection: Connection, run: str) -> dict[str, str]:
+    keys: dict[str, str] = {}
+    for call in await _read_calls(connection, run):
+        approved = key_of_approval(call.key)
+        keys[call.position] = approved or call.key
+        if approved is not None:
+            # A call that waits for its approval has no record of its own yet. Its position is the one to show.
+            position = call.position.removesuffix("/approval")
+            keys[position] = keys.pop(position, approved)
+    return keys
 
 
 async def _read_calls(connection: Connection, run: str) -> list[Call]:

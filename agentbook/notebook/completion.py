@@ -21,6 +21,7 @@ from agentbook.book import Book, Run
 from agentbook.book.book import STATUSES, listed
 from agentbook.crashlab import failpoints
 from agentbook.errors import AgentbookError
+from agentbook.history.stored_calls import with_positions
 from agentbook.runs.pending import list_pending
 
 if TYPE_CHECKING:
@@ -117,7 +118,9 @@ def _words(magic: str, usage: str, arguments: list[str], names: dict[str, Any]) 
     if len(arguments) == 1 and magic in _PENDING_KINDS:
         run = named.id if isinstance(named := names.get(arguments[0]), Run) else arguments[0]
         waiting = _lookup(lambda book: list_pending(book.connection)) or []
-        return [shlex.quote(item.subject) for item in waiting if item.run == run and item.kind in _PENDING_KINDS[magic]]
+        wanted = [item for item in waiting if item.run == run and item.kind in _PENDING_KINDS[magic]]
+        shown = _lookup(lambda book: with_positions(book.connection, wanted)) or wanted
+        return [shlex.quote(item.position or item.subject) for item in shown]
     return []
 
 

@@ -204,7 +204,10 @@ def _how_to_answer(question: Call) -> str:
         return visible(shlex.join(["agentbook", "answer", run, question.key, "VALUE"]), 400)
     if len(str(question.input)) > _QUOTED:
         return "agentbook pending"  # which shows the arguments that the row leaves out, and then the command
-    return visible(shlex.join(["agentbook", "approve", run, key]), 400)
+    position = question.position.removesuffix("/approval")
+    # A step's name may be taken by another call, and a sub-agent's own timeline does not count from the root.
+    is_unambiguous = question.run == run and "@" not in key
+    return visible(shlex.join(["agentbook", "approve", run, position if is_unambiguous else key]), 400)
 
 
 def _remark(line: Line) -> Row:

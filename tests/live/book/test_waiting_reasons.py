@@ -89,7 +89,7 @@ def test_an_approval_is_reported_once_with_its_command(book, told, waiting, poll
     wait_until(told)
     (line,) = told()
     assert f"run {run.id} needs your input: May refund(cents=5) run?" in line
-    assert f"agentbook approve {run.id} {run.id}.agent.0.1" in line
+    assert f"agentbook approve {run.id} 1.1" in line
     assert f"AGENTBOOK_NAMESPACE={book.settings.namespace} agentbook approve" in line
     polls.clear()
     waiting(run)

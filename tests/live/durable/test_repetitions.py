@@ -81,9 +81,9 @@ def test_a_later_reply_needs_an_approval_that_shows_the_unknown_call(book):
     run = book.start(clerk([bank.tool()], refund(1), refund(2)), "Go.", run_id="r")
     asked = approval_of(run)
     assert "May refund(order=2) run?" in asked.prompt
-    assert "refund(order=1), call r.agent.0.1, whose outcome is unknown" in asked.prompt
+    assert "refund(order=1), whose outcome is unknown" in asked.prompt
     assert [(call.subject, call.input) for call in asked.unknown] == [("r.agent.0.1", {"order": 1})]
-    assert "agentbook resolve r r.agent.0.1" in asked.command
+    assert "agentbook resolve r 1.1" in asked.command
     assert [(ask.kind, ask.subject) for ask in run._beside()[1]] == [
         ("approval", asked.subject),
         ("halt", "r.agent.0.1"),

@@ -274,7 +274,7 @@ def test_a_raised_unknown_outcome_continues_after_an_effect_and_an_alert(book, m
             raise
 
     run = book.start(order, run_id="order")
-    with pytest.raises(RunHalted, match=r"(?s)resolve\('order.main.@pay'.*retry\('pay'\)"):
+    with pytest.raises(RunHalted, match=r"(?s)resolve\('pay'.*retry\('pay'\)"):
         run.wait()
     with pytest.raises(UsageError, match="Resolve it first"):
         run.retry("pay")

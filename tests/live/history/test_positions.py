@@ -7,7 +7,18 @@ import pytest
 from deadlines import DEADLINE
 from pydantic_ai.models.test import TestModel
 
-from agentbook import Agent, Durable, OutcomeUnknown, RunHalted, ScriptedModel, ToolCall, sub_agent, tool, workflow
+from agentbook import (
+    Agent,
+    Durable,
+    OutcomeUnknown,
+    ResumeHalt,
+    RunHalted,
+    ScriptedModel,
+    ToolCall,
+    sub_agent,
+    tool,
+    workflow,
+)
 from agentbook.views.events import EventTranslator
 
 
@@ -32,10 +43,11 @@ def positions(run):
 def test_the_call_of_a_sub_agent_is_approved_and_resolved_by_its_position(book, kind):
     model = ScriptedModel([ToolCall("ask", {"input": "Pay."}), "Done."])
     run = book.start(Agent("boss", model=model, tools=[sub_agent("ask", "Ask.", payer(kind))]), "Go.")
-    assert run.pending(DEADLINE)
+    assert f"agentbook approve {run.id} 1.1/1.1 (or" in run.pending(DEADLINE)[0].command
     run.approve("1.1/1.1")
     with pytest.raises(RunHalted, match=r"resolve\('1\.1/1\.1'"):
         run.wait()
+    assert [item.position for item in book.pending()] == ["1.1/1.1"]
     run.resolve("1.1/1.1", value="sent")
     assert run.wait() == "Done."
     assert positions(run) == ["1.0", "1.1", "1.1/1.0", "1.1/1.1/approval", "1.1/1.1", "1.1/2.0", "2.0"]
@@ -77,3 +89,18 @@ def test_an_adapter_counts_turns_across_answers_but_each_agent_of_a_workflow_cou
     run.wait()
     expected = [agent + call for agent in ("clerk", "clerk·2") for call in ("", "/1.0", "/1.1", "/2.0")]
     assert sorted(positions(run)) == expected
+
+
+@pytest.mark.parametrize(("step", "shown"), [("wire", "wire"), ("-x", "r.main.@-x"), ("r.a.b", "r.main.@r.a.b")])
+async def test_a_cell_halts_with_a_position_unless_a_command_would_misread_it(book, step, shown):
+    async def cell():
+        async with book.run("r") as run:
+            return await run.step(step, wire, replay="unsafe")
+
+    with pytest.raises(ResumeHalt) as halted:
+        await cell()
+    assert f"resolve({shown!r}," in str(halted.value)
+    assert halted.value.subject == f"r.main.@{step}"
+    assert f"agentbook resolve r {shown} " in book.pending()[0].command
+    book.get("r").resolve(shown, value="sent")
+    assert await cell() == "sent"

@@ -171,7 +171,7 @@ def test_cli_lists_working_approve_and_deny_commands(book):
     wait_until(book.pending)
     listed = cli(book, "pending")
     assert 'May send(to="ada") run?' in listed
-    assert "agentbook approve a a.agent.0.1 (or agentbook deny a a.agent.0.1 --reason TEXT)" in listed
+    assert "agentbook approve a 1.1 (or agentbook deny a 1.1 --reason TEXT)" in listed
     (as_json,) = json.loads(cli(book, "pending", "--json"))
     assert (as_json["kind"], as_json["schema"]) == ("approval", {"type": "boolean"})
     command = as_json["command"].partition(" (or ")[0]
@@ -223,7 +223,7 @@ def test_halt_and_question_show_the_next_step(book):
     with pytest.raises(RunHalted, match=r"\.resolve\('1.1', value=…\)\n.*agentbook pending"):
         run.wait()
     asked = book.start(agent(send, "sender", to="ada"), run_id="a")
-    with pytest.raises(RunWaiting, match=r"run.approve\('a.agent.0.1'\).*agentbook approve a a.agent.0.1"):
+    with pytest.raises(RunWaiting, match=r"run.approve\('1.1'\).*agentbook approve a 1.1"):
         asked.wait(until="pause")
     assert [record.id for record in asked.journal() if isinstance(record, Question)] == ["approve:a.agent.0.1"]
 
