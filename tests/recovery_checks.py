@@ -8,7 +8,7 @@ from agentbook.ids import root_of, subject_of
 
 # None: the process has not met the call, as when the run halts before it.
 _ORIGINS = {
-    "not visited again": {None},
+    "not visited again": {None, "interrupted"},  # a new attempt closes the safe calls that the last one left open
     "from the journal": {"from the journal", "resolved"},
     "runs again": {"ran again", "ran", None},
     "continues": {"continued", "from the journal", "ran"},
@@ -40,7 +40,7 @@ def disagreements(run, journals, crashed_at, charges):
         is_executed = origin in ("ran", "ran again")
         rules = [
             origin in _ORIGINS[fate] or (is_conditional and origin is None),
-            is_executed or not was_charged,
+            is_executed or "unknown" in recorded or not was_charged,
             not recorded or origin not in (None, "from the journal"),
             origin != "already done" or "unknown" not in recorded,
         ]

@@ -36,6 +36,7 @@ class Prediction(NamedTuple):
     reason: str = ""
 
 
+_IF_CALLED_AGAIN = "if the new attempt makes the same call"
 _COMMITTED = Prediction("not visited again", "its turn is committed")
 _ATTEMPT_ENDED = Prediction("not visited again", "its attempt has ended")
 _CALLER_ENDED = Prediction("not visited again", "the call that made it does not run again")
@@ -61,14 +62,17 @@ def predict(
     if not events:
         return {}
     latest = {event.call: event for event in events if event.call is not None and not event.hidden}
+    # A tool call of a new attempt takes over the steps of the earlier call that had its key.
+    newest_tools = {call.key: call for call in latest if call.kind == "tool"}
     recovery = _Recovery(events)
     predictions: dict[Call, Prediction] = {}
     for call, event in latest.items():
         tool = call.within
         if recovery.is_committed(event):
             predictions[call] = _COMMITTED
-        elif tool in predictions and not tool.is_named and predictions[tool].fate != "runs again":
-            predictions[call] = _CALLER_ENDED
+        elif tool in predictions and not tool.is_named:
+            caller = newest_tools[tool.key]
+            predictions[call] = recovery.predict_inside(caller, latest[caller], recovery.predict(call, event))
         else:
             predictions[call] = recovery.predict(call, event)
         child = history_of(call.child) if call.child and call.child.startswith(f"{call.run}~") else None
@@ -122,6 +126,15 @@ class _Recovery:
             return _COMMITTED  # only its resolution belongs to this turn
         return self._tool(recorded) if call.attempt == self._attempt else self._tool_of_earlier_attempt(recorded)
 
+    def predict_inside(self, tool: Call, latest: Event, if_reached: Prediction) -> Prediction:
+        """Predict for a call that the function of `tool` has made."""
+        of_tool = self.predict(tool, latest)
+        if of_tool.fate == "runs again":
+            return if_reached
+        if of_tool is _ATTEMPT_ENDED and tool.replay == "safe" and if_reached.fate != "not visited again":
+            return Prediction(if_reached.fate, _IF_CALLED_AGAIN)
+        return _CALLER_ENDED
+
     def _model(self, position: int) -> Prediction:
         try:
             decision = replay_by_position.decide_model_call(self._fold, self._attempt, position)
@@ -152,7 +165,7 @@ class _Recovery:
         if recorded.outcome_unknown:
             return _UNKNOWN
         if recorded.is_reusable and None not in self._facts.failed:
-            return Prediction("from the journal", "if the new attempt makes the same call")
+            return Prediction("from the journal", _IF_CALLED_AGAIN)
         return _ATTEMPT_ENDED
 
     def _step(self, name: str) -> Prediction:

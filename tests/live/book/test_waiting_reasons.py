@@ -67,8 +67,8 @@ def polls(monkeypatch):
     """What each poll of a waiting script has found. A reason is reported after the second poll that finds it."""
     found, poll = [], waiting_reasons.waiting_reasons
 
-    async def recorded(book, run):
-        reasons = await poll(book, run)
+    async def recorded(book, run, known):
+        reasons = await poll(book, run, known)
         found.append(reasons)
         return reasons
 

@@ -91,6 +91,7 @@ def test_an_adapter_counts_turns_across_answers_but_each_agent_of_a_workflow_cou
     assert sorted(positions(run)) == expected
 
 
+@pytest.mark.anyio
 @pytest.mark.parametrize(("step", "shown"), [("wire", "wire"), ("-x", "r.main.@-x"), ("r.a.b", "r.main.@r.a.b")])
 async def test_a_cell_halts_with_a_position_unless_a_command_would_misread_it(book, step, shown):
     async def cell():
