@@ -153,7 +153,7 @@ def halted(kernel, run):
 
 def test_halted_call_is_listed_and_resolving_it_resumes_the_run(asking, ledger, name):
     call = halted(asking, name)
-    assert call in asking.execute("%pending -o found").displays[-1]["data"]["text/plain"]
+    assert f"%resolve {name} 1.1 " in asking.execute("%pending -o found").displays[-1]["data"]["text/plain"]
     assert asking.value("found[0].kind") == "'halt'"
     for line, said in {
         f"%resolve {name} {call}": "Specify exactly one outcome",
