@@ -81,7 +81,8 @@ def _call(row: Row) -> str:
     unsafe = ' <span class="ab-unsafe">unsafe</span>' if row.unsafe else ""
     result = f' <bdi class="ab-returned">→ {escape(row.result)}</bdi>' if row.result else ""
     notes = "".join(map(_mark, row.notes))
-    return f'<td class="ab-subject"><div>{indent}{label}{unsafe}{result}</div>{notes}</td>'
+    call = f'<span class="ab-named-call">{label}{unsafe}{result}</span>'
+    return f'<td class="ab-subject"><div>{indent}{call}</div>{notes}</td>'
 
 
 def _cell(row: Row, column: Column) -> str:
