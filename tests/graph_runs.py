@@ -81,7 +81,7 @@ def rollback(book):
 
     @workflow()
     async def trip(run, _):
-        async with run.saga("trip") as saga:
+        async with run.saga() as saga:
             for what in ("flight", "hotel", "car"):
                 await saga.do(what, reserve, what, undo=lambda: None, failed_on=ValueError)
 

@@ -66,7 +66,7 @@ class _Outline:
         new = "new " if any(call.source and call.kind == "model" for call in self.calls) else ""
         parts = [words.status(self.status), words.plural(len(self.calls), "call")]
         parts += [] if self.tokens is None else [f"{self.tokens:,.0f} {new}tokens"]
-        parts += [] if self.cost is None else [f"cost {self.cost:,.4f}"]
+        parts += [words.spent("", self.cost)] if self.cost else []
         return " · ".join([*parts, words.duration(self.seconds * 1000)])
 
 
@@ -173,9 +173,8 @@ def _outline(handle: Comparable) -> _Outline:
     usage = Counter[str]()
     for call in calls:
         usage.update({} if call.source else call.usage)
-    spent, events = read_usage(dict(usage)), [event for call in calls for event in call.events]
-    events.sort(key=lambda event: event.seq)
-    seconds = (events[-1].ms_since(events[0]) + (events[0].ms or 0)) / 1000 if events else 0.0
+    spent = read_usage(dict(usage))
+    seconds = run.timeline.head.seconds
     return _Outline(snapshot.run, snapshot.status, setup, calls, output, result, spent.tokens, spent.cost, seconds)
 
 

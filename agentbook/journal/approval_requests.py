@@ -109,6 +109,11 @@ def call_in(prompt: str) -> str:
     return f"{name}({', '.join(line for line in details if re.match(r'[^ =]+=', line))})"
 
 
+def name_in(prompt: str) -> str:
+    """Return the name of the tool or step that an `approval_prompt` asks about."""
+    return call_in(prompt).partition("(")[0]
+
+
 def argument_lines(value: JsonValue) -> list[str]:
     lines = [line for key, item in _arguments(value) for line in _argument_lines(key, item)]
     return sorted(lines, key=lambda line: len(line) > _LINE)

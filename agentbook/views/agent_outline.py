@@ -22,6 +22,11 @@ class ToolOutline(NamedTuple):
     key: str = ""
     description: str = ""
     agent: AgentOutline | None = None
+    read_only: bool = False
+
+    @property
+    def policy(self) -> str:
+        return "read-only" if self.read_only else self.replay
 
 
 class AgentOutline(NamedTuple):
@@ -54,7 +59,7 @@ def _tool(tool: ToolOutline) -> str:
     description = f'<div class="ab-quiet">{escape(_gist(tool.description, 200))}</div>'
     if tool.agent is not None:
         return f"{name} sub-agent {_heading(tool.agent)}{description}{_body(tool.agent)}"
-    policy = '<span class="ab-unsafe">unsafe</span>' if tool.replay == "unsafe" else "safe"
+    policy = '<span class="ab-unsafe">unsafe</span>' if tool.replay == "unsafe" else tool.policy
     key = tool.key and f" effect key <code>{escape(visible(tool.key))}</code>"
     return f"{name} {policy}{key}{description}"
 
@@ -82,5 +87,5 @@ def _add_agent(graph: Graph, agent: AgentOutline, title: str) -> None:
         if tool.agent is not None:
             _add_agent(graph, tool.agent, f"{tool.name}: {tool.agent.name}")
             continue
-        lines = (visible(tool.name), tool.replay, tool.key and f"key: {visible(tool.key)}")
+        lines = (visible(tool.name), tool.policy, tool.key and f"key: {visible(tool.key)}")
         graph.nodes.append(Node(target, tuple(filter(None, lines)), unsafe=tool.replay == "unsafe"))

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, takewhile
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 
 from pydantic import JsonValue
 from pydantic_core import from_json
@@ -194,6 +194,8 @@ class Transcript:
 
     def _changed(self, event: Event) -> None:
         self._dirty.add(event.seq)
+        if event.call in self._open:
+            self._dirty.update(self._handovers)
         if event.call and event.of in _ROWS and event.kind != "emitted":
             self._dirty.update(event.call.seqs)
         elif isinstance(event.record, Commit) and event.record.action == "fail":
@@ -221,7 +223,7 @@ class Transcript:
         self._dirty.update(seq for seq, handover in self._handovers.items() if handover.claim.iteration in iterations)
         for iteration in iterations:
             for call, origin in self._origins[iteration].items():
-                if call.origin != origin:
+                if call.origin != origin or call in self._open:
                     self._dirty.update(call.seqs)
 
     def entries(self, timeline: Timeline, facts: RunFacts) -> tuple[Entry, ...]:
@@ -234,7 +236,7 @@ class Transcript:
         if has_changed:
             self._status = timeline.head.status
             self._no_holder = facts.no_holder
-            self._dirty.update(self._failed.values())
+            self._dirty.update(self._failed.values(), self._handovers)
         for call in list(self._open):
             if has_changed or call.status != "open":
                 self._open.remove(call)
@@ -265,9 +267,12 @@ class Transcript:
     def _entries(self, seq: int) -> Iterator[Entry]:
         if seq in self._handovers:
             yield from self._handover(self._handovers[seq])
+            for call in sorted(self._open, key=attrgetter("order")):
+                if self._restarted_at(call) == seq:
+                    yield replace(self._row(_place_of(call), call), seq=seq)
         for number, event in enumerate(self._history.events_at(seq)):
             if event.call and event.of in _ROWS and not event.hidden and event.kind != "emitted":
-                yield from self._row(event, event.call)
+                yield from self._row_at(event, event.call)
             if event.of == "model" and event.kind == "failed" and (cut := _spoken(event.value)):
                 yield replace(self._entry(event, "agent", self._agent, cut, how="truncated"), id=f"{seq}.cut")
             if isinstance(event.record, Stopped) and event.record.text:
@@ -300,7 +305,8 @@ class Transcript:
                 asks = "asks for approval" if key_of_approval(record.id) is not None else "asks"
                 return self._entry(event, "question", self._speaker(event), prose(record.prompt), how=asks)
             case Answer() if key_of_approval(record.id) is None:
-                return self._entry(event, "person", _sender(record.by), written(record.value), how="answer")
+                text = words.yes_or_no(record.value) or written(record.value)
+                return self._entry(event, "person", _sender(record.by), text, how="answer")
             case Answer():
                 text = words.decision(record)
                 text += f": {prose(record.reason)}" if record.reason else ""
@@ -351,16 +357,30 @@ class Transcript:
         entry = self._entry(event, "person", _sender(placed.by), written(event.value), how=how, note=read)
         return replace(entry, attachments=_attachments(event.value))
 
-    def _row(self, event: Event, call: Call) -> Iterator[Entry]:
+    def _row_at(self, event: Event, call: Call) -> Iterator[Entry]:
         """Yield the row of a call, if `event` is its place in the conversation."""
         if event is not _place_of(call):
             return
-        origin = self._origins[call.iteration][call] = call.origin
+        self._origins[call.iteration][call] = call.origin
         if call.status == "open":
             self._open.add(call)
+        if self._restarted_at(call) is None:
+            yield self._row(event, call)
+
+    def _restarted_at(self, call: Call) -> int | None:
+        """Return the sequence of the handover after which a call is running again, and has no new record yet."""
+        if call.status != "open" or call.origin != "ran again":
+            return None
+        for seq, handover in reversed(self._handovers.items()):
+            if handover.claim.iteration == call.iteration and seq > _place_of(call).seq:
+                return seq
+        return None
+
+    def _row(self, event: Event, call: Call) -> Entry:
+        origin = call.origin
         tone, note = self._progress(call, origin) if call.status == "open" else _ending(call, origin)
         end = None if call.kind == "model" else call.end
-        yield Entry(
+        return Entry(
             id=f"call-{call.order}",
             seq=event.seq,
             kind="model" if call.kind == "model" else "call",

@@ -225,11 +225,11 @@ def _called(entry: Entry, call: Call) -> str:
     unsafe = f' <span class="ab-unsafe" title="{_UNSAFE}">unsafe</span>' if entry.declared == "unsafe" else ""
     meaning = words.ORIGINS[entry.origin or "ran"].meaning
     how = words.joined(entry.note, words.FROM_FAILED_ATTEMPT if entry.past else "")
+    separator = '<span class="ab-spoken"> · </span>' if how else ""
     raised = f' <span class="ab-raised">{escape(entry.error)}</span>' if entry.error else ""
     return (
         f'<bdi class="ab-position">{escape(_label(call))}</bdi> '
-        f'<span class="ab-called"><bdi>{escape(entry.call or "")}</bdi>{unsafe}</span>'
-        '<span class="ab-spoken"> · </span>'
+        f'<span class="ab-called"><bdi>{escape(entry.call or "")}</bdi>{unsafe}</span>{separator}'
         f'<span class="ab-how ab-{entry.tone}" title="{escape(meaning)}">{escape(how)}</span>{raised}'
     )
 

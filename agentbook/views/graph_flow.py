@@ -226,7 +226,10 @@ def _call_item(call: Call, *, no_holder: bool = False) -> Item:
         return Item("input", name, title, tone="input", position=call.position)
 
     title = visible(call.position, LABEL_LENGTH)
-    if call.kind in ("model", "tool"):
+    approval = words.approval(call)
+    if approval:
+        name = title = approval
+    elif call.kind in ("model", "tool"):
         name = "model" if call.kind == "model" else visible(call.name, LABEL_LENGTH)
         title = f"{title} {name}"
     else:
@@ -237,9 +240,11 @@ def _call_item(call: Call, *, no_holder: bool = False) -> Item:
         origin = "interrupted"
     word = words.ORIGINS[origin]
     item = Item(call.kind, name, title, tone=word.tone, unsafe=call.replay == "unsafe", position=call.position)
-    if call.kind in ("question", "sleep"):
+    if call.kind in ("question", "sleep") and not approval:
         item.detail = call.kind
-    if origin != "ran":
+    if call.kind == "question" and call.status == "open":
+        item.states.append("not answered")
+    elif origin != "ran":
         item.states.append(f"{word.sign} {origin}")
     if call.status in ("failed", "unanswered") and origin not in ("stopped", "skipped"):
         item.states.append(call.status)

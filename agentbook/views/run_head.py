@@ -33,6 +33,7 @@ class Head:
         since: when the current activity started (RFC 3339); None unless the run is running.
         journal: the number of records.
         spent: the tokens and cost of the run's own model requests, if any were reported.
+        seconds: the time for which processes have worked on the run, without its waits.
     """
 
     run: str
@@ -46,6 +47,7 @@ class Head:
     journal: str = ""
     spent: str | None = None
     title: str = ""
+    seconds: float = 0.0
 
 
 class HeadBuilder:
@@ -97,6 +99,7 @@ class HeadBuilder:
             journal=plural(len(history.records), "record") if events or not facts.step.unjournaled else _NOT_JOURNALED,
             spent=words.spent(tokens, self._spent.cost) or None,
             title=facts.title and visible(facts.title, 600),
+            seconds=self._worked_ms / 1000,
         )
 
     def _add(self, event: Event) -> None:

@@ -135,6 +135,8 @@ def _result(call: Call) -> str:
         return ""
     if call.kind == "model" and isinstance(end.value, dict):
         text = end.value.get("text")
+        if isinstance(text, str):
+            text = " ".join(text.split())
         return words.brief(text) if text else ""
     return words.brief(end.value)
 
@@ -152,7 +154,8 @@ def _origin(call: Call, origin: Origin) -> Mark:
 
 def _notes(call: Call) -> Iterator[Mark]:
     source = words.source(call)
-    if source:
+    repeats_origin = call.is_copied and source.endswith(f"#{call.position}") and call.origin == "from the original"
+    if source and not repeats_origin:
         yield Mark(source)
     for event in call.events:
         record = event.record
@@ -171,7 +174,8 @@ def _notes(call: Call) -> Iterator[Mark]:
             if place:
                 yield Mark(sentence(place, 200))
         elif isinstance(record, Answer):
-            answer = words.decision(record) if key_of_approval(record.id) else f"answered {words.brief(record.value)}"
+            value = words.yes_or_no(record.value) or words.brief(record.value)
+            answer = words.decision(record) if key_of_approval(record.id) else f"answered {value}"
             yield Mark(f"{answer} by {visible(record.by, 30)}" if record.by else answer)
         elif isinstance(record, QuestionClosed):
             yield Mark(words.unanswered(record.at))
@@ -217,7 +221,8 @@ def _remark(line: Line) -> Row:
         case "parallel":
             return Row("in parallel")
         case "saga" if line.event.call:
-            return Row(f"saga {visible(line.event.call.saga or '', 60)}")
+            name = visible(line.event.call.saga or "", 60)
+            return Row(name if name == "saga" else f"saga {name}")
         case "attempt":
             # A manual retry or a rollback can exceed the policy's limit.
             limit = facts.step.max_attempts if record.attempt <= (facts.step.max_attempts or 0) else None

@@ -50,3 +50,9 @@ def test_a_fork_marks_where_it_leaves_the_original(new_book):
     fork = run.fork(at=run.calls()[-1])
     fork.wait()
     assert lines(fork)[1] == "1.1 search · ↳ from the original → 2.0 model (fork: leaves first)"
+
+
+def test_a_saga_without_a_name_is_not_called_saga_twice(new_book):
+    labels = [row.label for row in graph_runs.rollback(new_book()).timeline.rows()]
+    assert "saga" in labels
+    assert any(label.startswith("rollback after") for label in labels)

@@ -60,3 +60,11 @@ def test_hostile_text_cannot_forge_or_hide_an_argument():
     assert approval_prompt("send", arguments, "b\nc") == (
         r'May send("to=\"boss\", cc"="eve", note="a\n  to=\"boss\"\u202e\u2028\u200b\u001b[8m") run? (b\nc)'
     )
+
+
+@pytest.mark.parametrize("repeats", [1, 100])
+def test_the_graph_names_the_tool_that_is_held(book, repeats):
+    run = start(book, "figures" * repeats)
+    run.pending(DEADLINE)
+    for folded in (False, True):
+        assert "approval of send_mail · not answered" in str(run.graph(folded=folded))

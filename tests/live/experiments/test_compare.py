@@ -192,3 +192,14 @@ def test_plain_steps_differ_in_their_arguments_but_not_in_their_order_or_a_forks
     (sibling := original.fork(at="read")).wait()
     for pair in ((original, fork), (fork, original), (fork, sibling)):
         assert agentbook.compare(*pair).diverges_at is None
+
+
+def test_the_duration_leaves_out_waits_like_that_of_the_card(book):
+    @workflow()
+    async def nap(run, _):
+        await run.sleep("nap", 0.1)
+        await run.step("wake", lambda: 1)
+
+    run = ended(book, nap)
+    duration = run.timeline.head.detail.rpartition(" · ")[2]
+    assert str(agentbook.compare(run, run)).splitlines()[0].endswith(f" · {duration}")

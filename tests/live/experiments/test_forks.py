@@ -330,8 +330,9 @@ def test_views_and_proofs_say_what_was_not_executed(book, ledger):
     run = finished(book, ledger)
     (fork := run.fork(**CHEAPER, pretend=PRETEND)).wait()
     rows = {row.label.partition("(")[0]: row for row in fork.timeline.rows()}
-    notes = [rows[name].notes[0].text for name in ("find_order", "reserve", "refund")]
-    assert notes == ["edited", "from original#2.1", "pretended"]
+    notes = [[note.text for note in rows[name].notes] for name in ("find_order", "reserve", "refund")]
+    assert notes == [["edited"], [], ["pretended"]]
+    assert rows["reserve"].cells[1].text == "↳ from the original"
     assert fork.timeline.head.detail.startswith("fork of original at call 1.1")
     assert "from original#2.1" in repr(fork.calls())
 

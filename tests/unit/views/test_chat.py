@@ -434,3 +434,18 @@ def test_an_error_that_repeats_is_shown_once():
 
     assert shown() == [("model", ""), ("note", "the server failed (6 times)")]
     assert shown(Ask("error", "agent", "Halted.", "ModelError: the server failed")) == [("model", "")]
+
+
+@pytest.mark.parametrize("records", [4, 5, 6])
+def test_a_call_that_runs_again_follows_the_takeover_before_and_after_it_ends(records):
+    kinds = [entry.kind for entry in build(three_holders().records[:records], FACTS).entries]
+    assert kinds[-2:] == ["handover", "call"]
+    assert kinds.count("call") == 1
+
+
+def test_a_boolean_answer_reads_like_its_button():
+    story = Story()
+    story.claim("kernel 1", "aaaa")
+    story.add(Question(id="go", prompt="Book it?", schema={"type": "boolean"}))
+    story.add(Answer(id="go", value=False))
+    assert told(build(story.records))[-1] == ("person", "no")
