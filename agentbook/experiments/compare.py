@@ -21,6 +21,7 @@ from agentbook.usage import read_usage
 from agentbook.views import tables, words
 from agentbook.views.comparison import Pair, SideBySide, aligned, word_diff
 from agentbook.views.run_facts import facts_of
+from agentbook.views.timeline import Timeline
 from agentbook.views.untrusted_text import sentence, visible
 
 if TYPE_CHECKING:
@@ -32,6 +33,9 @@ _QUOTED = 70
 
 class _Loaded(Protocol):
     snapshot: RunSnapshot
+
+    @property
+    def timeline(self) -> Timeline: ...
 
     def calls(self) -> Sequence[Call]: ...
 

@@ -79,6 +79,9 @@ def row_of(line: Line) -> Row:
         row = _remark(line)
     else:
         row = call_row(line.call)
+        source = words.source(line.call)
+        if line.call.is_copied and source.endswith(f"#{line.call.position}"):
+            row.notes.remove(Mark(source))  # the totals name the original, and the position is the same
         if line.call.status == "open":
             _show_progress(row, line.call, line)
     row.depth = line.depth
@@ -154,8 +157,7 @@ def _origin(call: Call, origin: Origin) -> Mark:
 
 def _notes(call: Call) -> Iterator[Mark]:
     source = words.source(call)
-    repeats_origin = call.is_copied and source.endswith(f"#{call.position}") and call.origin == "from the original"
-    if source and not repeats_origin:
+    if source:
         yield Mark(source)
     for event in call.events:
         record = event.record
