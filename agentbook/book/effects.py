@@ -10,9 +10,9 @@ from typing import Any
 
 from agentbook import codec, views
 from agentbook.book.base import BookBase
-from agentbook.errors import OperationRejected, RunEnded, UsageError
+from agentbook.errors import ConfigError, OperationRejected, RunEnded, UsageError
 from agentbook.history.stored_calls import advice_with_positions
-from agentbook.ids import run_of, subject_of
+from agentbook.ids import check_any_run_id, run_of, subject_of
 from agentbook.jetstream.connection import Connection
 from agentbook.journal import effect_ledger
 from agentbook.journal.effect_ledger import FREE, UNDECIDED, KeyState, KeyStatus, call_key
@@ -179,6 +179,10 @@ async def keyed_intent(connection: Connection, run: str, call: str) -> Start | N
     """Return the latest intent of a call, given by its key or step name, if it has an effect key."""
     call = subject_of(call, run)
     caller = run_of(call) if call.startswith(f"{run}~") else run
+    try:
+        check_any_run_id(caller)
+    except ConfigError:
+        return None  # the key is untrusted, and must not become a subject
     current = await storage.load(connection, caller)
     if current is None:
         return None

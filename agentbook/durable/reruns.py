@@ -60,13 +60,13 @@ def warn_of_old_error(journal: TurnJournal, call: StepCall, seq: int, *, has_end
     execution.warn(f"Step {call.asked!r} of run {run} was not executed again: its error is an old one. {advice}")
 
 
-def note_equal_call(journal: TurnJournal, call: StepCall, *, has_ended: bool) -> None:
-    """Record that an unsafe call gets the result of an equal one, and warn."""
+def note_equal_call(journal: TurnJournal, call: StepCall, name: str, *, has_ended: bool) -> None:
+    """Record that an unsafe call gets the result of an equal one, and warn. `name` is as in the code."""
     run = journal.writer.place.run
     if not has_ended:
         _note_skipped(journal, call, "equal")
     execution_behind(call).warn(
-        f"Step {call.asked!r} is recorded with equal arguments: its result is "
+        f"Step {name!r} is recorded with equal arguments: its result is "
         f"returned, and it is not repeated. To execute it each time, pass repeat=True. (Run {run})"
     )
 

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from agentbook import system
 from agentbook.book import Run
 from agentbook.book.base import BookBase
 from agentbook.errors import JournalUnavailable
@@ -54,7 +55,9 @@ async def read_now(*views: LiveView) -> None:
     live = views[0].live
     try:
         async with asyncio.timeout(live.book.settings.append_deadline):
-            await live.read_now(views)
+            # A long run becomes hundreds of thousands of objects, none of which is garbage.
+            with system.collecting_garbage_rarely():
+                await live.read_now(views)
     except TimeoutError:
         raise JournalUnavailable(f"Cannot show run {live.run} yet: the server is not responding.") from None
 

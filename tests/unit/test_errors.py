@@ -95,7 +95,7 @@ def test_a_replay_mismatch_shows_both_calls_under_each_other() -> None:
     assert lines[1].index("tool charge") == lines[2].index("tool charge")
     assert "has changed" in lines[3]
     assert "retry()" in lines[4]
-    assert (error.position, error.recorded, error.attempted) == (3, "tool charge 1", "tool charge 2")
+    assert (error.position, error.recorded, error.attempted) == ("1.3", "tool charge 1", "tool charge 2")
 
 
 def test_a_value_that_cannot_be_stored_is_named_by_its_path() -> None:

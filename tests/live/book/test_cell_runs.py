@@ -578,9 +578,10 @@ async def test_an_enum_member_is_the_same_event_key_as_its_value(book, steps):
 
 async def test_reusing_an_event_key_for_other_work_warns_and_does_not_run_it(book):
     with pytest.warns(UserWarning, match="'e' was already handled with other arguments"):
-        assert await asyncio.gather(book.once("e", str.upper, "ada"), book.once("e", str.upper, "ben")) == ["ADA"] * 2
+        first, second = await asyncio.gather(book.once("e", str.upper, "ada"), book.once("e", str.upper, "ben"))
+    assert first == second  # either may win
     with pytest.warns(UserWarning, match="by another function .*upper"):
-        assert await book.once("e", str.title, "ada") == "ADA"
+        assert await book.once("e", str.title, "ada") == first
 
 
 async def test_a_step_that_mutates_its_argument_is_reported(book):

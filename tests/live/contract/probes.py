@@ -301,7 +301,7 @@ async def keyed_calls_after_a_sibling_fails(run):
     await run.step("end", do, "end", once="end")
 
 
-@probe("pay alert", CRASHES, stops("unkeyed"))
+@probe("pay alert unkeyed", CRASHES, COMPLETES)
 async def keyed_calls_after_a_timeout(run):
     try:
         async with asyncio.timeout(LIMIT):

@@ -199,7 +199,7 @@ def test_every_method_that_a_page_mentions_exists():
     owners = {
         "agentbook": [agentbook],
         "book": [agentbook.Book],
-        "call": [agentbook.ToolCall],
+        "call": [agentbook.ToolCall, agentbook.Call],
         "crashlab": [crashlab],
         "ctx": [agentbook.TaskContext],
         "run": [agentbook.Run, agentbook.WorkflowContext, CellRun],
