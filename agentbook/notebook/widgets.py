@@ -20,6 +20,7 @@ import anywidget
 import traitlets
 from IPython.display import display
 
+from agentbook import system
 from agentbook.book import Book, Run
 from agentbook.book.base import BookBase
 from agentbook.book.book import WaitingList
@@ -156,8 +157,9 @@ class CardWidget(LiveWidget):
         return "<live card>"
 
     def show(self) -> Future[None]:
-        self._service.call(read_now, self._views.timeline, self._views.chat)
-        self.display(self._static())
+        with system.collecting_garbage_rarely():  # as in `read_now`
+            self._service.call(read_now, self._views.timeline, self._views.chat)
+            self.display(self._static())
         self._displayed = True
         # Tools that execute notebooks drop the updates of a cell that has ended. But no tab can load until it has.
         is_long = len(self._views.live.records) > _LONG_RUN
