@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import ClassVar, Self
 
@@ -97,6 +97,11 @@ class CallOutput:
         else:
             self._bytes += size
             self._values.append(stored)
+
+    def restore(self, printed: str, shown: Sequence[JsonValue]) -> None:
+        """Add the stored output of another call, which is already serialized and within the limits."""
+        self._text += printed
+        self._values += shown
 
     def fields(self, result: JsonValue = None) -> dict[str, JsonValue]:
         """Return the fields for the call's last record. Displayed objects that `result` also holds are left out."""

@@ -209,7 +209,8 @@ def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, str | 
     else:
         order = ", in a different order" if any(pair.moved for pair in pairs) else ""
         ending = "and have the same result" if result.same else "but their results differ"
-        summary = f"The runs make the same {words.plural(len(first.calls), 'call')}{order}, {ending}."
+        count = sum(call.kind not in words.NOT_CALLS for call in first.calls)
+        summary = f"The runs make the same {words.plural(count, 'call')}{order}, {ending}."
     return SideBySide((first.id, second.id), summary, setup, pairs, result, (first.totals, second.totals)), point
 
 

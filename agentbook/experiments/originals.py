@@ -60,6 +60,8 @@ class OriginalCall(BaseModel):
     value: JsonValue = None
     error: ErrorInfo | None = None
     raised: JsonValue = None
+    printed: str = ""
+    shown: list[JsonValue] = []
 
 
 class OriginalStop(BaseModel):
@@ -169,7 +171,7 @@ def original_of(
     if point is not None:
         fields = {"source": EDITED, "value": value[0], "state": "known"} if value else {"state": "open"}
         frozen[usable.index(point)] = frozen[usable.index(point)].model_copy(
-            update={"error": None, "raised": None, **fields}
+            update={"error": None, "raised": None, "printed": "", "shown": [], **fields}
         )
     claim = next(iter(histories[0].claims.values()), None)
     keys = "" if claim is None else outside_key(claim.book, f"{claim.run}.")
@@ -277,6 +279,9 @@ def _frozen(call: Call, calls: Sequence[Call]) -> OriginalCall:
         frozen.value = end.record.value  # with the payload of an adapter
     else:
         frozen.value, frozen.error, frozen.raised = end.value, end.error, getattr(end.record, "raised", None)
+    if end is not None and frozen.state == "known":
+        frozen.printed = end.printed
+        frozen.shown = end.shown
     return frozen
 
 

@@ -80,7 +80,7 @@ class LiveRun:
     Attributes:
         history: the run's history so far, which all its views share.
         records: the records in that history, by sequence.
-        trouble: why the server is unavailable, or empty. Each view shows it in its first line.
+        trouble: why the server is unavailable or the history is incomplete, or empty. The card's header shows it.
         inputs_changed: an input may have changed since the chat last read the inputs.
     """
 
@@ -90,6 +90,7 @@ class LiveRun:
         self.history = History()
         self.records = self.history.records
         self.trouble = ""
+        self._read_error = ""
         self.inputs_changed = True
         self._growing = TimelineBuilder(self.history)
         self._building = asyncio.Lock()  # no record is added meanwhile
@@ -244,9 +245,20 @@ class LiveRun:
         async with self._building:
             for record in records:
                 if record.seq not in self.records:
-                    self.history.add(record)
+                    self.add_to(self.history, record)
                     for view in self._views:
                         view.recorded(record)
+
+    def add_to(self, history: History, record: Record) -> None:
+        """Add a record to the history of the run or of a sub-agent. If that fails, the card says so from then on."""
+        try:
+            history.add(record)
+        except Exception as error:  # the history has read a part of the record, so it cannot try again
+            if self._read_error:
+                return
+            log.exception("run %s: could not read a record", record.run)
+            cause = visible(f"{type(error).__name__}: {error}", 200)
+            self._read_error = f"This view is incomplete: a record could not be read ({cause})."
 
     def _on_preview(self, preview: Preview) -> None:
         for view in self._views:
@@ -254,7 +266,8 @@ class LiveRun:
 
     async def _watch_connection(self) -> None:
         while True:
-            if (trouble := _trouble(self.book)) != self.trouble:
+            trouble = self._read_error or _trouble(self.book)
+            if trouble != self.trouble:
                 self.trouble = trouble
                 for view in self._views if trouble else ():  # Otherwise the next refresh updates them.
                     view.publish(view.troubled())
@@ -287,7 +300,7 @@ class LiveRun:
                 self.mark_changed()
             build = partial(self._build, known, views)
             timeline, took = await asyncio.to_thread(build) if len(self.records) > _LONG else build()
-        self.trouble = "" if run.ended else _trouble(self.book)
+        self.trouble = self._read_error or ("" if run.ended else _trouble(self.book))
         complete, started = self._caught_up(run.shown), time.thread_time()
         for view in views:
             view.publish(view.rebuild(timeline))
@@ -420,7 +433,7 @@ class LiveTimeline(LiveView):
     def __init__(self, live: LiveRun) -> None:
         super().__init__(live)
         self.timeline = Timeline(Head(live.run, None, "unknown", "unknown", ""), History(), RunFacts(run=live.run))
-        self._sub_agents = SubAgents(live.book)
+        self._sub_agents = SubAgents(live.book, live.add_to)
         self._state: object = None
 
     async def reload(self, run: RunSnapshot) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from agentbook.book.base import BookBase
@@ -10,7 +11,7 @@ from agentbook.book.live_facts import facts
 from agentbook.errors import JournalError
 from agentbook.history.run_history import History
 from agentbook.jetstream.streams import JOURNAL
-from agentbook.journal.records import decode
+from agentbook.journal.records import Record, decode
 from agentbook.runs import storage
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views.run_facts import RunFacts
@@ -29,7 +30,8 @@ class _SubAgent:
 class SubAgents:
     """The sub-agents of one run, at every depth."""
 
-    def __init__(self, book: BookBase) -> None:
+    def __init__(self, book: BookBase, add: Callable[[History, Record], None]) -> None:
+        self._add = add
         self._book = book
         self._known: dict[str, _SubAgent] = {}
 
@@ -66,5 +68,5 @@ class SubAgents:
         start = next(reversed(history.records), 0) + 1
         async for stored in connection.read(JOURNAL, connection.names.journal(run, "*"), start=start):
             with storage.unless_unreadable(run):
-                history.add(decode(stored.data, stored.seq))
+                self._add(history, decode(stored.data, stored.seq))
         agent.facts = facts(self._book, versioned.snapshot, RunFacts())

@@ -97,7 +97,8 @@ class LiveWidget(anywidget.AnyWidget):
 
     def display(self, saved: Mapping[str, object]) -> None:
         """Display the widget, followed by `saved`, a static MIME bundle that is hidden while the widget is live."""
-        display(self)
+        # A viewer without widgets would otherwise show the widget's plain text above the static copy.
+        display({**self._repr_mimebundle_(), "text/html": "<span></span>"}, raw=True)
         display(self._marked(saved, self.saves), raw=True, display_id=self.key)
         # Updates go to the cell named by the context, and the task that follows the run may predate this cell.
         self._cell = copy_context()

@@ -96,7 +96,7 @@ def chat_of(
     frame = frame_of(timeline, asks=[ask.kind for ask in asks], explained=explained, last=last)
     frame = replace(frame, stop=_can_stop(facts, asks))
     if facts.fork is not None:
-        answered = sum(call.is_copied for call in history.calls)
+        answered = sum(call.is_copied for call in history.calls if call.kind not in words.NOT_CALLS)
         free = f" The original run answered {words.plural(answered, 'call')}, at no cost." * bool(answered)
         news = f"It is a {words.fork(facts.fork.of, facts.fork.at)}.{free}" if facts.fork.of else ""
         frame = replace(frame, lead="This is an experiment.", news=news, original=facts.fork.of)

@@ -6,6 +6,7 @@ The text form needs no colour: it marks ``[-removed-]`` and ``{+added+}`` words,
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from difflib import SequenceMatcher
@@ -15,7 +16,7 @@ from itertools import groupby, starmap
 from agentbook.views import markdown
 from agentbook.views.html import figure
 from agentbook.views.untrusted_text import prose, visible
-from agentbook.views.words import plural
+from agentbook.views.words import NOT_CALLS, plural
 
 _WORD = re.compile(r"\w+(?:[.,]\d+)*|\s+|.", re.DOTALL)
 _CONTEXT = 80
@@ -157,12 +158,17 @@ class SideBySide:
         for same, group in groupby(self._before_answers(), lambda pair: pair.same):
             pairs = list(group)
             if same:
-                yield f"… {plural(len(pairs), 'identical call')}", pairs[-_MAX_ROWS:]
+                yield f"… {_count_identical(pairs)}", pairs[-_MAX_ROWS:]
                 continue
             yield "", pairs[:room]
             if (room := room - len(pairs)) < 0:
                 yield f"… only the first {_MAX_ROWS} differences are shown", ()
                 return
+
+
+def _count_identical(pairs: Sequence[Pair]) -> str:
+    counts = Counter(NOT_CALLS.get(pair.label, "call") for pair in pairs)
+    return ", ".join(plural(count, f"identical {noun}") for noun, count in sorted(counts.items()))
 
 
 def _answer(text: str) -> str:

@@ -30,6 +30,7 @@ Shape = Literal["box", "note", "text", "point"]
 _FONT_SIZE = 13
 _SMALLEST_FONT_SIZE = 11
 _LINE_WIDTH = 22
+_EDGE_MARGIN = "   "  # Graphviz starts the widest line of a label directly on its arrow
 _LAYOUT_SECONDS = 60
 _INK = "#1b1f24"
 _GRAY = "#6e7781"
@@ -259,7 +260,7 @@ def _dot_statements(graph: Graph) -> Iterator[str]:
         if edge.tone:
             attributes += f' style=dashed fontcolor="{edge.color}"'
         if edge.label:
-            attributes += f' label="   {_dot_label(edge.label)} "'
+            attributes += f' label="{_dot_label(edge.label, margin=_EDGE_MARGIN)}"'
         yield f"{edge.source} -> {edge.target} [{attributes}]"
 
 
@@ -277,9 +278,9 @@ def _dot_members(graph: Graph, parent: str | None) -> Iterator[str]:
             yield "}"
 
 
-def _dot_label(*lines: str) -> str:
+def _dot_label(*lines: str, margin: str = "") -> str:
     escapes = str.maketrans({"&": "&amp;", "\\": "\\\\", '"': "&quot;"})
-    return "\\n".join(line.translate(escapes) for line in _wrapped(lines))
+    return "\\n".join(margin + line.translate(escapes) + margin for line in _wrapped(lines))
 
 
 def _mermaid_statements(graph: Graph) -> Iterator[str]:

@@ -57,6 +57,8 @@ class HeadBuilder:
         self._history = history
         self._read = 0
         self._turns = 0
+        self._has_model = False
+        self._steps: set[str] = set()
         self._tools: set[str] = set()  # by key, which a call that ran again keeps
         self._skipped: dict[str, str | None] = {}
         self._open: dict[Call, Event] = {}
@@ -117,6 +119,7 @@ class HeadBuilder:
         if call is None or event.hidden:
             return
         self._turns = max(self._turns, call.turn)
+        self._has_model |= call.kind == "model"
         if event.kind == "started" and call.kind != "sleep":
             self._open[call] = event
         elif event.kind != "emitted":
@@ -125,6 +128,8 @@ class HeadBuilder:
             self._skipped[event.name] = call.source
         elif call.kind == "tool" and event.name != FINAL_ANSWER:
             self._tools.add(call.key)
+        elif call.kind == "step":
+            self._steps.add(call.key)
 
     def _add_time(self, event: Event) -> None:
         stored = self._history.records[event.seq]
@@ -175,8 +180,10 @@ class HeadBuilder:
     def _detail(self, label: str, facts: RunFacts) -> str:
         parts = [words.fork(facts.fork.of, facts.fork.at)] if facts.fork else []
         turns = self._turns or facts.step.turns
-        if turns:
+        if turns and (facts.listens or self._has_model):
             parts.append(plural(turns, "turn"))
+        if self._steps and not facts.listens:
+            parts.append(plural(len(self._steps), "step"))
         if label == "failed" and facts.step.attempt > 1:  # an attempt that no process has claimed has no row
             parts.append(words.attempt(facts.step.attempt, facts.step.max_attempts))
         if self._tools:

@@ -82,7 +82,8 @@ def test_nonsense_from_a_front_end_breaks_nothing(kernel):
 def test_widget_is_followed_by_a_static_copy(kernel):
     cell = start(kernel, "static")
     widget, saved, *_ = cell.displays
-    assert set(widget["data"]) == {"application/vnd.jupyter.widget-view+json", "text/plain"}
+    assert set(widget["data"]) == {"application/vnd.jupyter.widget-view+json", "text/html", "text/plain"}
+    assert widget["data"]["text/html"] == "<span></span>"
     assert widget["data"]["text/plain"] == "<live card>"
     assert set(saved["data"]) == {"text/html", "text/plain"}
     for text in saved["data"].values():

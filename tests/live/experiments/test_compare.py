@@ -11,6 +11,7 @@ from processes import environment
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, UsageError, sub_agent, tool, workflow
+from agentbook.views.comparison import Pair, SideBySide
 
 
 @tool(replay="safe")
@@ -203,3 +204,9 @@ def test_the_duration_leaves_out_waits_like_that_of_the_card(book):
     run = ended(book, nap)
     duration = run.timeline.head.detail.rpartition(" · ")[2]
     assert str(agentbook.compare(run, run)).splitlines()[0].endswith(f" · {duration}")
+
+
+def test_messages_and_approvals_are_not_counted_as_calls():
+    pairs = [Pair(kind, "x", "x") for kind in ("input", "model", "question", "tool")]
+    shown = SideBySide(("a", "b"), "", [], pairs, Pair("result", "1", "2"), ("", ""))
+    assert "2 identical calls, 1 identical message, 1 identical question" in shown.text()

@@ -13,6 +13,7 @@ from pydantic_ai.models.test import TestModel as CallsEveryTool
 
 from agentbook import Agent, Durable, Image, ModelReply, ScriptedModel, ToolCall, UsageError, tool, workflow
 from agentbook.codec import encode
+from agentbook.durable.call_output import CallOutput
 from agentbook.views import values
 
 HOSTILE = "<script>alert(1)</script>"
@@ -73,6 +74,29 @@ def test_result_is_a_table_beside_what_was_shown_and_read(book, start):
         assert re.findall('ab-role">([^<]+)', request) == ["sales", "instructions", "user", "assistant", "tool · new"]
         assert "<img" not in request
         assert "tokens" in run.chat.frame.summary
+
+
+def test_fork_keeps_the_output_of_copied_calls_but_not_of_an_edited_one(book):
+    def plot() -> int:
+        CallOutput.current().write("drawn")
+        ToolCall.show(PIL.Image.new("L", (2, 2)), "y" * 300_000)
+        return 1
+
+    @workflow()
+    async def report(run, _):
+        return [await run.step(name, plot, replay="safe") for name in ("first", "second")]
+
+    model = ScriptedModel([ToolCall("plot", {}), ToolCall("plot", {}), "Done."])
+    agent = Agent("a", model=model, tools=[tool(replay="safe")(plot)])
+    for code, copied, edited, size in [(report, "first", "second", "2 steps"), (agent, "1.1", "2.1", "3 turns")]:
+        run = book.start(code, "?")
+        run.wait()
+        assert run.timeline.head.detail.startswith(size)
+        fork = run.fork(at=edited, value=2)
+        fork.wait()
+        assert fork.calls().find(copied).end.printed == "drawn"
+        assert fork.calls().find(copied).end.shown == run.calls().find(copied).end.shown
+        assert fork.calls().find(edited).end.shown == []
 
 
 def test_failed_tool_keeps_its_output_within_the_limits(book):

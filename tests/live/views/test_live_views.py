@@ -127,3 +127,18 @@ def test_a_failed_liveness_probe_does_not_apply_once_the_journal_has_grown(book,
     book.service.call(Overtaken(LiveRun(book, "r")).ready)
     wait_until(lambda: headlines)
     assert headlines[0].startswith("running")
+
+
+def test_record_that_the_history_cannot_read_is_shown_as_an_error(book):
+    run = book.start(Agent("a", model=ScriptedModel(["Done."])), "?")
+    run.wait()
+
+    class Damaged(LiveRun):
+        def add_to(self, history, record):
+            is_reply = record.kind == "model"
+            super().add_to(history, record.model_copy(update={"iteration": None}) if is_reply else record)
+
+    view = LiveChat(Damaged(book, run.id))
+    book.service.call(view.ready)
+    assert "a record could not be read" in view.chat.frame.state
+    assert view.chat.frame.tone == "bad"
