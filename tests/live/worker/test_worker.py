@@ -91,7 +91,7 @@ def test_changed_code_halts_the_run_and_shows_both_calls_and_the_old_code_resume
     serve(book, versions.handler(999, versions.quick))
     with pytest.raises(RunHalted) as caught:
         run.wait()
-    assert "position 0" in caught.value.cause
+    assert "position 1.0" in caught.value.cause
     assert '"cents":100' in caught.value.cause.replace(" ", "")
     assert '"cents":999' in caught.value.cause.replace(" ", "")
     assert run.status == "halted"
