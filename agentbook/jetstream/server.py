@@ -342,8 +342,10 @@ def users_of(folder: Folder) -> list[int]:
 
 
 def _mentions_folder(config: Path, folder: re.Pattern[str]) -> bool:
+    if config.suffix in ("", ".log"):  # another server's log may be large
+        return False
     try:
-        text = config.read_text("utf-8", "replace") if config.suffix and config.is_file() else ""
+        text = config.read_text("utf-8", "replace") if config.is_file() else ""
     except OSError:
         return False
     return any(folder.fullmatch("".join(value)) for value in _VALUE.findall(text))
