@@ -102,7 +102,7 @@ def test_the_log_has_a_halt_and_a_customers_reference_but_no_api_key(book, tmp_p
         owner = served.client(token_in(served.link))
         owner.post("/runs", json={"run_id": "r", "agent": "support", "input": "hi"})
         owner.post("/runs", json={"run_id": "unknown", "agent": "pays"})
-        wait_until(lambda: all(word in log.read_text("utf-8") for word in ("PermissionError", "unknown.main")))
+        wait_until(lambda: all(word in log.read_text("utf-8") for word in ("PermissionError", "pay may or may not")))
         issued = owner.post("/chat-tokens", json={"customer": "ada", "thread": "r", "agent": "support"})
         reference = served.client(issued.json()["token"]).get("/runs").json()["hint"]
     assert reference in log.read_text("utf-8")

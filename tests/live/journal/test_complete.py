@@ -206,9 +206,9 @@ DAMAGES = {
         "line 2: the large value",
     ),
     "another version": (
-        lambda lines: [lines[0].replace(b'"agentbook":3', b'"agentbook":1'), *lines[1:]],
+        lambda lines: [lines[0].replace(b'"agentbook":4', b'"agentbook":3'), *lines[1:]],
         FormatVersion,
-        "version 1, .* Use the version of agentbook that wrote it",
+        "version 3, .* Use the version of agentbook that wrote it",
     ),
     "another line": (lambda lines: [*lines, b'{"x":1}\n'], JournalError, "neither"),
     "no object": (lambda lines: [*lines, b"[1]\n"], JournalError, "not a JSON object"),
