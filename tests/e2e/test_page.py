@@ -233,7 +233,7 @@ def test_a_hidden_page_closes_its_stream_and_catches_up(served, visit):
         document.dispatchEvent(new Event("visibilitychange"));
     }"""
     page = visit(f"{served.page}#token={served.token}")
-    expect(page.locator(".ab-head span")).to_have_text("no runs yet")
+    expect(page.get_by_role("group", name="Runs of the book")).to_contain_text("no runs yet")
     with page.expect_event("requestfailed", lambda request: "/stream" in request.url):
         page.evaluate(hide, True)
     asked = []
