@@ -241,8 +241,8 @@ GUARDS = (
     Guard(
         "replay: a recorded step does not run again",
         "durable/steps.py",
-        "            return recorded_outcome(step.final_record, call)\n        error =",
-        "            return None\n        error =",
+        "        return recorded_outcome(record, call)\n",
+        "        return None\n",
         "live/durable/test_steps.py::test_a_recorded_step_is_returned_and_its_function_is_not_called",
     ),
     Guard(
@@ -262,8 +262,8 @@ GUARDS = (
     Guard(
         "replay: a pinned error is raised again",
         "durable/steps.py",
-        "        error = self.facts.seen_error(call.name, call.since, call.pinned_before)\n",
-        "        error = None\n",
+        "            return StepOutcome(error=recorded_error(record), seq=record.seq, at=record.at)\n",
+        "            return None\n",
         "live/durable/test_plain_python.py::test_a_new_try_does_not_repeat_a_step_whose_error_is_pinned",
     ),
     Guard(

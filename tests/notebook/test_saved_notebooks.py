@@ -33,7 +33,7 @@ def page(tmp_path_factory):
 
 @pytest.mark.slow
 def test_nbconvert_shows_the_static_timeline(page):
-    for text in ("may have happened: not run again", "replayed · 0 requests", "even if it wakes up"):
+    for text in ("may have happened: not run again", "from the journal", "fence at record"):
         assert text in page
     # Two runs, and the laboratory.
     assert page.count('class="agentbook-saved ') == 3
