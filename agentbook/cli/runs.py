@@ -224,10 +224,10 @@ def fork(
 
 def override(
     run: Run,
-    change: Literal["added", "removed", "renamed"],
+    change: Literal["added", "removed", "renamed", "compensated"],
     steps: Annotated[list[str], typer.Argument(help="The step; for renamed, its recorded name and then its new one.")],
 ) -> None:
-    """Confirm that a step of a halted run was added, removed or renamed, and resume the run."""
+    """Confirm that a step of a halted run was added, removed, renamed or compensated, and resume the run."""
     say(execute(run, operations.override, change, steps).text)
 
 

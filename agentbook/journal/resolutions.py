@@ -158,7 +158,7 @@ def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
     if ruling.ruling == "renamed" and refused is not None and refused.recorded.startswith(f"{ruling.was}·"):
         raise UsageError(
             f"The run has halted at {refused.recorded!r}, a later call of {ruling.was!r}. Each call is renamed "
-            f"separately: renamed({refused.recorded!r}, {ruling.name!r})"
+            f"separately: override('renamed', {refused.recorded!r}, {ruling.name!r})"
         )
     if ruling.ruling in ("added", "removed") and refused is None and (halts := open_halts(fold)):
         raise UsageError(

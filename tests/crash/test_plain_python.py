@@ -70,7 +70,7 @@ def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_ha
                             # Only programs that wait give up unsafe steps, and only that may halt a run.
                             assert (each.mismatch.abandoned, int(each.run[1:]) % 2) == (True, 1), programs[each.run]
                             with suppress(OperationRejected):  # it has this ruling already
-                                book.get(each.run).added(each.mismatch.attempted)
+                                book.get(each.run).override("added", each.mismatch.attempted)
                         elif each.subject != "gift" and "None" not in (each.prompt or ""):
                             with suppress(AgentbookError):  # it has this answer already, or has given up
                                 book.get(each.run).answer(each.subject, True)

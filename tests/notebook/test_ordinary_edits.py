@@ -75,7 +75,7 @@ def test_an_inserted_item_halts_until_it_is_declared_added(notebook):
     assert "added" in output
     assert notebook["effects"] == ["a", "c"]
 
-    notebook.operate("added('mail')")
+    notebook.operate("override('added', 'mail')")
     assert notebook.block(mails("abc")) == ""
     assert notebook["effects"] == ["a", "c", "b"]
 
@@ -106,7 +106,7 @@ def test_another_argument_that_reaches_an_effect_halts_until_it_is_declared_adde
     assert "added" in output
     assert notebook["effects"] == [5]
 
-    notebook.operate("added('save')")
+    notebook.operate("override('added', 'save')")
     assert notebook.block(query(10), save) == ""
     assert notebook["effects"] == [5, 10]
 

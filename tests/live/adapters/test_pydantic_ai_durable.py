@@ -431,7 +431,7 @@ async def test_a_workflow_whose_prompt_differs_in_a_replay_halts_and_does_not_pa
     run.answer("fine", True)
     with pytest.raises(RunHalted, match="shop"):
         await run
-    run.renamed("shop", "shop")
+    run.override("renamed", "shop", "shop")
     assert (await run, shop.asked, shop.paid) == ("a, paid", [0, 1], [5])
 
 

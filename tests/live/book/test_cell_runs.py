@@ -414,7 +414,7 @@ async def test_a_renamed_step_is_refused_until_confirmed_and_then_replays(book, 
         for _ in range(2):
             with pytest.raises(StepMismatch, match="'pay' is recorded, and this code asks for 'charge'"):
                 await run.step("charge", steps.does("pay"))
-        run.renamed("pay", "charge")
+        run.override("renamed", "pay", "charge")
         assert await run.step("charge", steps.does("pay")) == "pay"
     assert steps.starts == ["pay"]
 

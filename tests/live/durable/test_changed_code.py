@@ -40,7 +40,7 @@ async def test_a_cell_recognizes_a_renamed_step_by_its_function_and_arguments(bo
     first = await in_cell(book, lambda run: run.step("pay", pay, "order"))
     assert await in_cell(book, lambda run: run.step("ship", str.upper, "order")) == "ORDER"
     assert isinstance(await outcome(book, renamed), StepMismatch)
-    await asyncio.to_thread(book.get("cell").renamed, "pay", "charge")
+    await asyncio.to_thread(book.get("cell").override, "renamed", "pay", "charge")
     assert (await in_cell(book, renamed), bank.charged) == (first, ["order"])
 
 

@@ -399,7 +399,7 @@ def test_a_timeout_around_a_waiting_duplicate_fires_and_holds_a_fallback(new_boo
     with pytest.raises(RunHalted, match="Another call may still do 'pay:42'"):
         run.wait()
     assert not paid
-    run.added("by transfer")
+    run.override("added", "by transfer")
     assert run.wait() == "transferred"
 
 
@@ -454,7 +454,7 @@ def test_already_done_holds_the_next_call_without_a_key(book, host):
         with pytest.raises((RunHalted, agentbook.StepMismatch), match="has already done 'pay:42'"):
             asyncio.run(execute())
     assert done == ["alert"]
-    book.get("second").added("transfer")
+    book.get("second").override("added", "transfer")
     asyncio.run(execute())
     assert done == ["alert", "transfer"]
 
@@ -473,7 +473,7 @@ def test_added_outlasts_a_cells_retry_of_an_already_done_step(new_book):
         asyncio.run(cell())
     book.close()
     book = new_book()  # the book that refused the call would pin the error instead
-    book.get("cell").added("ship")
+    book.get("cell").override("added", "ship")
     asyncio.run(cell())
     assert done == ["ship"]
 

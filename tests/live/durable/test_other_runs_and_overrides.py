@@ -173,8 +173,8 @@ def test_a_payment_that_moves_into_another_run_halts_the_workflow(book, way):
     run = redeployed(book, bank, charges(bank, "card", name="card"), fallback(way, book, bank))
     assert (bank.charged, len(book.runs()), run.status) == (["card"], 1, "halted")
     with pytest.raises(UsageError, match="Cannot rename"):
-        run.renamed("card", "start of another run")
-    run.removed("card")
+        run.override("renamed", "card", "start of another run")
+    run.override("removed", "card")
     run.wait()
 
 
@@ -386,9 +386,9 @@ def test_renaming_the_first_call_of_a_step_is_refused_if_the_halt_names_a_later_
     names.append("tip")
     run.resume()
     halted(run, "pay·2")
-    with pytest.raises(UsageError, match=r"renamed\('pay·2', 'tip'\)"):
-        run.renamed("pay", "tip")
-    run.renamed("pay·2", "tip")
+    with pytest.raises(UsageError, match=r"override\('renamed', 'pay·2', 'tip'\)"):
+        run.override("renamed", "pay", "tip")
+    run.override("renamed", "pay·2", "tip")
     run.wait()
     assert bank.charged == ["visa", "amex"]
 
@@ -412,7 +412,7 @@ def test_a_renamed_step_keeps_its_idempotency_key(book, is_inside):
     run = book.start(checkout)
     halted(run, "pay")
     names.append("charge")
-    run.renamed("pay", "charge")
+    run.override("renamed", "pay", "charge")
     halted(run, "may or may not")
     run.resolve("pay", did_not_happen=True)
     run.wait()
@@ -645,7 +645,7 @@ def test_a_step_with_an_unknown_outcome_cannot_be_retried_or_overridden(book, ov
     run = book.start(checkout)
     halted(run, "card")
     with pytest.raises(UsageError, match="Resolve it first"):
-        getattr(run, override)("card")
+        run.retry("card") if override == "retry" else run.override(override, "card")
 
 
 @pytest.mark.rule("no-fallback-after-an-abandoned-call")
@@ -763,7 +763,7 @@ def test_added_does_not_excuse_a_step_that_has_been_matched_since(book):
     bank, cards = Bank(), ["ben", "cleo", "ada"]
     run = run_twice(book, charges(bank, "ada"), lambda run: then_fail(run, charges(bank, *cards)))
     halted(run, "StepMismatch")
-    run.added("charge")
+    run.override("added", "charge")
     halted(run, "no truck")
     cards[-1] = "Ada"
     run.resume()
@@ -781,7 +781,7 @@ def test_removed_does_not_excuse_a_step_that_has_been_matched_since(book):
 
     run = run_twice(book, charges(bank, "ada", "ben"), tips_first)
     halted(run, "StepMismatch")
-    run.removed("charge")
+    run.override("removed", "charge")
     halted(run, "no truck")
     cards[0] = "Ada"
     run.resume()
@@ -812,7 +812,7 @@ def test_added_is_used_up_by_the_first_execution_that_starts_such_a_call(new_boo
     cards[:0] = ["ben"]
     run.answer("more", True)
     halted(run, "StepMismatch")
-    run.added("charge")
+    run.override("added", "charge")
     halted(run, "no truck")
     book.close()
     cards[1:1] = ["cleo"]
@@ -829,7 +829,7 @@ def test_added_is_used_up_by_the_first_execution_that_starts_such_a_call(new_boo
 async def test_added_lapses_for_a_step_that_a_cell_has_matched_after_an_added_call(book, before):
     bank = Bank()
     await in_cell(book, charges(bank, "ada"))
-    await asyncio.to_thread(book.get("cell").added, "charge")
+    await asyncio.to_thread(book.get("cell").override, "added", "charge")
     await in_cell(book, charges(bank, *before))
     await in_cell(book, charges(bank, "ben", "ada"))
     with pytest.raises(StepMismatch):
@@ -841,7 +841,7 @@ async def test_added_holds_for_a_later_cell_when_all_cells_are_run_again(book):
     bank, cells = Bank(), [["ada"], ["ben", "cleo"], ["dan"]]
     await in_cell(book, charges(bank, "ada"))
     for count in (2, 3):
-        await asyncio.to_thread(book.get("cell").added, "charge")
+        await asyncio.to_thread(book.get("cell").override, "added", "charge")
         for cards in cells[:count]:
             await in_cell(book, charges(bank, *cards))
     assert bank.charged == ["ada", "ben", "cleo", "dan"]
@@ -857,7 +857,7 @@ async def test_a_cell_notices_another_edit_of_a_step_that_was_declared_renamed(b
             await in_cell(book, lambda run: run.step(name, bank.charge, "card", *more))
 
     await execute("pay")
-    await asyncio.to_thread(book.get("cell").renamed, "pay", declared[0])
+    await asyncio.to_thread(book.get("cell").override, "renamed", "pay", declared[0])
     await execute(*declared)
     await execute(*edited)
     assert bank.charged == ["card"]
@@ -884,7 +884,7 @@ def test_the_override_that_a_halt_names_reaches_a_step_in_a_sub_agents_tool(book
     run.answer(asked.subject, "yes")
     with pytest.raises(RunHalted) as halt:
         run.wait()
-    run.added(re.search(r"\.added\('(.*?)'\)", str(halt.value))[1])
+    run.override("added", re.search(r"\.override\('added', '(.*?)'\)", str(halt.value))[1])
     with suppress(RunHalted):
         run.wait()
     assert (run.status, bank.charged) == ("completed", ["ada", "tip"])
@@ -913,7 +913,7 @@ def test_a_tool_does_not_pay_again_after_its_payment_has_moved_to_or_from_anothe
     run.answer(question, True)
     ended = str(result_or_halt(run))
     assert bank.charged == ["card"]
-    assert ended == "Paid." if old == new else ".removed(" in ended and ".renamed(" not in ended
+    assert ended == "Paid." if old == new else ".override('removed'" in ended and ".override('renamed'" not in ended
 
 
 def test_a_tool_may_report_the_status_of_a_run_that_it_has_started(book):
@@ -944,7 +944,7 @@ def test_renamed_does_not_cover_a_later_edit_of_the_arguments(book, name):
         calls.append((name, card))
         run.resume()
         halted(run, "StepMismatch")
-        run.renamed("pay", name)
+        run.override("renamed", "pay", name)
         halted(run, "a bug")
         run.resume()
         halted(run, "a bug")

@@ -108,7 +108,7 @@ async def test_a_failed_run_is_not_entered_again_after_a_fallback_in_another_blo
     with suppress(StepMismatch):
         await in_cell(book, by_card)
     assert bank.charged == ["wallet" if falls_back else "card"]
-    book.get("cell").added("error 1 of run card" if way == "block" else "error 1 of run once-card")
+    book.get("cell").override("added", "error 1 of run card" if way == "block" else "error 1 of run once-card")
     assert await in_cell(book, by_card) == "receipt for card"
 
 

@@ -350,8 +350,8 @@ def bills(bank, *steps):
 @pytest.mark.parametrize(
     ("now", "say", "paid"),
     [
-        (["charge ada"], lambda run: run.renamed("pay ada", "charge ada"), ["ada"]),
-        (["charge cleo", "pay ada"], lambda run: run.added("charge cleo"), ["ada", "cleo"]),
+        (["charge ada"], lambda run: run.override("renamed", "pay ada", "charge ada"), ["ada"]),
+        (["charge cleo", "pay ada"], lambda run: run.override("added", "charge cleo"), ["ada", "cleo"]),
     ],
     ids=["renamed", "added"],
 )

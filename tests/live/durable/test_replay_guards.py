@@ -113,8 +113,8 @@ def test_a_new_call_starts_once_a_slower_task_has_matched_the_recorded_one(book)
 def test_a_workflow_does_not_complete_with_an_unmatched_call_until_it_is_declared_removed(book):
     bank = Bank()
     run = run_twice(book, charges(bank, "ada", "ben", "cleo"), charges(bank, "ada"))
-    halted(run, "'charge·2' is recorded, and this code ends without", ".removed('charge·2')")
-    run.removed("charge")
+    halted(run, "'charge·2' is recorded, and this code ends without", ".override('removed', 'charge·2')")
+    run.override("removed", "charge")
     assert (run.wait(), bank.charged) == (["receipt for ada"], ["ada", "ben", "cleo"])
 
 
@@ -134,7 +134,7 @@ async def test_one_added_override_releases_all_calls_of_a_name_but_only_against_
     await in_cell(book, charges(bank, "ada"))
     with pytest.raises(StepMismatch, match="declared replay='safe'"):
         await in_cell(book, charges(bank, "ben", "cleo"))
-    await asyncio.to_thread(book.get("cell").added, "charge")
+    await asyncio.to_thread(book.get("cell").override, "added", "charge")
     await in_cell(book, charges(bank, "ben", "cleo"))
     with pytest.raises(StepMismatch):
         await in_cell(book, charges(bank, "Ben", "Cleo"))
@@ -393,8 +393,8 @@ async def test_after_a_timeout_the_user_chooses_between_the_result_and_the_fallb
     with pytest.raises(StepMismatch):
         await in_cell(book, checkout(in_block, gathered))
     if is_added:
-        await asyncio.to_thread(run.added, "invoice")
-        await asyncio.to_thread(book.get("cell").added, "invoice")
+        await asyncio.to_thread(run.override, "added", "invoice")
+        await asyncio.to_thread(book.get("cell").override, "added", "invoice")
     else:
         await asyncio.to_thread(run.resume)
     await run

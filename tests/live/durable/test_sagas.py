@@ -243,7 +243,7 @@ async def test_a_rollback_halts_at_a_removed_step_until_an_operator_compensates_
         await outcome(trip.book(await runs.holder(), car=NoRoom("full")))
     run = await runs.holder()
     stopped = await without_hotel(run)
-    assert "run.compensated('hotel')" in str(stopped.rollback_error)
+    assert "run.override('compensated', 'hotel')" in str(stopped.rollback_error)
     assert (stopped.compensated, trip.undone) == ((), [])
     await WorkflowControl(run).record_override(StepRuling(name="hotel", was="hotel", ruling="undone", by="ann"))
     assert (await without_hotel(run)).compensated == ("flight",)
@@ -587,7 +587,7 @@ async def test_each_step_of_a_saga_that_the_code_no_longer_enters_needs_an_opera
     for missed in ("hotel", "flight"):
         run = await runs.holder(waiting="pauses", undoing=CANCELLED)
         parked = await outcome(WorkflowControl(run).compensate_remaining())
-        assert f"run.compensated({missed!r})" in str(parked)
+        assert f"run.override('compensated', {missed!r})" in str(parked)
         run = await runs.holder()
         await WorkflowControl(run).record_override(StepRuling(name=missed, was=missed, ruling="undone", by="ann"))
     run = await runs.holder(waiting="pauses", undoing=CANCELLED)
