@@ -81,13 +81,13 @@ class Runs:
         self.run = None
         self.journal = None
 
-    async def holder(self, waiting="in_place", iteration=0, attempt=1, write_behind=False, **more):
+    async def holder(self, waiting="in_place", iteration=0, attempt=1, **more):
         """A new holder, as after a death: a claim of the next dispatch."""
         active_task.set(None)
         asyncio.get_running_loop().set_task_factory(tracked_task)
         self.dispatch += 1
         self.journal = await self.step.open(
-            iteration, attempt, dispatch=self.dispatch, worker=f"kernel {self.dispatch}", write_behind=write_behind
+            iteration, attempt, dispatch=self.dispatch, worker=f"kernel {self.dispatch}"
         )
         run = WorkflowContext(self.journal, ExecutionContext(waiting=waiting, **more))
         self.run = Cells(run) if waiting == "in_place" else run

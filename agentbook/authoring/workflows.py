@@ -106,7 +106,6 @@ class WorkflowFunction(Declared):
     retry: RetryPolicy | None = None
     timeout: float | None = None
     loop: LoopBounds | None = None
-    write_behind: bool = False
     version: str | None = None
 
     def __call__(self, run: WorkflowContext, run_input: object) -> Awaitable[object]:
@@ -149,7 +148,6 @@ def workflow(
     *,
     retry: RetryPolicy | None = None,
     timeout: float | None = None,
-    write_behind: bool = False,
     version: str | None = None,
 ) -> Callable[[Callable[[WorkflowContext, Any], Awaitable[object]]], WorkflowFunction]:
     """Declare an async function as a workflow: plain Python whose named steps are recorded.
@@ -162,8 +160,6 @@ def workflow(
         name: One word that identifies the workflow in every process. Defaults to the function's name.
         retry: The policy for retrying a failed attempt. None means no retries.
         timeout: The maximum seconds of work without a break, excluding waits. The run then retries or halts.
-        write_behind: Let safe steps return before their results are stored. This speeds up many short steps, but after
-            a crash up to 16 steps that had returned run again, and may return different values.
         version: Pins each run to workers that declare the same version. None lets runs continue with any new code.
 
     Raises:
@@ -189,7 +185,7 @@ def workflow(
                 f"{function_name(function)}."
             )
         checked = check_name("workflow", name or function_name(function))
-        return WorkflowFunction(checked, function, retry, timeout, None, write_behind, check_version(version))
+        return WorkflowFunction(checked, function, retry, timeout, None, check_version(version))
 
     return declare
 

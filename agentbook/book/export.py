@@ -136,7 +136,7 @@ class Readable(ABC):
     def frame(self, *, children: bool = False) -> pd.DataFrame:
         """Return the records as a pandas DataFrame with one row per record, indexed by `seq`.
 
-        Steps that were stored as a group share a `seq`. Besides the record's own fields, the columns are `record`
+        Besides the record's own fields, the columns are `record`
         (its number within the run), `position`, `declared` (safe or unsafe), `ms` (the call's duration), `tokens`,
         `replayed` (by how many later processes), `process` (numbered from 1, and empty for an operator's record),
         `worker`, `key` and `value` (the record's response, input, output, error or action).

@@ -45,7 +45,6 @@ class JournalRequest:
         accepted: the sequence of the last record that the engine has processed.
         began_in: the prefix of the run's idempotency keys, if the run started in another book.
         remote: True for a remote worker. Its name is unique to this task, and it may outlive this process.
-        write_behind: as `Claim.write_behind`.
         on_open: called with the journal once it is claimed, and with those of its sub-agents.
         cell_book: the id of the book whose cell drives the run. It hosts no suspended code.
     """
@@ -63,7 +62,6 @@ class JournalRequest:
     accepted: int | None = None
     began_in: str | None = None
     remote: bool = False
-    write_behind: bool = False
     on_open: Callable[[TurnJournal], None] | None = None
     cell_book: str = ""
 
@@ -223,7 +221,7 @@ def _claim(request: JournalRequest, fold: Fold, *, in_place: bool, book: str = "
         prev=fold.last_commit.seq if fold.last_commit else None,
         head=fold.head,
     )
-    optional = {"forced": request.forced, "write_behind": request.write_behind, "in_place": in_place, "book": book}
+    optional = {"forced": request.forced, "in_place": in_place, "book": book}
     optional["process"] = request.process
     return claim.model_copy(update={name: value for name, value in optional.items() if value})  # stored only if set
 

@@ -50,7 +50,7 @@ _STATUS: dict[EventKind, CallStatus] = {
 
 @dataclass(slots=True, eq=False)
 class Event:
-    """One record, and what it means for its call. Each step in a group of steps is an event of its own.
+    """One record, and what it means for its call.
 
     Attributes:
         kind: ``unknown`` is an error after which the effect may have happened; the call stays open until it is

@@ -25,7 +25,6 @@ from agentbook.journal.records import (
     Record,
     StepError,
     StepValue,
-    StepValues,
     Stopped,
 )
 from agentbook.journal.redaction import Redactor
@@ -119,8 +118,6 @@ class Listener:
         self.upto, self.claim = max(self.upto, record.seq), record.claim
         if isinstance(record, StepValue | StepError):
             self.ended[record.name] = record.seq
-        elif isinstance(record, StepValues):
-            self.ended.update((value.name, record.seq) for value in record.values)
         elif isinstance(record, ModelResponse):
             self.past = max(self.past, (record.iteration, record.attempt, record.position, _ANSWERED))
         elif isinstance(record, FailedRequest):

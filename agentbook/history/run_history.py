@@ -46,7 +46,6 @@ from agentbook.journal.records import (
     ToolIntent,
     ToolPartial,
     ToolResult,
-    ungrouped,
     usage_in,
 )
 from agentbook.journal.unknown_outcomes import unsettled_starts
@@ -88,7 +87,7 @@ class History:
         self._parent: Call | None = None
         self._seqs: list[int] = []
         self._requests = RequestLog()
-        self._by_seq: dict[int, list[Event]] = {}
+        self._by_seq: dict[int, Event] = {}
         self._by_identity: dict[tuple[object, ...], Call] = {}
         self._roles: dict[str, Role] = {}
         self._fences: list[Record] = []
@@ -97,15 +96,16 @@ class History:
         for record in records:
             self.add(record)
 
-    def add(self, record: Record) -> list[Event]:
-        """Read the next record and return its events."""
+    def add(self, record: Record) -> Event:
+        """Read the next record and return its event."""
         self.records[record.seq] = record
         self._requests.add(record)
-        events = self._by_seq[record.seq] = [self._read(each) for each in ungrouped(record)]
-        self.events += events
+        event = self._read(record)
+        self._by_seq[record.seq] = event
+        self.events.append(event)
         self._seqs.append(record.seq)
-        self._log.add(events[-1])
-        return events
+        self._log.add(event)
+        return event
 
     def for_later_turns(self) -> History:
         """Return an empty history that continues this one's count of turns."""
@@ -153,21 +153,17 @@ class History:
     def fill(self, record: Record) -> None:
         """Replace a record that was added earlier with `record`, a copy whose large values have been loaded."""
         self._requests.add(record)
-        for event, filled in zip(self.events_at(record.seq), ungrouped(record), strict=True):
-            event.record = filled
-            self._read_outcome(event)
-
-    def events_at(self, seq: int | None) -> list[Event]:
-        """Return the events of a record: one, or several for a group of steps."""
-        return self._by_seq.get(seq or 0, [])
+        event = self._by_seq[record.seq]
+        event.record = record
+        self._read_outcome(event)
 
     def event_at(self, seq: int | None) -> Event | None:
-        """Return the last event of a record."""
-        return events[-1] if (events := self.events_at(seq)) else None
+        """Return the event of a record."""
+        return self._by_seq.get(seq or 0)
 
     def unknown_calls(self) -> list[str]:
         """Return the names of the unsafe calls that may have happened although no result is recorded."""
-        return [self._by_seq[start.seq][0].name for start in unsettled_starts(self.records.values())]
+        return [self._by_seq[start.seq].name for start in unsettled_starts(self.records.values())]
 
     def name_at(self, seq: int) -> str:
         """Return the name of the call that a record belongs to."""

@@ -1,7 +1,7 @@
 """The statements that a seal makes about a run: one for each call, and one for the run's end. Pure.
 
-A proof discloses a statement and never a record, because records mention other calls: a group holds its neighbours'
-values, and a commit holds the conversation. Add a field here only if it describes this call alone.
+A proof discloses a statement and never a record, because records mention other calls: a commit holds the whole
+conversation. Add a field here only if it describes this call alone.
 """
 
 from __future__ import annotations

@@ -189,7 +189,8 @@ class Transcript:
     def fill(self, record: Record) -> None:
         """Update the entries of an earlier record, now that its large values have been loaded."""
         self._history.fill(record)
-        for event in self._history.events_at(record.seq):
+        event = self._history.event_at(record.seq)
+        if event is not None:
             self._changed(event)
 
     def _changed(self, event: Event) -> None:
@@ -270,18 +271,19 @@ class Transcript:
             for call in sorted(self._open, key=attrgetter("order")):
                 if self._restarted_at(call) == seq:
                     yield replace(self._row(_place_of(call), call), seq=seq)
-        for number, event in enumerate(self._history.events_at(seq)):
-            if event.call and event.of in _ROWS and not event.hidden and event.kind != "emitted":
-                yield from self._row_at(event, event.call)
-            if event.of == "model" and event.kind == "failed" and (cut := _spoken(event.value)):
-                yield replace(self._entry(event, "agent", self._agent, cut, how="truncated"), id=f"{seq}.cut")
-            if isinstance(event.record, Stopped) and event.record.text:
-                stopped = self._entry(event, "agent", self._speaker(event), prose(event.record.text), how="stopped")
-                yield replace(stopped, id=f"{seq}.stopped")
-            if not event.hidden and (entry := self._of(event)) is not None:
-                entry = replace(entry, id=f"{entry.id}.{number}") if number else entry
-                past = event.turn in self._failed and event.record.kind != "commit"
-                yield replace(entry, past=True) if past else entry
+        event = self._history.event_at(seq)
+        if event is None:
+            return
+        if event.call and event.of in _ROWS and not event.hidden and event.kind != "emitted":
+            yield from self._row_at(event, event.call)
+        if event.of == "model" and event.kind == "failed" and (cut := _spoken(event.value)):
+            yield replace(self._entry(event, "agent", self._agent, cut, how="truncated"), id=f"{seq}.cut")
+        if isinstance(event.record, Stopped) and event.record.text:
+            stopped = self._entry(event, "agent", self._speaker(event), prose(event.record.text), how="stopped")
+            yield replace(stopped, id=f"{seq}.stopped")
+        if not event.hidden and (entry := self._of(event)) is not None:
+            past = event.turn in self._failed and event.record.kind != "commit"
+            yield replace(entry, past=True) if past else entry
 
     def _of(self, event: Event) -> Entry | None:
         match None if event.resolution else event.call:

@@ -111,22 +111,35 @@ class EventTranslator:
 
     def events(self, record: Record) -> Iterator[StreamEvent]:
         """Return the events of the next record; some records have none."""
-        for source in self._history.add(record):
-            event = partial(
-                StreamEvent, run=record.run, step=record.step, iteration=record.iteration, attempt=record.attempt,
-                position=source.call and source.call.position, seq=record.seq, replayed=record.seq <= self.recorded,
-                name=source.name, error=_error_text(source.error), key=source.call.key if source.call else "",
-            )  # fmt: skip
-            if source.kind == "started":
-                self._names[source.seq] = source.name
-            if source.hidden:
-                continue
-            if source.call is None or source.resolution or source.of in ("question", "sleep"):
-                yield from self._of_run(source.record, event)
-            elif (found := _of_call(source, source.call, event)) is not None:
-                yield found
+        source = self._history.add(record)
+        if source.kind == "started":
+            self._names[source.seq] = source.name
+        if not source.hidden:
+            yield from self._of_source(source)
         if isinstance(record, Commit) and record.advancing:
             self._history = self._history.for_later_turns()  # bounds the memory of a long stream
+
+    def _of_source(self, source: Event) -> Iterator[StreamEvent]:
+        record = source.record
+        event = partial(
+            StreamEvent,
+            run=record.run,
+            step=record.step,
+            iteration=record.iteration,
+            attempt=record.attempt,
+            position=source.call and source.call.position,
+            seq=record.seq,
+            replayed=record.seq <= self.recorded,
+            name=source.name,
+            error=_error_text(source.error),
+            key=source.call.key if source.call else "",
+        )
+        if source.call is None or source.resolution or source.of in ("question", "sleep"):
+            yield from self._of_run(record, event)
+            return
+        found = _of_call(source, source.call, event)
+        if found is not None:
+            yield found
 
     def _of_run(self, record: Record, event: Callable[..., StreamEvent]) -> Iterator[StreamEvent]:
         match record:

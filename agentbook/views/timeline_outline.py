@@ -169,7 +169,9 @@ class _Tree:
     def _add_refusal(self, claim: Claim, siblings: list[Line]) -> None:
         if claim.claim in self._refused:
             self._refused.remove(claim.claim)
-            siblings.append(Line("refused", self._timeline, self._history.events_at(claim.seq)[0]))
+            event = self._history.event_at(claim.seq)
+            assert event is not None, "the claim has been read"
+            siblings.append(Line("refused", self._timeline, event))
 
     def _saga_of(self, event: Event) -> str | None:
         if isinstance(event.record, SagaCompensated):

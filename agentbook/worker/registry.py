@@ -44,7 +44,6 @@ class Registration:
     task: object = None
     transactional: frozenset[str] = frozenset()
     undo: HandlerFunction = Turn.abort
-    write_behind: bool = False
 
 
 def registration_of(what: Runnable) -> Registration:
@@ -59,7 +58,7 @@ def registration_of(what: Runnable) -> Registration:
             return Registration(what.name, lambda ctx: what.function(TaskContext(ctx)), what.code, task=what, undo=undo)
         case WorkflowFunction():
             turn, undo = partial(workflow_turn, flow=what), partial(workflow_undone, flow=what)
-            return Registration(what.name, turn, what.code, task=what, undo=undo, write_behind=what.write_behind)
+            return Registration(what.name, turn, what.code, task=what, undo=undo)
 
 
 def startables_in(namespace: Mapping[str, object]) -> dict[str, Runnable]:

@@ -540,7 +540,6 @@ class Execution:
             halting=self._registration.halting,
             reconcile=self._registration.reconcile,
             forced=dispatch.forced,
-            write_behind=self._registration.write_behind,
             book=self._loops.book,
         )
 

@@ -22,7 +22,6 @@ from agentbook import (
     tool,
     workflow,
 )
-from agentbook.journal.records import ungrouped
 from agents.fleet import note
 
 PACE = 0.1
@@ -134,9 +133,9 @@ async def draw(before: int) -> int:
     return before + random.randrange(1, 1_000_000)
 
 
-@workflow("tally", write_behind=True)
+@workflow("tally")
 async def tally(run: WorkflowContext, id_: str) -> str:
-    """Rows of safe steps, stored in groups. Each effect is named after the sum that it stands on."""
+    """Rows of safe steps. Each effect is named after the sum that it stands on."""
     total = 0
     for _ in range(3):
         for _ in range(DRAWS):
@@ -147,7 +146,7 @@ async def tally(run: WorkflowContext, id_: str) -> str:
 
 def booked(records) -> list[str]:
     """The effects of a tally, by the draws that its journal holds."""
-    draws = [each for each in ungrouped(*records) if each.kind == "step.value" and each.name.startswith("draw")]
+    draws = [each for each in records if each.kind == "step.value" and each.name.startswith("draw")]
     return [f"book-{each.value}" for each in draws[DRAWS - 1 :: DRAWS]]
 
 

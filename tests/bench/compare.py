@@ -60,7 +60,6 @@ ROWS = {
     "agentbook-unsafe": Row("unsafe", partial(nats, "disk")),
     "floor": Row("floor", partial(nats, "disk")),
     "agentbook-process": Row("safe", partial(nats, "process")),
-    "agentbook-write-behind": Row("write-behind", partial(nats, "disk")),
     "langgraph": Row("libraries.langgraph"),
 }
 

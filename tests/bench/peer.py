@@ -11,8 +11,7 @@ import agentbook
 from agentbook import ToolCall, handler, workflow
 from agentbook.durable.reconcilers import did_not_happen
 
-MODE = os.environ.get("AGENTBOOK_BENCH_REPLAY", "unsafe")
-REPLAY = "unsafe" if MODE == "unsafe" else "safe"
+REPLAY = os.environ.get("AGENTBOOK_BENCH_REPLAY", "unsafe")
 """An unsafe step is two records, one before its function and one after; a safe step is one, after it."""
 
 
@@ -25,7 +24,7 @@ async def again(wanted: object, key: str) -> object:
     return did_not_happen
 
 
-@workflow("bench-steps", write_behind=MODE == "write-behind")
+@workflow("bench-steps")
 async def steps(run: agentbook.WorkflowContext, n: int) -> int:
     total = 0
     for index in range(n):

@@ -18,7 +18,6 @@ PEERS = {
     "floor": ("floor", ""),
     "unsafe": ("peer", "unsafe"),
     "safe": ("peer", "safe"),
-    "write-behind": ("peer", "write-behind"),
     "ours": ("ours", "unsafe"),
 }
 """The module of each of our own peers, and how it stores its steps."""

@@ -15,8 +15,7 @@ from agentbook import SagaAborted, system
 from agentbook.book.starting import first_snapshot
 from agentbook.errors import OperationRejected, RunHalted
 from agentbook.failpoints import INPUT_FAILPOINTS, SAGA_FAILPOINTS, STEP_FAILPOINTS, WAIT_FAILPOINTS
-from agentbook.journal.fenced_writer import GROUP
-from agentbook.journal.records import Claim, ungrouped
+from agentbook.journal.records import Claim
 
 REACHED_BY = {
     "after_pause": "flaky",
@@ -182,28 +181,6 @@ def test_a_holder_that_wakes_up_in_an_ended_run_leaves_its_code_unless_nobody_el
         victim.process.stdin.close()
         assert victim.wait(DEADLINE) == 0
         assert ledger.read_text().splitlines() == ["doze r", *["do r/sell"] * (ended == "completed"), "release r"]
-
-
-@pytest.mark.rule("write-behind-loses-a-bounded-number-of-steps")
-@cell
-@pytest.mark.parametrize("kind", ["crash", "stall"])
-def test_a_worker_that_stops_within_a_group_loses_no_more_and_no_effect_stands_on_what_is_lost(place, kind):
-    with place.fleet(stormy.SERVED) as (reader, member, ledger):
-        member("engine")
-        victim = member("worker", "inside_step", stormy.DRAWS, kind)
-        reader.service.call(reader._start, first_snapshot(stormy.tally, "r", "r", book=reader.id))
-        run = reader.get("r")
-        wait_until(lambda: victim.state != "running")
-        assert sum(each.kind == "step.value" for each in ungrouped(*run.journal())) >= stormy.DRAWS - GROUP
-
-        member("worker")
-        assert answer(run, ledger, alive=True) == "booked"
-        if kind == "stall":
-            victim.wake()  # its next step is the unsafe one
-            victim.process.stdin.close()
-            assert victim.wait(DEADLINE) == 0
-        assert ledger.read_text().splitlines() == [f"do r/{name}" for name in stormy.booked(run.journal())]
-        assert run.check()
 
 
 def answer(run, ledger, *, alive):

@@ -17,7 +17,6 @@ from processes import wait_until
 from agentbook import Agent, ScriptedModel, workflow
 from agentbook.gateway.streams import encode_event
 from agentbook.jetstream.streams import JOURNAL
-from agentbook.journal.records import ungrouped
 from agentbook.live.followers import LiveChat, LiveRun
 
 PATHS = {"journal": "/runs/{}/steps/main/journal?from=1&follow=1", "events": "/runs/{}/events"}
@@ -32,9 +31,6 @@ async def writer(run, sizes):
     for n, size in enumerate(sizes):
         await run.step(f"s{n}", text, size, replay="safe")
     return "done"
-
-
-grouping_writer = workflow("grouping-writer", write_behind=True)(writer.function)
 
 
 def waiting(gateway, sizes=(), flow=writer):
@@ -68,7 +64,7 @@ def consumers(book):
 @pytest.mark.parametrize("cuts", [10, pytest.param(100, marks=pytest.mark.slow)])
 def test_a_stream_cut_many_times_has_each_record_once_in_order(gateway, monkeypatch, kind, cuts):
     monkeypatch.setattr("agentbook.jetstream.reading._INACTIVE", NEVER)  # the gateway must delete its consumers
-    run, chance = waiting(gateway, [10] * 150, grouping_writer), random.Random(7)
+    run, chance = waiting(gateway, [10] * 150), random.Random(7)
     path, got = PATHS[kind].format(run.id), []
     run.answer("go", True)
     for size in [*(chance.randrange(700) for _ in range(cuts)), None]:
@@ -81,9 +77,7 @@ def test_a_stream_cut_many_times_has_each_record_once_in_order(gateway, monkeypa
     else:
         page = gateway.http.get(f"/runs/{run.id}/steps/main/journal?limit=1000").json()
         assert [each["data"] for each in got] == page["records"]
-    # Each step of a group is an event of the run, and the group is one record of its journal.
-    records = list(ungrouped(*run.journal())) if kind == "events" else run.journal()
-    assert [int(each["id"].partition(".")[0]) for each in got] == [record.seq for record in records]
+    assert [int(each["id"].partition(".")[0]) for each in got] == [record.seq for record in run.journal()]
     assert len({each["id"] for each in got}) == len(got)
     wait_until(lambda: consumers(gateway.book) == 0)
 

@@ -59,7 +59,7 @@ GUARDS = (
     Guard(
         "fence: the tail is read before a safe step runs",
         "durable/steps.py",
-        "await running.unless_cancelled(writer.confirm_soon() if running.write_behind else writer.confirm_held())",
+        "await running.unless_cancelled(writer.confirm_held())",
         "pass",
         "live/durable/test_steps.py::test_a_fenced_holder_starts_no_step",
     ),

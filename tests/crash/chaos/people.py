@@ -187,7 +187,6 @@ class People:
             if undone != [name for name in reversed(effects) if name != "full"]:
                 violations.append(f"{cast}: {status}, undone is {undone} of {effects}")
         records = self._patiently(run.journal)
-        self._report.groups += sum(record.kind == "step.values" for record in records)
         if cast.kind == "tally":
             booked = stormy.booked(records)
             if effects != (booked[: len(effects)] if cast.cancelled else booked):

@@ -58,7 +58,6 @@ class Report:
     dealt: Counter[str] = field(default_factory=Counter)
     takeovers: int = 0
     effects: int = 0
-    groups: int = 0
     people: int = 0
     took: float = 0.0
     violations: list[str] = field(default_factory=list)
@@ -72,6 +71,6 @@ class Report:
         print(f"{time.strftime('%T')} [{so_far}] {what}", flush=True)
 
     def line(self) -> str:
-        counted = ("ended", "dealt", "takeovers", "effects", "groups", "people", "took", "violations")
+        counted = ("ended", "dealt", "takeovers", "effects", "people", "took", "violations")
         told = {name: getattr(self, name) for name in counted}
         return json.dumps({**asdict(self.weather), "ended_runs": self.ended.total(), **told})

@@ -39,7 +39,6 @@ from agentbook.journal.records import (
     StepSkipped,
     StepStarted,
     StepValue,
-    StepValues,
     Stopped,
     Timer,
     TimerFired,
@@ -102,7 +101,6 @@ KINDS = {
     "question": st.builds(
         lambda schema, **more: Question.model_validate({"schema": schema, **more}), values, id=text, prompt=text
     ),
-    "step.values": st.builds(StepValues, values=st.builds(StepValue, name=text, value=values).map(lambda v: [v, v])),
     "step.started": st.builds(StepStarted, name=text, role=st.just(Role(kind="tool", name="look")), input=values),
     "timer.fired": st.builds(TimerFired, name=st.none() | text, code=st.none() | text),
     "step.abandoned": st.builds(StepAbandoned, name=text, fallback=text),
