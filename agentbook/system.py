@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
-import math
 import os
 import select
 import signal
@@ -335,50 +334,6 @@ def exec_program(command: Sequence[str]) -> NoReturn:
         signal.signal(signal.SIGINT, lambda *_: None)
         sys.exit(subprocess.call(command))  # noqa: S603 - the caller vouches for the command
     os.execv(command[0], [*command])  # noqa: S606
-
-
-@contextlib.contextmanager
-def interrupts_blocked() -> Generator[None]:
-    """Defer Ctrl-C within this block, and in children spawned here until they call `unblock_interrupts`. POSIX only."""
-    if sys.platform != "win32":
-        from multiprocessing import resource_tracker
-
-        resource_tracker.ensure_running()  # The first spawn would start the tracker, which unblocks SIGINT.
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
-    try:
-        yield
-    finally:
-        unblock_interrupts()
-
-
-def unblock_interrupts() -> None:
-    if sys.platform != "win32":
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
-
-
-def usable_cores(root: Path = Path("/")) -> int:
-    """Return the number of usable cores: the CPU affinity, capped by the container's CPU limit (rounded up)."""
-    if sys.platform == "linux":
-        return min([len(os.sched_getaffinity(0)), *_cpu_limits(root)])
-    if sys.platform == "win32":
-        import psutil
-
-        return min(len(psutil.Process().cpu_affinity() or [0]), 60)  # Windows can wait for only about 60 children.
-    return os.cpu_count() or 1
-
-
-def _cpu_limits(root: Path) -> Iterator[int]:
-    groups = root / "proc/self/cgroup"
-    for line in os.fsdecode(groups.read_bytes()).splitlines() if groups.exists() else ():
-        _, controllers, path = line.split(":", 2)
-        group = Path(path.lstrip("/"))
-        files = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if controllers else ("cpu.max",)
-        for ancestor in (group, *group.parents):
-            folder = root / "sys/fs/cgroup" / controllers / ancestor
-            with contextlib.suppress(OSError):  # The group has no CPU controller, or is outside the container.
-                quota, period = b" ".join((folder / name).read_bytes() for name in files).split()
-                if quota.isdigit():  # "max" or -1 means unlimited.
-                    yield math.ceil(int(quota) / int(period))
 
 
 _RARE_COLLECTIONS = 20_000

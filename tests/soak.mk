@@ -47,7 +47,7 @@ topology: setup ## Run the documented compose file as plain processes, and kill 
 leaks: setup ## Measure the memory, threads, files and consumers that 2,000 runs leave in one book.
 	$(MODULE) crash.leaks $(ARGS)
 
-worker-kills: setup ## Kill one of a worker's two processes every second, under 200 paying runs.
+worker-kills: setup ## Kill one of two workers every second, under 200 paying runs.
 	$(MODULE) crash.worker_kills $(ARGS)
 
 two-notebooks: setup ## Kill two kernels with equal cells at random. No run may execute the other kernel's code.

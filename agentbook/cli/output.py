@@ -186,7 +186,7 @@ def with_book(command: Callable[..., None]) -> Callable[..., None]:
     parameters = [first.replace(annotation=RunId)] if first.annotation is Run else []
     for parameter in rest:
         parameters += _options_of(parameter.annotation) if parameter.name == "options" else [parameter]
-    declare_parameters(call, [*parameters, _keyword("folder", Folder), _keyword("url", Url)])
+    _declare_parameters(call, [*parameters, _keyword("folder", Folder), _keyword("url", Url)])
     return call
 
 
@@ -200,7 +200,7 @@ def _keyword(name: str, annotation: object, default: object = None) -> inspect.P
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
 
 
-def declare_parameters(command: Callable[..., None], parameters: Collection[inspect.Parameter]) -> None:
+def _declare_parameters(command: Callable[..., None], parameters: Collection[inspect.Parameter]) -> None:
     """Tell Typer the arguments and options of a command that takes them as ``**keywords``."""
     vars(command)["__signature__"] = inspect.Signature(list(parameters))
     command.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}

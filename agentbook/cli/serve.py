@@ -17,7 +17,7 @@ from agentbook.book import Book
 from agentbook.book.typed_answers import current_user
 from agentbook.cli import worker
 from agentbook.cli.output import AsJson, Folder, Url, as_json, log_to_stderr, opened, say, say_lines
-from agentbook.cli.processes import Stops
+from agentbook.cli.worker import Stops
 from agentbook.errors import ConfigError, ServerError, UsageError
 from agentbook.gateway import require_extra, tokens
 from agentbook.gateway.tokens import Grant

@@ -5,13 +5,14 @@ A worker that cannot pull tasks gives up, unless the server is unavailable or re
 
 from __future__ import annotations
 
-import inspect
 import os
+import signal
+import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
-from functools import partial
-from typing import Annotated, Any
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Annotated
 
 import typer
 
@@ -25,105 +26,119 @@ from agentbook.book.book import lingering
 from agentbook.book.code_loading import load_source
 from agentbook.cli.output import (
     BAD_NEWS,
+    NOT_DONE,
     Folder,
     Url,
-    declare_parameters,
     fail,
     log_to_stderr,
     say,
     settings_for,
     url_for,
 )
-from agentbook.cli.processes import TICK_SECONDS, Stage, Stops, supervise, work_alone
 from agentbook.errors import ConfigError, JournalUnavailable
 from agentbook.views.words import plural
 from agentbook.worker.registry import startables_in
 
 _HOOK_VARIABLES = ("WEBHOOK_URL", "WEBHOOK_SECRET", "HOOK")
+_TICK_SECONDS = 0.05
+_SECONDS_TO_EXIT = 3
+
+Source = Annotated[
+    str,
+    typer.Argument(
+        metavar="MODULE_OR_NOTEBOOK",
+        help="A module, a .py file, or a notebook whose cells tagged `agentbook` are run.",
+        show_default=False,
+    ),
+]
 
 
-@dataclass(frozen=True)
-class _Options:
-    """The arguments and options of `worker`, which each of its processes receives."""
+class Stops:
+    """A context manager that counts stop signals in `times`."""
 
-    source: Annotated[
-        str,
-        typer.Argument(
-            metavar="MODULE_OR_NOTEBOOK",
-            help="A module, a .py file, or a notebook whose cells tagged `agentbook` are run.",
-            show_default=False,
-        ),
-    ]
-    types: Annotated[str | None, typer.Option(help="Serve only these comma-separated types.")] = None
-    processes: Annotated[
-        int | None,
-        typer.Option(
-            min=1, help="The number of processes. Of several, one that dies is replaced.", show_default="cores"
-        ),
-    ] = None
-    concurrency: Annotated[
-        int | None, typer.Option(min=1, help="The maximum number of concurrent tasks per process.")
-    ] = None
-    folder: Folder = None
-    url: Url = None
-    engine: Annotated[bool, typer.Option(help="Also run the engine. At least one process must.")] = True
-    drain: Annotated[float, typer.Option(min=0, help="Seconds to wait for turns in flight on shutdown.")] = 20.0
-    broken: Annotated[float, typer.Option(min=1, help="Exit after failing to pull tasks for this many seconds.")] = 60.0
-    quiet: Annotated[bool, typer.Option("--quiet", help="Print only errors.")] = False
+    def __init__(self) -> None:
+        self.times = 0
+
+    def __enter__(self) -> Stops:
+        self._before = {number: signal.signal(number, self) for number in system.STOP_SIGNALS}
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for number, handler in self._before.items():
+            signal.signal(number, handler)
+
+    def __call__(self, *_: object) -> None:
+        self.times += 1  # not an Event: a signal may arrive while its lock is held
 
 
-def worker(**arguments: Any) -> None:
+def worker(
+    source: Source,
+    *,
+    types: Annotated[str | None, typer.Option(help="Serve only these comma-separated types.")] = None,
+    concurrency: Annotated[int | None, typer.Option(min=1, help="The maximum number of concurrent tasks.")] = None,
+    folder: Folder = None,
+    url: Url = None,
+    engine: Annotated[bool, typer.Option(help="Also run the engine. At least one process must.")] = True,
+    drain: Annotated[float, typer.Option(min=0, help="Seconds to wait for turns in flight on shutdown.")] = 20.0,
+    broken: Annotated[float, typer.Option(min=1, help="Exit after this many seconds of failing to pull tasks.")] = 60.0,
+    quiet: Annotated[bool, typer.Option("--quiet", help="Print only errors.")] = False,
+) -> None:
     """Execute the runs of a module's or notebook's agents, handlers and workflows until stopped.
+
+    A worker is one process. To use more cores, start more workers.
 
     On SIGTERM or Ctrl-C (on Windows also Ctrl-Break) the worker drains: it takes no new tasks, lets turns in flight
     finish, and releases the rest. A second signal releases all at once. Exit 1 if tasks cannot be pulled.
     """
-    options = _Options(**arguments)
-    work = partial(_work, options)
-    if (count := options.processes or system.usable_cores()) > 1:
-        raise typer.Exit(supervise(work, count))
-    work_alone(work)
-
-
-declare_parameters(worker, inspect.signature(_Options, eval_str=True).parameters.values())
-
-
-def _work(options: _Options, stops: Stops, reached: Callable[[Stage], None]) -> None:
-    source, types, engine = options.source, options.types, options.engine
-    found, lacking = defined_in(source)
-    log_to_stderr()
-    wanted = [name.strip() for name in types.split(",") if name.strip()] if types is not None else sorted(found)
-    unknown = [name for name in wanted if name not in found]
-    if unknown or not wanted:
-        missing = f"{source} has no type {', '.join(unknown) or 'of no name'}; it has: {', '.join(sorted(found))}"
-        raise ConfigError("\n".join([missing, *lacking]))
-    settings = settings_for(options.folder)
-    if options.concurrency is not None:
-        settings = replace(settings, concurrency=options.concurrency)
 
     def report(text: str) -> None:
-        if not options.quiet:
+        if not quiet:
             say(text)
 
-    reached("connecting")
-    with stops, open_book(url_for(options.folder, options.url), settings=settings, engine=engine) as book:
-        book.register(*(found[name] for name in wanted))
+    with ExitStack() as on_failed_start, ExitStack() as held:
+        on_failed_start.callback(_exit_soon)
+        served, lacking = _select(source, types)
+        log_to_stderr()
+        settings = settings_for(folder)
+        settings = replace(settings, concurrency=concurrency or settings.concurrency)
+        stops = held.enter_context(Stops())
+        book = held.enter_context(open_book(url_for(folder, url), settings=settings, engine=engine))
+        book.register(*served)
         add_hooks(book)
-        reached("working")
+        on_failed_start.pop_all()
         report(
             f"worker {os.getpid()} serves {', '.join(book.worker.types)} on {book.target.url} · "
             f"engine {'on' if engine else 'off'} · concurrency {settings.concurrency} · stop it with Ctrl-C"
         )
-        for name in lacking if types is None else ():
-            report(f"not served: {name}")
-        failure = watch(book, stops, options.broken, report)
+        for reason in lacking:
+            report(f"not served: {reason}")
+        failure = watch(book, stops, broken, report)
         if failure is not None:
             fail(failure)
-            reached("given up")
             raise typer.Exit(BAD_NEWS)
-        finish_turns(book, stops, options.drain, report)
+        finish_turns(book, stops, drain, report)
         close(book, stops)
     report(f"worker {os.getpid()} stopped")
+
+
+def _exit_soon() -> None:
+    """Force an exit after a failed start, even if the user's module has left a thread running."""
+    timer = threading.Timer(_SECONDS_TO_EXIT, os._exit, [NOT_DONE])
+    timer.daemon = True
+    timer.start()
+
+
+def _select(source: str, types: str | None) -> tuple[list[Runnable], list[str]]:
+    """Return the runnables to serve, and the reasons why others that the user may expect are not served."""
+    found, lacking = defined_in(source)
+    if types is None:
+        return [found[name] for name in sorted(found)], lacking
+    wanted = [name.strip() for name in types.split(",") if name.strip()]
+    unknown = [name for name in wanted if name not in found]
+    if unknown or not wanted:
+        missing = f"{source} has no type {', '.join(unknown) or 'of no name'}; it has: {', '.join(sorted(found))}"
+        raise ConfigError("\n".join([missing, *lacking]))
+    return [found[name] for name in wanted], []
 
 
 def defined_in(source: str) -> tuple[dict[str, Runnable], list[str]]:
@@ -162,7 +177,7 @@ def watch(book: Book, stops: Stops, broken: float, report: Callable[[str], None]
     """Wait for a stop request. Return an error message if the worker cannot pull tasks for `broken` seconds."""
     reported = ""
     while not stops.times:
-        time.sleep(TICK_SECONDS)
+        time.sleep(_TICK_SECONDS)
         if (trouble := book.connection.trouble) != reported:
             reported = trouble
             report(trouble or "connected again")
@@ -184,7 +199,7 @@ def finish_turns(book: Book, stops: Stops, seconds: float, report: Callable[[str
     drained = book.service.submit(book.worker.drain(seconds))
     end = time.monotonic() + seconds + 1
     while not drained.done() and time.monotonic() < end and stops.times < 2:
-        time.sleep(TICK_SECONDS)
+        time.sleep(_TICK_SECONDS)
     if drained.done() and (left := book.worker.holding):
         report(f"released: {', '.join(left)}")
 
@@ -196,7 +211,7 @@ def close(book: Book, stops: Stops) -> None:
     if book in lingering and stops.times < 2:
         say("waiting for the server to store the remaining results; stop again to discard them")
     while book in lingering and stops.times < 2:
-        time.sleep(TICK_SECONDS)
+        time.sleep(_TICK_SECONDS)
     if lingering.pop(book, None) and (runs := book.unrecorded):
         fail(
             f"The results of {', '.join(runs)} were not stored. Check `agentbook pending` for calls with unknown "

@@ -60,7 +60,7 @@ class Trial:
 
     def process(self):
         on_worker = self.way == "worker" and self.kills
-        worker = (ROOT / "agentbook" / "__main__.py", "worker", PAYER, "--processes=1")
+        worker = (ROOT / "agentbook" / "__main__.py", "worker", PAYER)
         command = worker if on_worker else (PAYER, self.way, self.id)
         variables = {**environment(self.book.settings), **self.server.environment, "LEDGER": str(self.ledger)}
         return program(*command, environment=variables, output=self.output)

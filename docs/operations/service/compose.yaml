@@ -68,7 +68,7 @@ services:
       gateway1: { condition: service_healthy } # which has created the owner's token
   worker:
     <<: *app
-    command: [agentbook, worker, app.py, --processes, "1"]
+    command: [agentbook, worker, app.py]
     deploy: { replicas: 2 }
 
 configs:

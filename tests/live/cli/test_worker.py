@@ -9,14 +9,12 @@ import sys
 import textwrap
 from pathlib import Path
 
-import psutil
 import pytest
 from deadlines import DEADLINE, NEVER
 from live.project.test_documented_code import blocks
 from processes import wait_until
 from tiers import slow
 
-from agentbook import system
 from agentbook.book.code_loading import load_source
 from agentbook.book.starting import first_snapshot
 from agentbook.errors import ConfigError, UsageError
@@ -55,11 +53,11 @@ def folder(tmp_path, monkeypatch):
 
 
 @contextlib.contextmanager
-def a_worker(book, folder, *arguments, processes=1):
+def a_worker(book, folder, *arguments):
     """A worker process on the book's server."""
     settings = book.settings
     process = subprocess.Popen(
-        [Path(sys.executable).with_name("agentbook"), "worker", *arguments, f"--processes={processes}"],
+        [Path(sys.executable).with_name("agentbook"), "worker", *arguments],
         cwd=folder, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         env=os.environ | {
             "AGENTBOOK_DIR": str(settings.dir.absolute()), "AGENTBOOK_NAMESPACE": settings.namespace,
@@ -146,115 +144,21 @@ def test_second_signal_releases_the_turn_to_another_worker(new_book, folder, sta
     assert len(claims(run)) == 3  # two of the first turn, one of the second
 
 
-def pid_that(says, worker):
-    return next(int(line.split()[1]) for line in worker.stdout if says in line)
-
-
 @pytest.mark.slow
-def test_a_process_that_is_killed_is_replaced_and_none_outlives_the_command(book, folder, start):
-    for name in ("agents.py", "agents_under_test.py"):
-        (folder / name).write_text(SOURCE.replace('"safe"', '"unsafe"'))
-    run = begin(book, folder, "clerk", "hi")
-    with a_worker(book, folder, "agents.py", "--no-engine", processes=2) as worker:
-        pids = {pid_that("serves", worker) for _ in range(2)}
-        wait_until(lambda: (folder / "calls").exists() and (folder / "calls").read_text())
-        system.kill(killed := int((folder / "calls").read_text()))
-        assert pid_that("serves", worker) not in pids
-        run.resume()
-        assert run.wait() == "done"
-        assert (folder / "calls").read_text() == f"{killed}\n"
-        worker.kill()
-        worker.communicate(timeout=DEADLINE)  # An orphan would keep the output open.
-
-
-@pytest.mark.slow
-def test_a_signal_to_the_command_and_its_processes_alike_counts_once(book, folder, start):
-    run = start("clerk", "hi")
-    with a_worker(book, folder, "agents.py", "--no-engine", processes=2) as worker:
-        pids = {pid_that("serves", worker) for _ in range(2)}
-        wait_until((folder / "calls").exists)
-        worker.terminate()
-        (busy,) = pids - {pid_that("stopped", worker)}
-        psutil.Process(busy).terminate()
-        with pytest.raises(subprocess.TimeoutExpired):
-            worker.wait(0.3)
-        (folder / "gate").touch()
-        assert worker.wait() == 0
-    assert [record.kind for record in run.journal()][-1] == "commit"
-
-
-@pytest.mark.slow
-def test_import_error_is_reported_once_for_all_processes(book, folder):
+def test_import_error_shows_only_the_users_frames(book, folder):
     (folder / "bad.py").write_text("import gc\nprint('threshold', gc.get_threshold()[0])\n1 / 0")
-    with a_worker(book, folder, "bad.py", processes=3) as worker:
+    with a_worker(book, folder, "bad.py") as worker:
         text, _ = worker.communicate(timeout=DEADLINE)
     assert (worker.returncode, text.count("ZeroDivisionError"), text.count("threshold 20000")) == (2, 1, 1)
     assert [Path(line.split('"')[1]).name for line in text.splitlines() if 'File "' in line] == ["bad.py"]
 
 
-@pytest.mark.parametrize("processes", [slow(1), 2])
-def test_import_error_exits_despite_a_running_thread(book, folder, processes):
+@pytest.mark.slow
+def test_import_error_exits_despite_a_running_thread(book, folder):
     (folder / "bad.py").write_text("import threading\nthreading.Thread(target=threading.Event().wait).start()\n1 / 0")
-    with a_worker(book, folder, "bad.py", processes=processes) as worker:
+    with a_worker(book, folder, "bad.py") as worker:
         text, _ = worker.communicate(timeout=DEADLINE)
     assert (worker.returncode, text.count("ZeroDivisionError")) == (2, 1)
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform == "win32", reason="Ctrl-C cannot be sent to one process")
-def test_ctrl_c_during_a_clean_shutdown_is_ignored(book, folder):
-    # A module's objects are finalized after Python has dropped its signal handlers.
-    (folder / "late.py").write_text(
-        SOURCE
-        + textwrap.dedent("""
-        import signal, sys
-
-        class Last:
-            def __del__(self, send=signal.raise_signal, number=signal.SIGINT):
-                send(number)
-
-        sys.last = Last()
-    """)
-    )
-    with a_worker(book, folder, "late.py", "--no-engine", processes=2) as worker:
-        assert len({pid_that("serves", worker) for _ in range(2)}) == 2
-        worker.terminate()
-        assert worker.wait() == 0
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform == "win32", reason="Ctrl-C cannot be sent to one process")
-def test_ctrl_c_while_a_process_starts_prints_no_traceback(book, folder, monkeypatch):
-    (folder / "sitecustomize.py").write_text(
-        textwrap.dedent("""
-        import os, signal, sys
-
-        if "--multiprocessing-fork" in sys.argv:
-            for pid in (os.getppid(), os.getpid()):
-                os.kill(pid, signal.SIGINT)
-    """)
-    )
-    monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
-    with a_worker(book, folder, "agents.py", "--no-engine", processes=2) as worker:
-        text, _ = worker.communicate(timeout=DEADLINE)
-    assert (worker.returncode, "KeyboardInterrupt" in text) == (0, False)
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="control groups are Linux's")
-@pytest.mark.parametrize(
-    ("group", "files", "cores"),
-    [
-        ("0::/", {"cpu.max": "max 100000"}, None),
-        ("0::/pod/app", {"pod/app/cpu.max": "max 100000", "pod/cpu.max": "50000 100000"}, 1),
-        ("3:cpu:/docker/a", {"cpu/cpu.cfs_quota_us": "100000", "cpu/cpu.cfs_period_us": "100000"}, 1),
-    ],
-)
-def test_the_cores_of_a_worker_are_those_within_its_containers_limit(tmp_path, group, files, cores):
-    files = {"proc/self/cgroup": group} | {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
-    for name, text in files.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(f"{text}\n")
-    assert system.usable_cores(tmp_path) == (cores or len(os.sched_getaffinity(0)))
 
 
 def test_only_the_types_that_are_asked_for_are_served(book, folder):
@@ -382,10 +286,9 @@ def test_worker_recreates_its_deleted_consumer(book, folder, start):
     wait_until(lambda: book.worker.healthy)
 
 
-@pytest.mark.parametrize("processes", [slow(1), 2])
-def test_worker_that_cannot_pull_exits_with_the_reason(new_book, folder, processes):
+def test_worker_that_cannot_pull_exits_with_the_reason(new_book, folder):
     book = new_book()
-    with a_worker(book, folder, "agents.py", "--no-engine", "--broken", "1", processes=processes) as worker:
+    with a_worker(book, folder, "agents.py", "--no-engine", "--broken", "1") as worker:
         assert "serves" in worker.stdout.readline()
         connection = book.connection
         stream = connection.names.stream(TASKS)

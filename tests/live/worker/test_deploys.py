@@ -388,7 +388,7 @@ def test_two_deploys_with_real_processes(new_book, settings, tmp_path):
 
     @contextlib.contextmanager
     def worker():
-        with subprocess.Popen([*cli, "worker", "shop.py", "--processes=1"], **options) as process:
+        with subprocess.Popen([*cli, "worker", "shop.py"], **options) as process:
             try:
                 yield process.stdout.readline()
             finally:
