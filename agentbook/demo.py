@@ -141,7 +141,7 @@ class Guarantee:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The results of the demo. `story` holds the progress messages."""
+    """The results of the demo."""
 
     answer: object
     timeline: Timeline
@@ -149,29 +149,22 @@ class Outcome:
     report: CheckReport
     effects: list[Effect]
     guarantees: list[Guarantee]
-    story: list[str]
 
     @property
     def held(self) -> bool:
         return all(guarantee.held for guarantee in self.guarantees)
 
 
-def play(folder: Path, fault: Fault | None, settings: Settings, report_line: Report) -> Outcome:
+def play(folder: Path, fault: Fault | None, settings: Settings, narrate: Report) -> Outcome:
     """Run the demo.
 
     Args:
         folder: The folder for the store and the effects file.
         fault: The point at which to kill the first process, or None to run without a crash.
         settings: The book's settings. `dir` is overridden.
-        report_line: Called with each progress message.
+        narrate: Called with each progress message.
     """
     ledger = folder / "effects.jsonl"
-    story: list[str] = []
-
-    def narrate(line: str) -> None:
-        story.append(line)
-        report_line(line)
-
     os.environ[EFFECTS_VARIABLE] = str(ledger)
     settings = replace(settings, dir=folder / "store")
     narrate("Starting nats-server, with an fsync before each acknowledgement …")
@@ -187,17 +180,17 @@ def play(folder: Path, fault: Fault | None, settings: Settings, report_line: Rep
         report = run.check()
         done = list(effects(ledger))
         guarantees = _check_guarantees(done, report, at_crash)
-        return Outcome(answer, run.timeline, run.graph(), report, done, guarantees, story)
+        return Outcome(answer, run.timeline, run.graph(), report, done, guarantees)
 
 
-def _run_until_killed(book: Book, fault: Fault, settings: Settings, report_line: Report) -> None:
+def _run_until_killed(book: Book, fault: Fault, settings: Settings, narrate: Report) -> None:
     with crashlab.holder("agentbook.demo:agent", settings=settings, fault=fault, start=RUN, input=REQUEST) as child:
         at = f"{fault.failpoint}{f' of {fault.tool}' if fault.tool else ''}"
-        report_line(f"Process {child.pid} is executing run {RUN}; it will be killed (SIGKILL) at failpoint {at} …")
+        narrate(f"Process {child.pid} is executing run {RUN}; it will be killed (SIGKILL) at failpoint {at} …")
         code = _wait_for_exit(child, book, at)
     if code != system.KILLED:
         raise AgentbookError(f"The demo failed: the first process exited with code {code} instead of being killed.")
-    report_line(f"Process {child.pid} is dead.")
+    narrate(f"Process {child.pid} is dead.")
 
 
 def _wait_for_exit(child: HolderProcess, book: Book, at: str) -> int:

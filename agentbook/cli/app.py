@@ -34,7 +34,7 @@ _PANELS = {
     "Audit": [proofs.prove, proofs.verify, proofs.key],
     "Deploy": [worker.worker, serve.serve, serve.token, check_deploy.check_deploy],
     "Manage the server": [
-        server.up, server.down, server.status, server.doctor, backups.backup, backups.restore, backups.move,
+        server.up, server.down, server.status, server.doctor, backups.backup, backups.restore,
     ],
 }  # fmt: skip
 """The commands, under their headings in ``agentbook --help``."""

@@ -1,4 +1,4 @@
-"""The ``backup``, ``restore`` and ``move`` commands. They do not open a book, whose engine would advance runs."""
+"""The ``backup`` and ``restore`` commands. They do not open a book, whose engine would advance runs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import Connection, connect, parse
 from agentbook.jetstream.streams import REPLICAS
 from agentbook.runs import backups
-from agentbook.runs.suspended_copies import suspended
 from agentbook.settings import Settings
 from agentbook.views.words import plural
 
@@ -64,36 +63,6 @@ def restore(
         say(f"Unfinished and suspended: {count}. Calls that they made after the backup may be repeated.")
         say(f"    agentbook pending{there}  lists them")
         say(f"    agentbook resume --all --reason suspended{there}  resumes them; stop the old book first")
-
-
-def move(
-    to: Annotated[str, typer.Argument(metavar="[TO]", envvar="AGENTBOOK_URL", help="The URL of the new server.")],
-    folder: Folder = None,
-    url: Annotated[str | None, typer.Option(help="The URL of the current server, if it is not embedded.")] = None,
-    replicas: Replicas = None,
-    overwrite: Replace = False,
-) -> None:
-    """Move the book to a server or cluster, where its runs continue. Close the book in all processes first."""
-    if url is None and url_for(folder, None) == to.strip():  # AGENTBOOK_URL names the new server already
-        folder = settings_for(None).dir
-
-    async def work() -> None:
-        async with (
-            existing_book(folder, url) as (old, place),
-            _destination(old.settings, to, replicas) as (new, destination),
-        ):
-            contents, resumed = await backups.move(old, new, place, replace=overwrite)
-            say(f"{plural(len(contents.trees), 'run')} moved to {destination}")
-            if resumed:
-                say(f"Resumed at the new server: {plural(len(resumed), 'run')}. The copies in {place} are suspended.")
-            if still_suspended := await suspended(new):
-                hint = (
-                    "See `agentbook pending` for the reason; `agentbook resume --all --reason suspended` resumes them"
-                )
-                say(f"Suspended at the new server too: {plural(len(still_suspended), 'run')}. {hint}.")
-            say("Now start your workers, scripts or notebooks with AGENTBOOK_URL set to the new server.")
-
-    asyncio.run(work())
 
 
 @asynccontextmanager

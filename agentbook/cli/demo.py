@@ -16,7 +16,6 @@ from agentbook.demo import Effect, Outcome, play
 from agentbook.errors import ConfigError, UsageError
 from agentbook.jetstream.embedded import down
 from agentbook.settings import Settings
-from agentbook.views.html_page import page
 from agentbook.views.timeline_text import legend
 
 _DEFAULT_FAULT = "inside_tool:refund"
@@ -35,9 +34,6 @@ def demo(
     keep: Annotated[
         Path | None, typer.Option(help="Keep the store in FOLDER/store, to inspect with `--dir FOLDER/store`.")
     ] = None,
-    html: Annotated[
-        Path | None, typer.Option(help="Also write an HTML report with the timeline, graph and guarantees.")
-    ] = None,
 ) -> None:
     """Kill an agent's process right after a refund, resume the run, and count the calls that ran.
 
@@ -45,8 +41,6 @@ def demo(
     """
     if no_crash and crash is not None:
         raise ConfigError("--crash and --no-crash cannot be combined.")
-    if html is not None and not html.absolute().parent.is_dir():
-        raise ConfigError(f"Cannot write {html}: the folder {html.absolute().parent} does not exist.")
     fault = None if no_crash else parse_fault(crash or _DEFAULT_FAULT)
     if keep is not None and (keep / "store").exists():
         raise ConfigError(f"{keep} contains the store of an earlier demo. Choose another folder.")
@@ -60,24 +54,10 @@ def demo(
                 with suppress(UsageError):  # if the server is still leased, it exits after its grace period
                     down(replace(settings, dir=Path(folder) / "store"), force=True)
     _print_outcome(outcome)
-    if html is not None:
-        html.write_text(_report(outcome), "utf-8")
-        say_lines(f"\nThe report is in {html}")
     if keep is not None:
         say_lines(f"\nInspect the run: agentbook show order-42 --dir {keep / 'store'}")
     if not outcome.held:
         raise typer.Exit(BAD_NEWS)
-
-
-def _report(outcome: Outcome) -> str:
-    return page(
-        "agentbook demo: a process dies in the middle of a turn",
-        outcome.timeline,
-        outcome.graph,
-        paragraphs=outcome.story,
-        claims=[(guarantee.held, f"{guarantee.text}: {guarantee.figures}") for guarantee in outcome.guarantees],
-        ledger=[_line(effect) for effect in outcome.effects],
-    )
 
 
 def _line(effect: Effect) -> str:

@@ -1,4 +1,4 @@
-"""Back up a book to a file, restore it, or move it to another server (runs/README.md, Copies).
+"""Back up a book to a file, or restore it (runs/README.md, Copies).
 
 A backup is a zip file. Journal records are identified by their stream sequence, so the journal and the large values are
 saved as JetStream stream snapshots. Run snapshots, inputs and dead letters are saved as messages. Tasks, timers, events
@@ -11,11 +11,9 @@ gets its own consistent cut (`_cut`), and a restore drops the records written af
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import re
 import secrets
-import tempfile
 from collections import defaultdict
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
@@ -33,19 +31,13 @@ from agentbook.jetstream import stream_backups, streams
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import MORE_SERVERS, NO_PEERS, STREAM_NOT_FOUND, ApiError, Json, PublishError, Stored
 from agentbook.jetstream.streams import BOOK_ID, DEAD, INPUTS, JOURNAL, MEMO, PAYLOADS, RESTORING, RUNS
-from agentbook.notices import notify
-from agentbook.runs import control, storage
+from agentbook.runs import storage
 from agentbook.runs.inputs import StoredInput
 from agentbook.runs.liveness import SILENCE
 from agentbook.runs.suspended_copies import in_a_copy, suspended, warning_of
 
-log = logging.getLogger(__name__)
-
 _CONTENTS = "book.json"
 _HEADERS = ("Agentbook-", "Nats-TTL")
-_MOVED_TO = "agentbook.moved-to"
-"""Stream metadata key for the id of the book to which this one was moved."""
-
 _CONCURRENCY = 32
 
 
@@ -214,7 +206,7 @@ def _is_a_book(contents: Contents) -> bool:
     )
 
 
-async def restore(connection: Connection, file: Path | IO[bytes], contents: Contents, *, replace: bool) -> list[str]:
+async def restore(connection: Connection, file: Path, contents: Contents, *, replace: bool) -> list[str]:
     """Restore a backup as a book with a new id. Return the ids of its unfinished runs, which are suspended.
 
     Args:
@@ -256,7 +248,7 @@ async def restore(connection: Connection, file: Path | IO[bytes], contents: Cont
 
 
 async def _clear_destination(connection: Connection, replace: bool) -> None:
-    await _refuse_if_open(connection, "at the destination")
+    await _refuse_if_open(connection)
     runs = (await _state(connection, RUNS)).get("messages")
     if runs and not replace and not (await streams.notes(connection)).get(RESTORING):
         raise UsageError(
@@ -306,52 +298,13 @@ async def _put(connection: Connection, entry: _Entry, data: bytes) -> None:
     await storage.store(connection, entry.subject, data, what=entry.subject, headers=entry.headers)
 
 
-async def move(old: Connection, new: Connection, place: str, *, replace: bool) -> tuple[Contents, list[str]]:
-    """Move a book that no process has open. Return its contents and the ids of the runs resumed in the new book.
-
-    A run is suspended in the old book before it is resumed in the new one, so it never executes in both, even if the
-    move is interrupted.
-
-    Raises:
-        UsageError, ServerError: see `backup` and `restore`.
-    """
-    await _refuse_if_open(old, f"in {place}")
-    if await _state(new, JOURNAL) and await old.book_id() == await new.book_id():
-        raise UsageError(f"The book is already on {new.url}. To move a local book, pass its folder: --dir .agentbook")
-    moved_to = (await streams.notes(old)).get(_MOVED_TO)
-    if moved_to and moved_to == (await streams.notes(new)).get(BOOK_ID):
-        raise UsageError(
-            f"The book in {place} was already moved to {new.url}. A second move would repeat the work that its runs "
-            "have done there. To resume its suspended runs there, use `agentbook resume --all --reason suspended`."
-        )
-    before = [await _last(old, base) for base in (JOURNAL, RUNS, INPUTS)]
-    with tempfile.TemporaryFile() as file:
-        contents = await _write(old, file, place)
-        unfinished = await restore(new, file, contents, replace=replace)
-    await _refuse_if_open(old, f"in {place}")
-    if before != [await _last(old, base) for base in (JOURNAL, RUNS, INPUTS)]:
-        raise UsageError(f"The book in {place} was used during the move and was not moved. Try again with --replace.")
-    already_suspended = set(await suspended(old))
-    reason = f"this book was moved to {new.url} on {await _now(new)}. Resuming a run here may repeat work done there"
-    for run in unfinished:
-        await storage.change(old, run, lambda snapshot: snapshot.model_copy(update={"suspended": reason}))
-    await streams.note(old, {_MOVED_TO: await streams.read_book_id(new)})
-    resumed: list[str] = []
-    for run in (run for run in unfinished if run not in already_suspended):
-        try:
-            await control.release(new, run)
-        except JournalError as error:
-            notify(log, f"Run {run} stays suspended: {error}")
-        else:
-            resumed.append(run)
-    return contents, resumed
-
-
-async def _refuse_if_open(connection: Connection, which: str) -> None:
+async def _refuse_if_open(connection: Connection) -> None:
     with suppress(TimeoutError):  # every open book subscribes to this subject, and none replies for this run id
         if await connection.request(connection.names.any_book(), b"~.~", SILENCE / 4) is None:
             return
-    raise UsageError(f"The book {which} is open. Stop its workers, scripts and notebooks (`%agentbook down`) first.")
+    raise UsageError(
+        "The book at the destination is open. Stop its workers, scripts and notebooks (`%agentbook down`) first."
+    )
 
 
 async def _state(connection: Connection, base: str) -> dict[str, int]:

@@ -123,13 +123,3 @@ def test_kept_store_can_be_inspected_and_is_not_overwritten(tmp_path):
     code, said = demo(tmp_path, "--keep", str(keep))
     assert code == 2
     assert "Choose another folder" in said
-
-
-@pytest.mark.slow
-def test_report_is_one_page_with_the_guarantees(tmp_path):
-    page = tmp_path / "report.html"
-    code, said = demo(tmp_path, "--html", str(page))
-    assert code == 0, said
-    text = page.read_text()
-    assert text.lstrip().lower().startswith("<!doctype html")
-    assert "the refund was started once" in text

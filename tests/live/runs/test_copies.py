@@ -12,7 +12,7 @@ from zipfile import ZipFile
 
 import pytest
 from deadlines import DEADLINE
-from nats_servers import Cluster, NatsServer
+from nats_servers import Cluster
 from processes import wait_until
 from typer.testing import CliRunner
 
@@ -364,16 +364,6 @@ def test_a_restore_that_stops_in_its_first_upload_leaves_no_empty_book(opened, b
     assert opened("one").get("asks").status == "halted"
 
 
-def test_second_move_does_not_overwrite_work_since_the_first(opened, backed_up, tmp_path, request):
-    (tmp_path / "server").mkdir()
-    server = NatsServer(tmp_path / "server").start()
-    request.addfinalizer(server.kill)
-    command("move", url := f"127.0.0.1:{server.port}", "--dir", "one")
-    for more in ([], ["--replace"]):
-        with pytest.raises(UsageError, match=r"already moved to"):
-            command("move", url, "--dir", "one", *more)
-
-
 def test_server_of_a_folder_with_a_similar_path_is_not_reused(opened, tmp_path):
     opened("one copy")
     assert users_of(Folder(tmp_path / "one copy"))
@@ -398,13 +388,14 @@ def test_book_moved_to_a_cluster_resumes_only_there(opened, tmp_path, monkeypatc
     queued(book, "queued")
     for text in ("one", "two"):
         book.get("queued").steer(text)
-    with pytest.raises(UsageError, match="is open"):
-        command("move")
     old = id_of(book)
     book.close()
     leave_asleep(".agentbook", "sleeps")
 
-    assert "Resumed at the new server: 3 runs" in command("move")
+    command("backup", "shop.zip", "--dir", ".agentbook")
+    command("restore", "shop.zip")
+    command("restore", "shop.zip", "--dir", ".agentbook", "--replace")
+    assert "3 resumed" in command("resume", "--all", "--reason", "suspended")
     left = opened(".agentbook")
     left.register(order, payer)
     with agentbook.open() as moved:
@@ -416,4 +407,4 @@ def test_book_moved_to_a_cluster_resumes_only_there(opened, tmp_path, monkeypatc
         assert all(moved.get(run).wait(DEADLINE) and moved.get(run).check() for run in ("asks", "sleeps", "queued"))
         assert [each.content for each in moved.get("queued").inputs()] == ["one", "two"]
     assert keys() == {"asks": old, "sleeps": old, "queued": old}
-    assert ["was moved to" in each.cause for each in left.pending()] == [True] * 3
+    assert [item.kind for item in left.pending()] == ["suspended"] * 3
