@@ -1,4 +1,4 @@
-"""The ``check-deploy`` command, which predicts what new code would do with the open runs (`worker/dry_run.py`)."""
+"""The ``check-deploy`` command, which predicts what new code would do with the open runs (`worker/deploy_check.py`)."""
 
 from __future__ import annotations
 
@@ -11,20 +11,18 @@ import typer
 from rich.console import Console
 from rich.progress import track
 
-from agentbook import system
 from agentbook.authoring.runnables import prepare
-from agentbook.book.loop_thread import LoopThread
+from agentbook.book.loop_thread import call_on_user_loop
 from agentbook.cli.backups import existing_book
 from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, say
 from agentbook.cli.serve import agents_in
-from agentbook.durable.code_tasks import UserLoop
 from agentbook.errors import ConfigError, JournalError
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.redaction import Redactor
 from agentbook.runs import storage
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.views.words import plural
-from agentbook.worker.dry_run import Prediction, predict
+from agentbook.worker.deploy_check import Prediction, predict
 from agentbook.worker.who_executes_a_run import KnownCode
 
 
@@ -49,12 +47,7 @@ def check_deploy(
         async with existing_book(folder, url) as (connection, _):
             return [prediction async for prediction in _predictions(connection, known, wanted)]
 
-    loop = system.loop_for_a_thread(UserLoop)
-    thread = LoopThread("agentbook-user", loop, loop.suspended_tasks)
-    try:
-        found = sorted(thread.call(check), key=lambda prediction: (prediction.outlook, prediction.run))
-    finally:
-        thread.close()
+    found = sorted(call_on_user_loop(check), key=lambda prediction: (prediction.outlook, prediction.run))
     counts = Counter(prediction.outlook for prediction in found)
     if json:
         as_json(found)

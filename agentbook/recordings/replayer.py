@@ -1,297 +1,269 @@
 """Compare the current code with a recorded run, for `agentbook.testing.assert_replays`.
 
-Each recorded turn is replayed without calling a model or tool, and without writing anything.
+Each turn gets a dry run (`worker/dry_run.py`), as if its worker had died just before the turn's last record. Code that
+still matches makes no new call, and ends the turn in the same way.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+import sys
+from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
-from datetime import timedelta
-from typing import Any, cast
+from dataclasses import replace
+from datetime import datetime
+from typing import Literal, NamedTuple
 
 from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.authoring import Agent, BaseAgent, Runnable, SubAgent
 from agentbook.book import LoadedRun
-from agentbook.clock import SystemClock
-from agentbook.durable.claiming import JournalRequest, Limits
-from agentbook.durable.execution_context import ExecutionContext
-from agentbook.durable.gate import refuse_new_call
-from agentbook.durable.turn_journal import TurnJournal
-from agentbook.errors import ConfigError, JournalError, NotRecorded, ReplayMismatch, Signal
+from agentbook.clock import SettableClock
+from agentbook.errors import ConfigError, NotRecorded, ReplayMismatch
 from agentbook.history.run_history import History
-from agentbook.jetstream.connection import Connection
+from agentbook.jetstream.refusals import Stored
 from agentbook.jetstream.streams import Names
-from agentbook.journal.fenced_writer import Before, Place, Writer
 from agentbook.journal.fold import Fold
-from agentbook.journal.reader import FoldCache
-from agentbook.journal.records import (
-    Claim,
-    Commit,
-    ModelResponse,
-    Pause,
-    Purged,
-    Record,
-    Resolution,
-    StepDraft,
-    StepRuling,
-    StepSkipped,
-    Wait,
-)
+from agentbook.journal.payloads import filled
+from agentbook.journal.reader import read_journal
+from agentbook.journal.records import Claim, Commit, Pause, Question, Record, Timer
 from agentbook.journal.redaction import Redactor
-from agentbook.journal.repeated_calls import EarlierCall
-from agentbook.models import Model
+from agentbook.models.model import ask, requesting_for
 from agentbook.recordings.recorded_model import RecordedModel
-from agentbook.runs.budgets import Budget
-from agentbook.runs.inputs import Placement, StoredInput
-from agentbook.runs.snapshots import StopRequest
+from agentbook.runs.snapshots import RunSnapshot, StepSnapshot, StopRequest
 from agentbook.settings import Settings
 from agentbook.views.untrusted_text import clipped
-from agentbook.worker.registry import Registration, registration_of
-from agentbook.worker.turn import Turn, TurnTask
-from agentbook.worker.usage_tally import Tally
+from agentbook.worker.dry_run import DryRun
+from agentbook.worker.scratch_book import FIRST_WRITE, ScratchBook
+
+_Woken = Literal["timer", "input"] | None
 
 _SHOWN = 300
+_BOOKKEEPING = ("claim", "observed", "step.skipped")
+"""The kinds of records that a replay of unchanged code may add."""
+
+_NOTHING_MORE = "nothing more before the end of the turn"
 
 
-class _NoServer:
-    """Replaces the connection during a replay, with only the attributes that need no server."""
+class _Drift(NamedTuple):
+    """A difference from the recording. `call` is the position of the call that differs, if that is known."""
 
-    settings = Settings()
-    names = Names()
-    clock = SystemClock()
-    effect_salt = b"replay"  # a call with an effect key reaches its intent, which the writer rejects
+    text: str
+    call: str = ""
 
 
-_NO_SERVER = cast("Connection", _NoServer())
+class _RecordedTurn(NamedTuple):
+    """A turn: the journal's state before the turn's last record, that record if there is one, and the time."""
+
+    fold: Fold
+    end: Commit | Pause | None
+    at: str
+    woken: _Woken
+
+    @property
+    def commit(self) -> Commit | None:
+        """The turn's commit, or None if the run has failed, halted or is still in this turn."""
+        return self.end if isinstance(self.end, Commit) and self.end.advancing else None
 
 
-class Replayer(Turn):
-    """Replays one recorded turn. `agents` collects the agents passed to `run.agent`, by step name."""
+async def differences(run: LoadedRun, code: Runnable, *, strict: bool) -> list[str]:
+    """Replay a run and its sub-agents on a `UserLoop`, and describe the first difference in each turn.
 
-    def __init__(self, run: LoadedRun, place: Place, journal: ReadOnlyJournal) -> None:
-        request = JournalRequest(place, dispatch=1, delivery=1, worker="replayer", code="")
-        stop, stopped = None, journal.writer.fold.facts.stopped
-        if stopped is not None and stopped.iteration == place.iteration:
-            stop, journal.interceptors = StopRequest(dispatch=1, inputs=[]), lambda: (refuse_new_call,)
-        super().__init__(
-            _NO_SERVER,
-            TurnTask(request, Limits(), run.snapshot, codec.decode(run.snapshot.input), stop=stop),
-            cache=FoldCache(),
-            redactor=journal.writer.redactor,
-        )
-        self._journal, self._state = journal, journal.writer.fold.state
-        self.agents: dict[str, object] = {}
-        self._durable = ExecutionContext(on_agent=self.agents.__setitem__)
-        self._placement = RecordedPlacement(_NO_SERVER, journal.writer)
-
-    def stream(self, text: str) -> None:
-        """Discard streamed text, because a replay has no viewers."""
-
-    async def earlier_calls(self) -> list[EarlierCall]:
-        return []  # no call starts in a replay
-
-    async def has_inputs(self) -> bool:
-        """Return True if the recorded run has a later turn, which a replay treats as queued input."""
-        return self.iteration < self.task.snapshot.step.iteration
-
-    async def tally(self, budget: Budget | None) -> Tally:
-        journal = await self.journal()
-        journal.tally = Tally(self.run, None, journal.writer.fold, journal.writer.fold.below, None)
-        return journal.tally
-
-    async def _wait(self, delay: float | timedelta | None, until: object, until_input: object) -> Wait | None:
-        return None  # the length of a wait depends on the current time
-
-    async def _end(self, record: Commit | Pause) -> None:
-        self.ended = True
-
-
-async def differences(run: LoadedRun, what: Runnable, *, strict: bool) -> list[str]:
-    """Replay a run and its sub-agents, and describe the first difference in each turn. Duplicates are merged.
-
-    With `strict`, model requests and checkpoints must also match.
+    With `strict`, model requests and checkpoints must also match. Equal differences are merged.
     """
-    model = None
-    with suppress(ConfigError):  # without a recorded reply, there is no request to compare
-        model = RecordedModel(run) if strict else None
     places: dict[str, list[str]] = {}
-    async for drift in _drifts(run, what, model, strict):
-        places.setdefault(drift.what, []).append(drift.where)
-    return [
-        f"{first}{f' (and in {len(more)} more turns)' if more else ''}{what}" for what, (first, *more) in places.items()
-    ]
+    async for place, text in _Comparison(run, strict=strict).drifts(run, code):
+        places.setdefault(text, []).append(place)
+    lines: list[str] = []
+    for text, (first, *more) in places.items():
+        others = f" (and in {len(more)} more turns)" if more else ""
+        lines.append(f"{first}{others}:{text}")
+    return lines
 
 
-async def _drifts(run: LoadedRun, what: Runnable, model: Model | None, strict: bool) -> AsyncIterator[Drift]:
-    compared = _with_model(what, model) if isinstance(what, Agent) and model is not None else what
-    registration = registration_of(compared)
-    if what.name != run.snapshot.type:
-        raise ConfigError(f"Cannot replay run {run.id} with {what.name}: it is a run of {run.snapshot.type!r}.")
-    agents: dict[str, object] = {}
-    for place, fold, end in _turns(run.filled()):
-        writer = ReadOnlyWriter(place, fold, end, strict=strict)
-        turn = Replayer(run, place, ReadOnlyJournal(writer, compare=compared is not what))
-        if (drift := await _drift_of(turn, registration, (end is None and run.info.cause) or "")) is not None:
-            yield drift
-        agents |= turn.agents
-    for child, call in {call.child: call for call in History(run.journal()).calls}.items():
-        tool = what.toolbox.get(call.name) if isinstance(what, Agent) and call.step is None else None
-        agent = tool.agent if isinstance(tool, SubAgent) else agents.get(call.step or "")
-        if child and child in run.below and isinstance(agent, BaseAgent):
-            async for drift in _drifts(run.below[child], agent, model, strict):
-                yield drift
+class _Comparison:
+    """The dry runs of one recorded run and its sub-agents."""
 
+    def __init__(self, root: LoadedRun, *, strict: bool) -> None:
+        self._strict = strict
+        self._settings = replace(Settings.from_environment(), max_calls=sys.maxsize)
+        self._names = Names(self._settings.namespace)
+        # Secrets are redacted in the recording, so the current values are redacted before they are compared.
+        self._redactor = Redactor(self._settings.secrets)
+        self._model: RecordedModel | None = None
+        if strict:
+            with suppress(ConfigError):  # without a recorded reply, there is no request to compare
+                self._model = RecordedModel(root)
+        self._messages: dict[str, list[Stored]] = {}
+        for run in (root, *root.below.values()):
+            subject = self._names.journal(run.id, run.snapshot.step_name)
+            self._messages[subject] = [Stored(record.seq, subject, record.encode()) for record in run.filled()]
+            self._messages |= self._as_message(run.snapshot)
 
-async def _drift_of(turn: Replayer, registration: Registration, failure: str) -> Drift | None:
-    """Replay one turn. `failure` is the recorded cause if the run failed or halted in it."""
-    journal = await turn.journal()
-    place = journal.writer.place
-    try:
-        await registration.handler(turn)
-    except Unrecorded:
-        return None
-    except Drift as drift:
-        return drift
-    except ReplayMismatch as error:
-        return Drift.between(place, error.position, error.recorded, error.attempted)
-    except JournalError:
-        raise
-    except Exception as error:  # noqa: BLE001 - the user's code may raise anything
-        if type(error).__name__ in failure:
+    async def drifts(self, run: LoadedRun, code: Runnable) -> AsyncIterator[tuple[str, str]]:
+        """Yield the place and the text of each difference in a run, and then in its sub-agents."""
+        if code.name != run.snapshot.type:
+            raise ConfigError(f"Cannot replay run {run.id} with {code.name}: it is a run of {run.snapshot.type!r}.")
+        agents: dict[str, object] = {}
+        for turn in _turns(run.filled()):
+            dry_run, drift = await self._replay(run, turn, code)
+            agents |= dry_run.log.agents[run.id]
+            if drift is not None:
+                place = f"call {drift.call}" if drift.call else f"turn {turn.fold.iteration + 1}"
+                yield f"run {run.id}, {place}", drift.text
+        for child, agent in _sub_agents(run, code, agents):
+            async for found in self.drifts(child, agent):
+                yield found
+
+    async def _replay(self, run: LoadedRun, turn: _RecordedTurn, code: Runnable) -> tuple[DryRun, _Drift | None]:
+        snapshot = _snapshot_during(run.snapshot, turn)
+        book = self._book_during(snapshot, turn)
+        dry_run = DryRun(book, self._redactor, snapshot, code)
+        dry_run.cache.keep(run.id, snapshot.step_name, copy.deepcopy(turn.fold))
+        # A finished turn may still end as recorded: the held call can be the loser of a race.
+        async with dry_run.replayed(lambda: turn.commit is None):
+            written = await _first_new_record(book, snapshot)
+            drift = await self._changed_request(dry_run) or self._changed_course(run, turn, dry_run, written)
+        return dry_run, drift
+
+    def _book_during(self, snapshot: RunSnapshot, turn: _RecordedTurn) -> ScratchBook:
+        messages = self._messages | self._as_message(snapshot)
+        subject = self._names.journal(snapshot.run, snapshot.step_name)
+        messages[subject] = [stored for stored in messages[subject] if stored.seq <= turn.fold.upto]
+        clock = SettableClock(datetime.fromisoformat(turn.at))  # the recorded deadlines may have passed since
+        return ScratchBook(self._settings, clock, messages)
+
+    def _as_message(self, snapshot: RunSnapshot) -> dict[str, list[Stored]]:
+        subject = self._names.run(snapshot.run)
+        return {subject: [Stored(FIRST_WRITE - 1, subject, snapshot.encode())]}
+
+    async def _changed_request(self, dry_run: DryRun) -> _Drift | None:
+        request = dry_run.log.requests.get(dry_run.run.run)
+        if self._model is None or request is None:
             return None
-        return Drift.between(place, journal.position, "the turn continued", f"{type(error).__name__}: {error}")
+        try:
+            with requesting_for(dry_run.run.run, self._redactor):
+                await ask(self._model, request, lambda _: None)
+        except NotRecorded as error:
+            return _Drift(f" the model's request has changed (- recorded, + now):\n{error.changed or error}")
+        return None
+
+    def _changed_course(
+        self, run: LoadedRun, turn: _RecordedTurn, dry_run: DryRun, written: Record | None
+    ) -> _Drift | None:
+        """Compare what the replay has done after the recorded calls with what the run did."""
+        failure = _failure(written)
+        if failure:
+            kind = failure.partition(":")[0]
+            is_recorded = turn.commit is None and kind in f"{_failure(turn.end)} {run.info.cause}"
+            return None if is_recorded else _describe_failure(dry_run.error, written)
+        if written is None and not dry_run.held:
+            return _Drift(" the replay did not finish in time. If the code is slow, raise AGENTBOOK_CATCH_UP_TIMEOUT.")
+        if turn.commit is None:
+            return None  # the recording ends here
+        if isinstance(written, Commit):
+            return self._changed_commit(turn.fold, turn.commit, written)
+        if written is None or dry_run.held:
+            return _between(_NOTHING_MORE, f"the new call {dry_run.held[0].name!r}")
+        return _between(_NOTHING_MORE, _describe(written))
+
+    def _changed_commit(self, fold: Fold, recorded: Commit, written: Commit) -> _Drift | None:
+        if recorded.action != written.action or not codec.equal(recorded.output, written.output):
+            return _between(_describe(recorded), _describe(written))
+        if self._strict and codec.canonical(fold.state_after(recorded)) != codec.canonical(fold.state_after(written)):
+            return _between(f"the state {_shown(recorded.state)}", _shown(written.state))
+        return None
+
+
+def _turns(records: list[Record]) -> Iterator[_RecordedTurn]:
+    """Yield the committed turns, and then an unfinished one. A turn's fold is valid until the next is yielded."""
+    fold = Fold()
+    woken = None
+    for record in records:
+        if isinstance(record, Claim) and fold.closed_by is not None:
+            woken = _woken(fold.closed_by, record, woken)
+        if isinstance(record, Commit) and record.action in ("continue", "complete"):
+            yield _RecordedTurn(fold, record, record.at, woken)
+        fold.add(record)
+    newest = max(fold.attempts, default=0)
+    if fold.purged or not newest or not (fold.attempts[newest].calls or fold.facts.steps):
+        return
+    before_end = Fold()
+    for record in records:
+        if fold.closed_by is None or record.seq < fold.closed_by.seq:
+            before_end.add(record)
+    yield _RecordedTurn(before_end, fold.closed_by, records[-1].at, woken)
+
+
+def _woken(end: Commit | Pause, claim: Claim, before: _Woken) -> _Woken:
+    """Return `ctx.woken` for a claim. No record states what ended a wait, but a timer never fires early."""
+    if end.wait is None:
+        return before if claim.iteration == end.iteration else None
+    is_due = end.wait.until is not None and end.wait.until <= claim.at
+    is_only_timer = not (end.wait.modes or end.wait.questions)
+    return "timer" if is_due or is_only_timer else "input"
+
+
+def _snapshot_during(run: RunSnapshot, turn: _RecordedTurn) -> RunSnapshot:
+    """Return the run's snapshot as it was during a turn, without time limits."""
+    claim = turn.fold.holder
+    assert claim is not None, "a journal starts with a claim"
+    stopped = turn.fold.facts.stopped
+    was_stopped = stopped is not None and stopped.iteration == claim.iteration
+    step = StepSnapshot(
+        iteration=claim.iteration,
+        attempt=claim.attempt,
+        dispatch=claim.dispatch,
+        head=turn.fold.head,
+        woken=turn.woken,
+        retry=run.step.retry,
+        loop=run.step.loop,
+        stop=StopRequest(dispatch=claim.dispatch, inputs=[]) if was_stopped else None,
+    )
+    # An export holds neither the queued message that made a run continue after its answer, nor a fork's original.
+    continued = turn.commit is not None and turn.commit.reason == "answered"
+    fork = run.fork and run.fork.model_copy(update={"calls": None})
+    running = {"status": "running", "final": None, "suspended": None, "step": step}
+    return run.model_copy(update={**running, "conversation": run.conversation or continued, "fork": fork})
+
+
+def _sub_agents(run: LoadedRun, code: Runnable, by_step: dict[str, object]) -> Iterator[tuple[LoadedRun, BaseAgent]]:
+    """Yield each recorded sub-agent that the code still calls, with its current definition."""
+    calls = {call.child: call for call in History(run.journal()).calls if call.child}
+    for child, call in calls.items():
+        tool = code.toolbox.get(call.name) if isinstance(code, Agent) and call.step is None else None
+        agent = tool.agent if isinstance(tool, SubAgent) else by_step.get(call.step or "")
+        if child in run.below and isinstance(agent, BaseAgent):
+            yield run.below[child], agent
+
+
+async def _first_new_record(book: ScratchBook, run: RunSnapshot) -> Record | None:
+    for record in await read_journal(book.connection, run.run, run.step_name, start=FIRST_WRITE):
+        if record.kind not in _BOOKKEEPING:
+            return await filled(book.connection, record)
     return None
 
 
-def _turns(records: list[Record]) -> Iterator[tuple[Place, Fold, Commit | None]]:
-    fold = Fold()
-    for record in records:
-        if isinstance(record, Commit) and record.action in ("continue", "complete"):
-            yield Place(record.run, record.step, record.iteration, record.attempt), fold, record
-        fold.add(record)
-    newest = max(fold.attempts, default=0)
-    if newest and (fold.attempts[newest].calls or fold.facts.steps) and not fold.purged:
-        yield Place(records[-1].run, records[-1].step, fold.iteration, newest), fold, None
+def _failure(record: Record | None) -> str:
+    """Return the error with which a record ends a turn, or "". A limit or an unknown outcome is no error."""
+    match record:
+        case Pause(reason="parked", over=None, cause=str(cause)):
+            return cause.partition("\n")[0]
+        case Commit(action="fail", error=error) if error is not None:
+            return f"{error.type}: {error.message}"
+        case _:
+            return ""
 
 
-def _with_model(agent: Agent, model: Model) -> Agent:
-    other = copy.copy(agent)
-    object.__setattr__(other, "model", model)
-    return other
+def _describe_failure(error: Exception | None, written: Record | None) -> _Drift:
+    if isinstance(error, ReplayMismatch):
+        return _between(error.recorded, error.attempted)._replace(call=error.position)
+    return _between("the turn continued", _failure(written))
 
 
-class Drift(Signal):
-    """The code diverged from the recording. This is a signal so that no handler can swallow it."""
-
-    def __init__(self, place: Place, position: int | str, what: str) -> None:
-        turn = place.iteration + 1
-        if isinstance(position, str):
-            where = f"call {position}"
-        else:
-            # Steps do not advance the index, so 0 need not stand for a call.
-            where = f"call {turn}.{position}" if position else f"turn {turn}"
-        self.where, self.what = f"run {place.run}, {where}", what
-        super().__init__(f"{self.where}{what}")
-
-    @classmethod
-    def between(cls, place: Place, position: int | str, recorded: str, attempted: str) -> Drift:
-        return cls(place, position, f":\n  recorded:  {recorded}\n  attempted: {attempted}")
-
-
-class Unrecorded(Signal):
-    """The recording ends here, because the run was unfinished or had failed."""
-
-
-class ReadOnlyWriter(Writer):
-    """A writer that stores nothing. It compares the turn's commit with the recorded `end` and rejects other records."""
-
-    def __init__(self, place: Place, fold: Fold, end: Commit | None, *, strict: bool) -> None:
-        # Secrets are redacted in the recording, so redact the current values before comparing.
-        redactor = Redactor(Settings.from_environment().secrets)
-        super().__init__(_NO_SERVER, place, fold.fence, fold, deadline=0.0, redactor=redactor)
-        self.position: Callable[[], int] = lambda: 0
-        self._end = end
-        self._strict = strict
-
-    async def append(self, record: Record | StepDraft, *, what: str = "a record", before: Before = None) -> Record:
-        del what, before
-        if isinstance(record, StepDraft):
-            record = record.read_back(record.data)
-        if self._end is None or not isinstance(record, Commit):
-            raise self._unrecorded(_describe(record))
-        hidden = {"output": self.redactor.value(record.output), "state": self.redactor.value(record.state)}
-        recorded, ours = self._end, record.model_copy(update=hidden)
-        if recorded.action != ours.action or not codec.equal(recorded.output, ours.output):
-            raise self._drift(_describe(recorded), _describe(ours))
-        if self._strict and self._state(recorded) != self._state(ours):
-            raise self._drift(f"the state {_shown(recorded.state)}", _shown(ours.state))
-        return recorded
-
-    def append_soon(self, record: Record) -> None:
-        """Drop the record: it concerns only later replays."""
-
-    async def append_claim(
-        self,
-        claim: Claim | Resolution | StepRuling | StepSkipped | Purged,
-        *,
-        what: str = "the claim",
-        ttl: str | None = None,
-    ) -> Record:
-        raise self._drift("nothing more", what)
-
-    async def confirm_held(self) -> None:
-        """Raise instead of confirming the claim: a replay must not start a call that is not recorded."""
-        raise self._unrecorded("a call that is not recorded")
-
-    confirm_tail = confirm_held
-
-    async def decide_pending(self) -> None:
-        """Do nothing: this writer stores no records, so no append can have an unknown result."""
-
-    def _unrecorded(self, attempted: str) -> Signal:
-        if self._end is None:
-            return self.end(Unrecorded("the recording ends here"))
-        return self._drift("nothing more before the end of the turn", attempted)
-
-    def _state(self, commit: Commit) -> bytes:
-        return codec.canonical(self.fold.state_after(commit))
-
-    def _drift(self, recorded: str, attempted: str) -> Signal:
-        return self.end(Drift.between(self.place, self.position(), recorded, attempted))
-
-
-class ReadOnlyJournal(TurnJournal):
-    """The journal of a replayed turn. With `compare`, model requests are checked against a `RecordedModel`."""
-
-    def __init__(self, writer: ReadOnlyWriter, *, compare: bool) -> None:
-        super().__init__(writer, max_calls=2**31)
-        writer.position = lambda: self.current_position
-        self._compare = compare
-
-    async def _wait_for(self, blocked: object) -> None:
-        await self.writer.confirm_held()  # always raises: a replayed turn cannot wait
-
-    async def model(self, request: Callable[[], Awaitable[object]], **options: Any) -> object:
-        place = self.writer.place
-        recorded = self.writer.fold.attempt(place.attempt).calls.get(self.position)
-        if self._compare and isinstance(recorded, ModelResponse):
-            try:
-                await request()
-            except NotRecorded as error:
-                changed = f": the model's request has changed (- recorded, + now):\n{error.changed or error}"
-                raise self.writer.end(Drift(place, self.position, changed)) from None
-        return await super().model(request, **options)
-
-
-class RecordedPlacement(Placement):
-    """Gives a replayed turn only the inputs that its journal has recorded, never newly queued ones."""
-
-    async def _finish_recorded(self) -> list[StoredInput]:
-        return []
+def _between(recorded: str, attempted: str) -> _Drift:
+    return _Drift(f"\n  recorded:  {recorded}\n  attempted: {attempted}")
 
 
 def _describe(record: Record) -> str:
@@ -300,12 +272,13 @@ def _describe(record: Record) -> str:
             return f"the end of the run, with {_shown(record.output)}"
         case Commit():
             return "another turn" if record.action == "continue" else f"an end by {record.action}"
+        case Question():
+            return f"the question {clipped(record.prompt, _SHOWN)!r}"
+        case Timer():
+            return f"the timer {record.name!r}"
         case _:
-            (event,) = History().add(record)
-            if (event.of, event.kind) == ("tool", "started"):
-                return f"tool {event.name}({_shown(event.value)})"
-            return f"{event.of} {event.name}" if event.call else f"a record of kind {record.kind}"
+            return f"a record of kind {record.kind}"
 
 
-def _shown(value: object) -> str:
-    return clipped(codec.canonical(cast("JsonValue", value)).decode("utf-8", "backslashreplace"), _SHOWN)
+def _shown(value: JsonValue) -> str:
+    return clipped(codec.canonical(value).decode("utf-8", "backslashreplace"), _SHOWN)

@@ -21,12 +21,12 @@ from sphinx.util.docutils import SphinxDirective
 
 import agentbook
 from agentbook import crashlab, gateway, hooks
-from agentbook import testing as testing_module
 from agentbook.adapters import base as adapter_api
 from agentbook.book import Input, LoadedRun, RunInfo, RunResult
 from agentbook.book.base import BookBase
 from agentbook.book.run_blocks import CellRun
 from agentbook.cli.app import app as command_line
+from agentbook.crashlab import pytest_plugin
 from agentbook.durable.saga import Saga
 from agentbook.durable.tool_call_types import ToolOutcome
 from agentbook.history.model_requests import Request
@@ -143,7 +143,7 @@ def testing() -> Iterator[str]:
     yield heading("agentbook.testing")
     yield ".. autofunction:: agentbook.testing.assert_replays"
     yield heading("pytest fixtures")
-    fixtures = {name: value for name, value in vars(testing_module).items() if "Fixture" in type(value).__name__}
+    fixtures = {name: value for name, value in vars(pytest_plugin).items() if "Fixture" in type(value).__name__}
     yield table(("Fixture", "Description"), ((f"``{name}``", plain(value.__doc__)) for name, value in fixtures.items()))
     yield heading("agentbook.crashlab")
     for name in crashlab.__all__:

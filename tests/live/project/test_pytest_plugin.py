@@ -4,8 +4,8 @@ import pytest
 
 import agentbook
 from agentbook import Agent, ScriptedModel, testing
+from agentbook.crashlab.pytest_plugin import agentbook_server  # noqa: F401 - overrides the fixture of that name in this module
 from agentbook.jetstream.streams import JOURNAL
-from agentbook.testing import agentbook_server  # noqa: F401 - overrides the fixture of that name in this module
 
 
 def test_book_is_open_on_the_sessions_server(book, request):

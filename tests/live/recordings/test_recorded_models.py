@@ -244,9 +244,9 @@ def test_a_golden_run_of_a_workflow_says_which_step_is_new(book, tmp_path):
     assert run.wait() == "ada"
     golden = run.export(tmp_path / "order.jsonl")
     assert_replays(golden, charged("invoice", "charge"))
-    with pytest.raises(AssertionError, match=r"recorded:  nothing more before the end.*\n  attempted: a call"):
+    with pytest.raises(AssertionError, match=r"recorded:  nothing more before the end.*\n  attempted: the new call"):
         assert_replays(golden, charged("invoice", "refund"))
-    with pytest.raises(AssertionError, match="attempted: step refund"):
+    with pytest.raises(AssertionError, match="attempted: the new call 'refund'"):
         assert_replays(golden, charged("invoice", "refund", replay="unsafe"))
 
 
@@ -262,7 +262,7 @@ def test_a_golden_run_says_that_a_step_with_an_effect_key_is_new(book):
     run = book.start(paying([1]))
     run.wait()
     assert_replays(run, paying([1]))
-    with pytest.raises(AssertionError, match="attempted: step pay 2"):
+    with pytest.raises(AssertionError, match="attempted: the new call 'pay 2'"):
         assert_replays(run, paying([1, 2]))
 
 

@@ -36,7 +36,7 @@ from agentbook import (
 from agentbook.book.code_loading import load_source
 from agentbook.jetstream.streams import HISTORY, INPUTS, JOURNAL, MEMO, RUNS
 from agentbook.runs.diagnosis import examine_runs
-from agentbook.worker.dry_run import predict
+from agentbook.worker.deploy_check import predict
 from agentbook.worker.who_executes_a_run import KnownCode
 
 effects: list[object] = []

@@ -1,0 +1,122 @@
+"""The fixtures and the option ``--agentbook`` that pytest loads for the plugin `agentbook.testing`."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+from collections.abc import Generator
+from contextlib import ExitStack
+
+import pytest
+
+from agentbook.book import Book, RunInfo
+from agentbook.book import open as open_book
+from agentbook.book.audit import audit
+from agentbook.jetstream import embedded
+from agentbook.models.model import FORCED
+from agentbook.settings import Settings
+
+ALL_RUNS = 100_000
+_LAST_RUNS_SECONDS = 30.0
+
+
+@pytest.fixture(scope="session")
+def agentbook_server(tmp_path_factory: pytest.TempPathFactory) -> Generator[embedded.Lease]:
+    """A lease on a temporary embedded server for this test session, without fsync."""
+    folder = tmp_path_factory.mktemp("agentbook") / "store"
+    lease = embedded.acquire(Settings(dir=folder, durability="process", server_grace=2.0))
+    yield lease
+    lease.release()
+
+
+@pytest.fixture
+def agentbook_settings(agentbook_server: embedded.Lease) -> Settings:
+    """Settings for a book on the session's server, with a unique namespace."""
+    return Settings(
+        dir=agentbook_server.dir,
+        durability="process",
+        server_grace=2.0,
+        namespace=f"test{os.urandom(4).hex()}",
+    )
+
+
+@pytest.fixture
+def book(agentbook_settings: Settings) -> Generator[Book]:
+    """An open book. After the test, `audit` checks the journal of every run."""
+    with open_book(settings=agentbook_settings) as opened:
+        yield opened
+    audit(agentbook_settings)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    description = "give each notebook an empty store, answer model requests from recordings, and audit its runs"
+    parser.addoption("--agentbook", action="store_true", help=description)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--agentbook"):
+        config.pluginmanager.register(_Notebooks())
+
+
+class _Notebooks:
+    """Setup and audit for notebooks that another plugin runs. These are hooks, because nbval cells take no fixtures."""
+
+    def __init__(self) -> None:
+        self._settings: Settings | None = None
+        self._last: pytest.Item | None = None
+        self._cleanup = ExitStack()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, bool, bool]:
+        if item.path.suffix != ".ipynb":
+            return (yield)
+        self._settings = self._settings or self._empty_store()
+        if nextitem is None or nextitem.path != item.path:
+            self._last = item
+        try:
+            return (yield)
+        finally:
+            if item is self._last:
+                self._settings = None
+                self._cleanup.close()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_call(self, item: pytest.Item) -> Generator[None]:
+        yield
+        if item is self._last and self._settings is not None and self._settings.dir.exists():
+            _assert_no_run_is_broken(self._settings)
+            audit(self._settings)
+
+    def pytest_unconfigure(self) -> None:
+        self._cleanup.close()
+
+    def _empty_store(self) -> Settings:
+        folder = self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="agentbook-"))
+        environment = self._cleanup.enter_context(pytest.MonkeyPatch.context())
+        environment.delenv("AGENTBOOK_URL", raising=False)
+        environment.delenv("AGENTBOOK_URL_FILE", raising=False)
+        environment.setenv("AGENTBOOK_DIR", f"{folder}/store")
+        environment.setenv("AGENTBOOK_SERVER_GRACE", "2")
+        environment.setenv(FORCED, "recorded")
+        settings = Settings.from_environment()
+        self._cleanup.callback(embedded.down, settings, force=True)
+        return settings
+
+
+def _assert_no_run_is_broken(settings: Settings) -> None:
+    """Fail if a run is still running, halted or failed. A cell that does not wait for its run would hide that."""
+    end = time.monotonic() + _LAST_RUNS_SECONDS
+    with open_book(settings=settings) as reader:
+
+        def runs(status: str) -> list[RunInfo]:
+            # A `book.run(…)` run may stay open, and its errors were already raised in its cell.
+            return [info for info in reader.runs(status, limit=ALL_RUNS) if info.type != "cell"]
+
+        while runs("running") and time.monotonic() < end:
+            time.sleep(0.1)
+        broken = [*runs("running"), *runs("halted"), *runs("failed")]
+    if broken:
+        problems = [f"run {info.id} is {info.status}: {info.cause or 'add --wait to its cell'}" for info in broken]
+        hint = "If this is intended, remove the run afterwards with run.cancel() and book.purge(run.id)."
+        raise AssertionError("\n".join([*problems, hint]))
