@@ -11,7 +11,6 @@ from deadlines import DEADLINE, NEVER
 
 from agentbook.durable import questions_and_sleeps
 from agentbook.durable.code_execution import calling_code
-from agentbook.durable.code_tasks import blocks
 from agentbook.durable.replay_order import yield_to_loop
 
 LIMIT = NEVER / 2

@@ -16,7 +16,7 @@ from pydantic import JsonValue
 from agentbook import codec, views
 from agentbook.book.base import BookBase
 from agentbook.codec import schemas
-from agentbook.durable.gate import why_abandoned
+from agentbook.durable.mismatches import why_abandoned
 from agentbook.experiments.forks import FOR_REAL, load_original
 from agentbook.halt_messages import how_to_resume
 from agentbook.history.stored_calls import with_positions

@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Sequence
-from contextvars import ContextVar
 from typing import ClassVar, Self
 
 from pydantic import JsonValue
 from pydantic_core import to_json
 
 from agentbook import codec
+from agentbook.durable.scopes import Scope
 from agentbook.errors import ValueNotJournalable
 from agentbook.journal.redaction import Redactor
 
@@ -26,10 +26,8 @@ MAX_VALUES = 20
 _OVERWRITTEN = re.compile(r"^[^\n]*\r(?=[^\r\n])", re.MULTILINE)
 _COLOURS = re.compile(r"\x1b\[[0-9;]*m")
 
-_current: ContextVar[CallOutput | None] = ContextVar("call_output", default=None)
 
-
-class CallOutput:
+class CallOutput(Scope):
     """Collects the output of one execution of a call, inside a ``with`` block.
 
     Attributes:
@@ -38,7 +36,7 @@ class CallOutput:
         on_end: functions to call before this call ends, while they can still add output.
     """
 
-    __slots__ = ("_bytes", "_omitted", "_open", "_redactor", "_text", "_token", "_values", "in_cell", "on_end")
+    __slots__ = ("_bytes", "_omitted", "_open", "_redactor", "_text", "_values", "in_cell", "on_end")
 
     on_start: ClassVar[list[Callable[[CallOutput], None]]] = []
 
@@ -52,24 +50,24 @@ class CallOutput:
         self._open = True
 
     def __enter__(self) -> Self:
-        self._token = _current.set(self)
+        self.enter()
         for start in self.on_start:
             start(self)
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         for end in self.on_end:
             try:
                 end()
             except Exception:  # a display must never replace the call's outcome
                 log.exception("Could not collect the output of a call")
         self._open = False
-        _current.reset(self._token)
+        self.leave()
 
     @staticmethod
     def current() -> CallOutput | None:
         """Return the output of the innermost running call. A task that has outlived its call gets None."""
-        output = _current.get()
+        output = CallOutput.innermost()
         return output if output is not None and output._open else None
 
     @property
@@ -92,7 +90,8 @@ class CallOutput:
             stored = codec.encode(value)
         except ValueNotJournalable:
             stored = codec.encode(fallback(value))
-        if self._bytes + (size := len(to_json(stored))) > MAX_BYTES:
+        size = len(to_json(stored))
+        if self._bytes + size > MAX_BYTES:
             self._omitted += 1
         else:
             self._bytes += size
@@ -115,7 +114,9 @@ class CallOutput:
         if self._omitted:
             limits = f"a call keeps up to {MAX_VALUES} values and {MAX_BYTES // 1_000_000} MB"
             values.append(f"({self._omitted:,} more not stored: {limits})")
-        return {**fields, "shown": values} if values else fields
+        if values:
+            fields["shown"] = values
+        return fields
 
     def _truncate(self) -> None:
         if len(self._text) > MAX_CHARACTERS:

@@ -37,6 +37,8 @@ class Effect(NamedTuple):
     arguments: Mapping[str, object]
     in_saga: bool = False
     agent_step: int | None = None
+    any_arguments: bool = False
+    """True if a duplicate gets the owner's result even if their arguments differ."""
 
 
 def check_once(once: Once, arguments: Collection[str] | None, tool: str) -> None:

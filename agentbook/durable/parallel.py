@@ -12,7 +12,8 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from agentbook.durable.step_functions import StepCall
-from agentbook.durable.steps import StepOutcome, Steps, recorded_outcome
+from agentbook.durable.step_tasks import StepOutcome, recorded_outcome
+from agentbook.durable.steps import Steps
 from agentbook.errors import JournalError, Signal
 from agentbook.journal.tool_results import errors_in
 from agentbook.journal.workflow_records import Asked, NamedRecords

@@ -20,6 +20,7 @@ from agentbook import codec, tracing
 from agentbook.codec.exceptions import error_from_stored, error_to_stored
 from agentbook.durable import gate
 from agentbook.durable.approvals import Settled
+from agentbook.durable.call_path import ms_since
 from agentbook.durable.code_execution import CodeExecution
 from agentbook.durable.code_tasks import library
 from agentbook.durable.effect_naming import checked, effect_of_input
@@ -41,7 +42,7 @@ from agentbook.durable.tool_call_types import (
     no_answers,
     pause_of,
 )
-from agentbook.durable.tool_calls import ToolRunner, ms_since
+from agentbook.durable.tool_calls import ToolRunner
 from agentbook.errors import (
     CancelSignal,
     Committed,
@@ -209,7 +210,7 @@ class TurnJournal:
         return copied(self.writer.fold.state)
 
     async def gate_state(self, call: gate.NewCall) -> gate.GateState:
-        earlier = await self.earlier_calls() if (call.repeat_check or call.step) and self.earlier_calls else []
+        earlier = await self.earlier_calls() if gate.needs_earlier_calls(call) and self.earlier_calls else []
         removed = self._removed_tools(earlier) if earlier else ()
         steps = self.writer.fold.facts.steps.values()
         return gate.GateState(self.interceptors(), earlier, removed, steps, run=self.writer.place.run)

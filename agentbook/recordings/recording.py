@@ -16,7 +16,7 @@ from typing import cast
 from pydantic import JsonValue
 
 from agentbook import codec
-from agentbook.durable.gate import Halt, NewCall, Use
+from agentbook.durable.gate import Halt, NewCall, NewToolCall, Use
 from agentbook.errors import ConfigError, NotRecorded, OutcomeUnknown, ToolError
 from agentbook.models import Model, ModelReply, ModelRequest, ScriptedModel
 from agentbook.models.model import (
@@ -110,7 +110,9 @@ def _recorded(file: Path, tools: frozenset[str]) -> Answering:
 
 def _recorded_result(replies: Replies, tools: frozenset[str], call: NewCall) -> Use | Halt | None:
     origin = call.origin
-    if call.name not in tools or not isinstance(origin, ToolOrigin) or call.approval is not None:
+    if call.name not in tools or not isinstance(origin, ToolOrigin):
+        return None
+    if isinstance(call, NewToolCall) and call.approval is not None:
         return None  # a call that needs approval passes the gate again once it is approved
     try:
         with requesting_for(origin.run, origin.redactor):

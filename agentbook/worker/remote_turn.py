@@ -17,10 +17,10 @@ from pydantic import AwareDatetime, BaseModel, Field, JsonValue, ValidationError
 
 from agentbook import codec
 from agentbook.durable.approvals import Admitted, Settled
+from agentbook.durable.call_path import ms_since
 from agentbook.durable.effect_naming import effect_of_input
 from agentbook.durable.gate import NewCall
 from agentbook.durable.tool_call_types import Blocked, PreparedCall, ToolCall
-from agentbook.durable.tool_calls import ms_since
 from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import ConfigError, HaltSignal, InputsQueued, OperationRejected, Paused, ToolError, UsageError
 from agentbook.failpoints import failpoint
@@ -276,7 +276,7 @@ class RemoteTurn:
         """
         self._seek(first, len(calls), concurrent=concurrent)
         runner, places = self._journal.runner, list(enumerate(map(_prepared, calls), first))
-        decisions = await runner.approvals.settle(places, [self._unless_own(d) for d in runner.ask(places)])
+        decisions = await runner.approvals.settle(places, [self._unless_own(d) for d in runner.identify(places)])
         if isinstance(decisions, Blocked):
             raise await self._journal.block(decisions.signals)
         decided = [(*place, decision) for place, decision in zip(places, decisions, strict=True)]
@@ -305,11 +305,9 @@ class RemoteTurn:
             return None
         if not isinstance(decision, Admitted) or decision.use is not None:
             begun = await runner.run(position, call, decision)
-        elif call.effect is not None and decision.intent is None:
-            begun = await runner.begin_keyed(position, call, decision.key)
         else:
             begun = await runner.begin(position, call, decision)
-        if isinstance(begun, int):
+        if begun is None:
             self._started[position] = time.perf_counter()
         return begun if isinstance(begun, Blocked) else None
 

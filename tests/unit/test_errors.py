@@ -10,7 +10,7 @@ import pytest
 from reasons import raises_reason
 
 from agentbook import errors
-from agentbook.durable import gate
+from agentbook.durable import mismatches
 from agentbook.jetstream.connection import check_version
 
 
@@ -81,7 +81,7 @@ def test_a_payload_too_large_says_both_sizes() -> None:
 
 @pytest.mark.parametrize("recorded", ["pay", "pay·2"])
 def test_a_step_with_other_arguments_is_told_from_a_renamed_one(recorded: str) -> None:
-    changed, renamed = str(gate.mismatch("r", recorded, "pay")), str(gate.mismatch("r", recorded, "charge"))
+    changed, renamed = str(mismatches.mismatch("r", recorded, "pay")), str(mismatches.mismatch("r", recorded, "charge"))
     assert "with other arguments" in changed
     assert "asks for 'charge' instead" in renamed
     assert "argument" not in renamed

@@ -10,7 +10,6 @@ import pytest
 from pydantic import BaseModel, Field
 
 from agentbook.authoring import Tool, tool
-from agentbook.authoring.tools import running_call
 from agentbook.durable.tool_call_types import ToolCall
 from agentbook.errors import ConfigError, Fenced, OutcomeUnknown
 
@@ -230,16 +229,6 @@ def test_an_unsafe_call_that_takes_too_long_is_unknown():
 
     with pytest.raises(OutcomeUnknown, match="may have happened"):
         run(charge, {})
-
-
-def test_the_running_call_is_known_inside_the_tool_and_in_its_thread():
-    @tool(replay="safe")
-    def inside():
-        call = running_call.get()
-        return None if call is None else call.name
-
-    assert run(inside, {}) == CALL.name
-    assert running_call.get() is None
 
 
 def test_a_timeout_error_from_the_tool_itself_is_passed_through():

@@ -1,10 +1,12 @@
 """`admit`: the one decision about a call without a recorded outcome (durable/README.md, The gate)."""
 
+from dataclasses import replace
+
 import pytest
 
-from agentbook.durable.gate import AskApproval, Execute, GateState, Halt, NewCall, Use, WaitForReplay, admit
+from agentbook.durable.gate import AskApproval, Execute, GateState, Halt, NewToolCall, Use, WaitForReplay, admit
 
-PAY = NewCall("tool", "pay", "unsafe", {"cents": 5})
+PAY = NewToolCall("tool", "pay", "unsafe", {"cents": 5})
 DECISIONS = [Execute(), Use("paid"), AskApproval("why"), WaitForReplay(), Halt(ValueError("no"))]
 
 
@@ -24,12 +26,12 @@ def test_the_first_interceptor_that_decides_wins(decision):
 @pytest.mark.rule("approvals-come-first")
 @pytest.mark.parametrize("note", ["", "its rule raised"])
 def test_a_tool_that_requires_an_approval_is_executed_only_with_one(note):
-    call = PAY._replace(approval=note)
+    call = replace(PAY, approval=note)
     assert admit(call, GateState()) == AskApproval(note)
     assert admit(call._replace(approved=True), GateState()) == Execute()
 
 
 def test_an_approval_satisfies_an_interceptor_that_asks_for_one_and_overrides_no_other():
-    approved = PAY._replace(approved=True)
+    approved = replace(PAY, approved=True)
     assert admit(approved, deciding(AskApproval("why"))) == Execute()
     assert admit(approved, deciding(AskApproval("why"), WaitForReplay())) == WaitForReplay()
