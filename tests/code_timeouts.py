@@ -11,6 +11,7 @@ from deadlines import DEADLINE, NEVER
 
 from agentbook.durable import questions_and_sleeps
 from agentbook.durable.code_execution import calling_code
+from agentbook.durable.code_tasks import enclosing_blocks
 from agentbook.durable.replay_order import yield_to_loop
 
 LIMIT = NEVER / 2
@@ -65,7 +66,7 @@ def repeat_recorded_timeouts(patch):
 def _timers_of(execution):
     if (loop := execution.order.cell_loop) is None:
         return list(execution.timers._armed)
-    return [timer for timer in list(loop._scheduled) if execution in timer._context.get(blocks, ())]
+    return [timer for timer in list(loop._scheduled) if execution in timer._context.copy().run(enclosing_blocks)]
 
 
 def _is_limit(timer):

@@ -27,7 +27,8 @@ def schema_of(function: Callable[..., object], arguments: Arguments = ((), {})) 
 def with_changes(function: Callable[..., object], arguments: Arguments, changes: Mapping[str, JsonValue]) -> Arguments:
     """Return the arguments with some replaced, converted to their parameters' types. Raises `InvalidInput`."""
     types = _types(function, arguments)
-    if unknown := changes.keys() - types.keys():
+    unknown = changes.keys() - types.keys()
+    if unknown:
         raise InvalidInput(f"The approved argument {min(unknown)!r} is no longer a parameter. The call did not start.")
     bound = inspect.signature(function).bind_partial(*arguments[0], **arguments[1])
     try:

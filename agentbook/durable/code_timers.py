@@ -101,7 +101,8 @@ class CodeTimers:
 
     def expire_next(self, task: object) -> None:
         """Make the earliest timeout of a waiting task due now."""
-        if timers := [timer for timer, armed in self._armed.items() if timer.owner is task and armed is not None]:
+        timers = [timer for timer, armed in self._armed.items() if timer.owner is task and armed is not None]
+        if timers:
             min(timers, key=lambda timer: timer.due).due = self._clock.now()
             self.rearm()
 

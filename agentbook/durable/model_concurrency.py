@@ -22,7 +22,8 @@ class ModelSlots:
     __slots__ = ("_above", "_limits", "_queued", "_sending", "_waiting")
 
     def __init__(self, limits: Mapping[str, int], above: ModelSlots | None = None) -> None:
-        self._limits, self._above = limits, above
+        self._limits = limits
+        self._above = above
         self._waiting = self._sending = 0
         self._queued: tuple[float, float | None] = 0.0, None  # one value, because another thread reads it
 
@@ -38,17 +39,20 @@ class ModelSlots:
     @asynccontextmanager
     async def held(self, model: str) -> AsyncGenerator[None]:
         """Hold a slot during the block. Requests are served in the order of their arrival."""
-        if (limit := self.limit(model)) is None:
+        limit = self.limit(model)
+        if limit is None:
             yield
             return
-        ticket, sending = Future[None](), 0
+        ticket = Future[None]()
+        sending = 0
         self._count(1, 0)
         try:
             with _lock:
                 _queues[model].append(ticket)
                 _admit(model, limit)
             await asyncio.wrap_future(ticket)
-            self._count(-1, sending := 1)
+            sending = 1
+            self._count(-1, sending)
             yield
         finally:
             self._count(sending - 1, -sending)

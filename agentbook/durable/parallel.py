@@ -46,7 +46,8 @@ class TasksFailed(ExceptionGroup[Exception]):
     @classmethod
     def of(cls, message: str, failed: dict[str, Exception], values: dict[str, object]) -> TasksFailed:
         group = cls(message, list(failed.values()))
-        group._names, group.values = list(failed), values
+        group._names = list(failed)
+        group.values = values
         return group
 
     @property
@@ -157,7 +158,8 @@ def failures(outcomes: Sequence[StepOutcome]) -> list[BaseException]:
 
 def raise_failures(steps: Steps, calls: Sequence[StepCall], outcomes: Sequence[StepOutcome], prefix: str) -> None:
     """Raise the errors of finished steps, if any, as one group. `prefix` is removed from their names."""
-    if not (errors := failures(outcomes)):
+    errors = failures(outcomes)
+    if not errors:
         return
     names = {call.name: call.asked.removeprefix(prefix) for call in calls}
     raised = {names[outcome.name]: outcome.error for outcome in outcomes if outcome.error is not None}

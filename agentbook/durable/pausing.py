@@ -41,14 +41,29 @@ class PauseCoordinator:
     """
 
     __slots__ = (
-        "_blocked", "_calls", "_closed", "_in_flight", "_nested_halts", "_outer", "_pausing", "_rechecks", "_signal",
-        "_timers", "_waits", "_watching", "journal", "slot",
-    )  # fmt: skip
+        "_blocked",
+        "_calls",
+        "_closed",
+        "_in_flight",
+        "_nested_halts",
+        "_outer",
+        "_pausing",
+        "_rechecks",
+        "_signal",
+        "_timers",
+        "_waits",
+        "_watching",
+        "journal",
+        "slot",
+    )
 
     def __init__(
-        self, journal: JournalPort, in_flight: Collection[str] = (), timers: CodeTimers | None = None,
+        self,
+        journal: JournalPort,
+        in_flight: Collection[str] = (),
+        timers: CodeTimers | None = None,
         outer: PauseCoordinator | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Create a coordinator.
 
         Args:
@@ -83,7 +98,8 @@ class PauseCoordinator:
         """
         if self._outer is not None:
             async with self._waiting_in_tool():
-                if (signal := await self._outer.pause_for(signals)) is not None:
+                signal = await self._outer.pause_for(signals)
+                if signal is not None:
                     await self.journal.suspend(signal)
             return
         self._calls -= 1
@@ -147,11 +163,13 @@ class PauseCoordinator:
 
         Return the signal to raise once the pause is stored, or None if the caller should check its condition again.
         """
-        if (inside := running_steps(self.journal)) and signals:
+        inside = running_steps(self.journal)
+        if inside and signals:
             raise ConfigError(
                 f"Cannot wait inside step {inside[-1]!r}. Wait before or after the step, in the run's own code."
             )
-        blocked, rechecks = Blocked(tuple(signals)), self._rechecks
+        blocked = Blocked(tuple(signals))
+        rechecks = self._rechecks
         self._blocked.append(blocked)
         self.changed()
         try:
@@ -213,7 +231,8 @@ class PauseCoordinator:
 
     def changed(self) -> None:
         if self._watching:
-            watching, self._watching = self._watching, []
+            watching = self._watching
+            self._watching = []
             for waiter in watching:
                 if not waiter.done():
                     waiter.set_result(None)
@@ -351,7 +370,8 @@ class ActiveCall:
 
 def raise_overdue(caller: CodeTask) -> None:
     """Raise `CancelledError` for a timeout that expired during the task's unsafe step, unless its block has exited."""
-    overdue, caller.overdue = caller.overdue, False
+    overdue = caller.overdue
+    caller.overdue = False
     task = asyncio.current_task()
     if overdue and task is not None and task.cancelling():
         raise asyncio.CancelledError("a timeout expired while an unsafe step was in flight")
@@ -377,7 +397,8 @@ class UsageChecks:
         inside = running_steps(self._journal)
         tool = running_tool(self._journal.writer)
         where = f"step {inside[-1]!r}" if inside else ""
-        if (unsafe := self._context.unsafe_tool or (tool[0] if tool and tool[1] == "unsafe" else "")) and not where:
+        unsafe = self._context.unsafe_tool or (tool[0] if tool and tool[1] == "unsafe" else "")
+        if unsafe and not where:
             where = f"unsafe tool {unsafe!r}"
         if where:
             raise ConfigError(

@@ -34,7 +34,7 @@ _MOST_CACHED = 256
 _PYTHON = chr(ord("a") + sys.version_info.minor - 11)
 """A prefix for the Python version in a stored provenance: bytecode is not comparable across versions."""
 
-_LIBRARIES = ("<frozen", *{sysconfig.get_path(each) for each in ("stdlib", "purelib", "platlib")})
+_LIBRARIES = ("<frozen", *{sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
 _code_of = attrgetter("__code__")
 _SCALARS = frozenset({str, bytes, int, float, bool})
 _SECRET_NAME = re.compile(
@@ -92,7 +92,8 @@ def provenance_of(subject: object, *, entries: bool = False, **more: object) -> 
     if last is not None and last.state == last.state_now(subject, cast("FunctionType", function)):
         return last.result
     walk = _Walk(entries)
-    if isinstance(subject := try_wrap_foreign(subject), Declared):
+    subject = try_wrap_foreign(subject)
+    if isinstance(subject, Declared):
         for name, code in subject.tool_code.items():  # first, so that the part "tools" is left with their list
             walk.add(f"tool {name}", code)
             walk.add("tools", name)
@@ -125,11 +126,13 @@ class ChangeWarnings:
             what = f"Step {name!r}"
             advice = f"{why}To execute the step again with the new code, give it another name, or use a new run id."
             if recorded.role is not None and recorded.role.kind != "tool":  # an adapter has named this step
-                what, advice = "The agent", "For a new result, use a new run id."
+                what = "The agent"
+                advice = "For a new result, use a new run id."
             self.check(what, now, recorded.made_by, advice)
 
     def check(self, what: str, now: Provenance, recorded: str | None, advice: str) -> None:
-        if not (changes := now.changes(recorded)):
+        changes = now.changes(recorded)
+        if not changes:
             return
         # Without the variables: those of a cell's loop differ for each step.
         key = (
@@ -175,7 +178,8 @@ class _Walk:
 
     def add(self, part: str, value: object) -> None:
         items = self._parts.setdefault(part, [])
-        if type(value) is not FunctionType and (constant := _constant(value)) is not None:
+        constant = None if type(value) is FunctionType else _constant(value)
+        if constant is not None:
             items.append(constant)
         elif id(value) not in self._seen:
             self._seen[id(value)] = value
@@ -214,7 +218,8 @@ class _Walk:
             self._parts.pop(f"variable {name}", None)
         stored = _PYTHON + "".join([_digest(name, *items) for name, items in self._parts.items()])
         self.result = Provenance(stored, self._parts, modules)
-        self._seen, self._queue = {}, []  # a cached walk must not keep the step's closure or object alive
+        self._seen = {}
+        self._queue = []  # a cached walk must not keep the step's closure or object alive
 
     def _read(self, part: str, name: str, value: object, reader: FunctionType | None) -> None:
         """Include a variable if it holds a constant or user code. `reader` is the function whose global it is."""
@@ -279,7 +284,10 @@ def _constant(value: object) -> object:
         return value
     if issubclass(kind, Enum):
         return cast("Enum", value).name
-    if issubclass(kind, tuple | frozenset) and len(members := cast("tuple[object, ...]", value)) <= _MOST_ITEMS:
+    if issubclass(kind, tuple | frozenset):
+        members = cast("tuple[object, ...]", value)
+        if len(members) > _MOST_ITEMS:
+            return None
         items = [_constant(member) for member in members]
         return tuple(sorted(items, key=ascii) if kind is frozenset else items)
     return None
@@ -288,7 +296,8 @@ def _constant(value: object) -> object:
 @functools.lru_cache(maxsize=1024)
 def _is_users(holder: object) -> bool:
     module = vars(sys.modules.get(holder.__module__, sys) if isinstance(holder, type) else holder)
-    name, file = str(module.get("__name__")), module.get("__file__") or "<frozen"
+    name = str(module.get("__name__"))
+    file = module.get("__file__") or "<frozen"
     return name == "__main__" or not (name.partition(".")[0] == "agentbook" or file.startswith(_LIBRARIES))
 
 

@@ -51,9 +51,18 @@ class ReplayOrder:
     """
 
     __slots__ = (
-        "_calls", "_patience", "_recorded", "_releasing", "_unmatched_before", "_unreleased", "_waiting", "callbacks",
-        "cell_loop", "first_released", "held_calls",
-    )  # fmt: skip
+        "_calls",
+        "_patience",
+        "_recorded",
+        "_releasing",
+        "_unmatched_before",
+        "_unreleased",
+        "_waiting",
+        "callbacks",
+        "cell_loop",
+        "first_released",
+        "held_calls",
+    )
 
     def __init__(self, recorded: Iterable[int], unmatched_before: Callable[[int], bool], patience: float) -> None:
         """Set up the replay order for the results at the `recorded` journal sequences.
@@ -134,7 +143,8 @@ class ReplayOrder:
 
     async def _may_release(self) -> bool:
         """Let the code run, then return whether the earliest result that a task waits for may be released."""
-        calls, callbacks = self._calls, self.callbacks
+        calls = self._calls
+        callbacks = self.callbacks
         await self._let_code_run()
         seq, _, future = self._waiting[0]
         if self.callbacks != callbacks:
@@ -173,7 +183,8 @@ async def yield_to_loop(iterations: int = START_TICKS) -> None:
 
 async def _ticks_of(loop: asyncio.AbstractEventLoop) -> None:
     """Wait for `_IDLE_TICKS` iterations of another thread's loop, or until that loop stops."""
-    here, done = asyncio.get_running_loop(), asyncio.Event()
+    here = asyncio.get_running_loop()
+    done = asyncio.Event()
 
     def tick(remaining: int) -> None:
         with suppress(RuntimeError):  # one of the loops is closed

@@ -113,6 +113,15 @@ class LateResult(NamedTuple):
     in_flight: Callable[[], bool]
 
 
+class _NewRequest(NamedTuple):
+    """A model request for which the journal has no response."""
+
+    position: int
+    model: str
+    parts: Sequence[RequestPart]
+    digest: str
+
+
 class SubAgentsPort(AgentsPort, Protocol):
     """The sub-agents of a turn. `SubAgents` implements it, and executes each of their turns as another `Turn`."""
 
@@ -210,7 +219,9 @@ class TurnJournal:
         return copied(self.writer.fold.state)
 
     async def gate_state(self, call: gate.NewCall) -> gate.GateState:
-        earlier = await self.earlier_calls() if gate.needs_earlier_calls(call) and self.earlier_calls else []
+        earlier: Sequence[EarlierCall] = ()
+        if self.earlier_calls is not None and gate.needs_earlier_calls(call):
+            earlier = await self.earlier_calls()
         removed = self._removed_tools(earlier) if earlier else ()
         steps = self.writer.fold.facts.steps.values()
         return gate.GateState(self.interceptors(), earlier, removed, steps, run=self.writer.place.run)
@@ -227,14 +238,16 @@ class TurnJournal:
 
         An unsafe step passes `replay`, which returns the state of its execution, and handles a `StepMismatch` itself.
         """
-        is_step = replay is not None
-        if not is_step and call.replay == "unsafe" and self.execution is not None:
-            replay = self.execution.replay_state(self, call.name)
-        elif not is_step and call.replay == "unsafe" and (foreign := self._call_of_other_library(call.name)):
-            replay = partial(gate.ReplayState, call.name, unmatched=foreign, stalled=True)
+        handled: tuple[type[JournalError], ...] = (gate.ForkDiverged,)
+        if replay is not None:
+            handled += (StepMismatch,)
+        elif call.replay == "unsafe":
+            replay = self._replay_state(call.name)
         while True:
             state = await self.gate_state(call)
-            decision = gate.admit(call, state if replay is None else state._replace(replay=replay()))
+            if replay is not None:
+                state = state._replace(replay=replay())
+            decision = gate.admit(call, state)
             if not isinstance(decision, gate.WaitForReplay):
                 break
             await asyncio.sleep(gate.POLL)
@@ -243,22 +256,29 @@ class TurnJournal:
             await self.writer.before_call(call.name, call.key)
         if not isinstance(decision, gate.Halt):
             return decision
-        is_handled = isinstance(decision.reason, (gate.ForkDiverged, StepMismatch) if is_step else gate.ForkDiverged)
-        if isinstance(decision.reason, JournalError) and not is_handled:
+        if isinstance(decision.reason, JournalError) and not isinstance(decision.reason, handled):
             self._mismatch = self._mismatch or decision.reason
         raise decision.reason
 
+    def _replay_state(self, tool: str) -> Callable[[], gate.ReplayState] | None:
+        if self.execution is not None:
+            return self.execution.replay_state(self, tool)
+        foreign = self._call_of_other_library(tool)
+        if foreign is None:
+            return None
+        return partial(gate.ReplayState, tool, unmatched=foreign, stalled=True)
+
     def _call_of_other_library(self, tool: str) -> str | None:
         """Return an unsafe call that another library's agent has made, before an `Agent` replaced it under its name."""
-        facts, within_tool = self.writer.fold.facts, f"{self.writer.place.run}."
-        for name, step in facts.steps.items() if self.tool_names is not None else ():
-            marker = None if name.startswith(within_tool) else step.marker
-            if (
-                marker
-                and marker.role
-                and marker.role.form
-                and not (facts.is_removed(name) or marker.seq < facts.excused_before(tool))
-            ):
+        if self.tool_names is None:
+            return None
+        facts = self.writer.fold.facts
+        within_tool = f"{self.writer.place.run}."
+        for name, step in facts.steps.items():
+            marker = step.marker
+            if marker is None or marker.role is None or not marker.role.form or name.startswith(within_tool):
+                continue
+            if not facts.is_removed(name) and marker.seq >= facts.excused_before(tool):
                 return name
         return None
 
@@ -324,57 +344,79 @@ class TurnJournal:
                 self.position = position
                 raise error_from_stored(past.record.raised)
             try:
-                digest = digest_of(parts := parts_of(sent))
-                place = self.writer.place
-                key = call_key(place.run, place.step, place.iteration, position)
-                use = await self.admit_without_approval(gate.NewCall("model", name, "safe", digest, key))
-                if use is None:
-                    await self.writer.confirm_held()
+                parts = parts_of(sent)
+                new = _NewRequest(position, name, parts, digest_of(parts))
+                use = await self._admit_request(new)
             except BaseException:
                 self.position = position
                 raise
-            request = partial(self._send, name, parts, position, request)
-            if self.slots.limit(name):
-                request = partial(self._in_slot, name, request)
             self.report(CallProgress(position, "model", name, "started"))
-            started = time.perf_counter()
-            with tracing.model_span(name, {"agentbook.position": position}, self.writer.redactor.text) as opened:
-                try:
-                    answer = await request() if use is None else cast("Response", await use.outcome())
-                except BaseException as error:
-                    self.position = position  # nothing is recorded there, so the next call takes its place
-                    self._unanswered = FailedRequest(
-                        position=position, model=name, error=error_info(error), retriable=False,
-                        raised=error_to_stored(error), ms=ms_since(started), **self.writer.fold.request_fields(parts),
-                    )  # fmt: skip
-                    raise
-                failpoint("inside_model", self.writer.place.iteration, name)
-                cost = usage(answer) if usage is not None and use is None else None
-                tracing.used(opened, cost)
-            response = ModelResponse(
-                position=position,
-                model=name,
-                request=digest,
-                response=codec.encode(answer, "response"),
-                usage=cost,
-                ms=ms_since(started),
-                **self.writer.fold.request_fields(parts),
-            )
-            if use is not None:
+            if use is None:
+                response = await self._execute_request(new, partial(self._send_in_slot, new, request), usage)
+            else:
+                response = await self._execute_request(new, use.outcome, None)
                 response = response.model_copy(update={"source": use.source})
             record = await self.writer.append(response, what=f"the response of {name}")
             failpoint("after_model", record.iteration, name)
             self.report(CallProgress(position, "model", name, "ran"))
             return cast("Response", codec.decode(copied(record.response)))
 
-    async def _send(
-        self, model: str, parts: Sequence[RequestPart], position: int, request: Callable[[], Awaitable[Response]]
-    ) -> Response:
+    async def _admit_request(self, new: _NewRequest) -> gate.Use | None:
+        place = self.writer.place
+        key = call_key(place.run, place.step, place.iteration, new.position)
+        use = await self.admit_without_approval(gate.NewCall("model", new.model, "safe", new.digest, key))
+        if use is None:
+            await self.writer.confirm_held()
+        return use
+
+    async def _execute_request(
+        self,
+        new: _NewRequest,
+        send: Callable[[], Awaitable[Response]],
+        usage: Callable[[Response], dict[str, JsonValue] | None] | None,
+    ) -> ModelResponse:
+        started = time.perf_counter()
+        with tracing.model_span(new.model, {"agentbook.position": new.position}, self.writer.redactor.text) as span:
+            try:
+                answer = await send()
+            except BaseException as error:
+                self.position = new.position  # nothing is recorded there, so the next call takes its place
+                self._unanswered = FailedRequest(
+                    position=new.position,
+                    model=new.model,
+                    error=error_info(error),
+                    retriable=False,
+                    raised=error_to_stored(error),
+                    ms=ms_since(started),
+                    **self.writer.fold.request_fields(new.parts),
+                )
+                raise
+            failpoint("inside_model", self.writer.place.iteration, new.model)
+            cost = None if usage is None else usage(answer)
+            tracing.used(span, cost)
+        return ModelResponse(
+            position=new.position,
+            model=new.model,
+            request=new.digest,
+            response=codec.encode(answer, "response"),
+            usage=cost,
+            ms=ms_since(started),
+            **self.writer.fold.request_fields(new.parts),
+        )
+
+    async def _send_in_slot(self, new: _NewRequest, request: Callable[[], Awaitable[Response]]) -> Response:
+        if not self.slots.limit(new.model):
+            return await self._send(new, request)
+        async with self.slots.held(new.model):
+            await self.writer.confirm_held()  # another worker may have taken over during the wait
+            return await self._send(new, request)
+
+    async def _send(self, new: _NewRequest, request: Callable[[], Awaitable[Response]]) -> Response:
         started = time.perf_counter()
         try:
             return await request()
         except asyncio.CancelledError:
-            self.note_cancelled_request(model, parts, ms_since(started), position=position)
+            self.note_cancelled_request(new.model, new.parts, ms_since(started), position=new.position)
             raise
 
     def note_cancelled_request(self, model: str, parts: Sequence[RequestPart], ms: float, **place: object) -> None:
@@ -389,16 +431,13 @@ class TurnJournal:
         record = FailedRequest(position=0, model=model, error=error, retriable=True, stopped=True, ms=ms)
         self._cancelled_requests.append((record.model_copy(update=place), parts))
 
-    async def _in_slot(self, model: str, request: Callable[[], Awaitable[Response]]) -> Response:
-        async with self.slots.held(model):
-            await self.writer.confirm_held()  # another worker may have taken over during the wait
-            return await request()
-
     def failed_requests(self) -> list[FailedRequest]:
         """Return the failed requests of the current call since the run last halted; none once it has a response."""
         past = self.writer.fold.attempt(self.writer.place.attempt)
         position = self.current_position
-        return [] if position in past.calls else [failure for failure in past.failed if failure.position == position]
+        if position in past.calls:
+            return []
+        return [failure for failure in past.failed if failure.position == position]
 
     @library
     async def request_failed(self, failure: FailedRequest) -> None:
@@ -408,10 +447,16 @@ class TurnJournal:
 
     @library
     async def tool(
-        self, call: ToolCall, replay: Replay, run: Callable[[ToolCall], object], *,
-        on_unknown: OnUnknown = "ask", approve: Approve = False, reconcile: Reconcile | None = None,
+        self,
+        call: ToolCall,
+        replay: Replay,
+        run: Callable[[ToolCall], object],
+        *,
+        on_unknown: OnUnknown = "ask",
+        approve: Approve = False,
+        reconcile: Reconcile | None = None,
         once: str | None = None,
-    ) -> ToolOutcome:  # fmt: skip
+    ) -> ToolOutcome:
         """Execute one tool call durably: record its intent, run it, and record its result.
 
         Args:
@@ -457,33 +502,46 @@ class TurnJournal:
             Paused: some calls are blocked, and the code cannot be suspended. The other calls are recorded by then.
         """
         if self.check_unsafe_tool is not None:
-            for name in (prepared_call.call.name for prepared_call in calls if prepared_call.replay != "safe"):
-                self.check_unsafe_tool(name)
+            for prepared in calls:
+                if prepared.replay != "safe":
+                    self.check_unsafe_tool(prepared.call.name)
         with self._using(tools=True):
             places = [(self._take(), prepared) for prepared in calls]
             if self._unanswered is not None and places and self._unanswered.position == places[0][0]:
                 await self.writer.append(self._unanswered, what="a failed request whose error the code has caught")
             self._unanswered = None
-            while isinstance(decisions := await self.runner.decide(places), Blocked):
+            decisions = await self.runner.decide(places)
+            while isinstance(decisions, Blocked):
                 await self._wait_for(decisions)
+                decisions = await self.runner.decide(places)
             if len(places) == 1:
                 return [await self._outcome(*places[0], decisions[0], asyncio.Semaphore())]
-            slots, self._saga_failed = asyncio.Semaphore(limit or len(places) or 1), failed
-            try:
-                async with asyncio.TaskGroup() as group:
-                    running = [
-                        group.create_task(self._outcome(position, prepared, decision, slots))
-                        for (position, prepared), decision in zip(places, decisions, strict=True)
-                    ]
-                    if failed is not None:
-                        await self._cancel_on_failure(failed, dict(zip(running, calls, strict=True)))
-            except BaseExceptionGroup as errors:
-                # A signal outranks what it caused in the siblings; either way the caller sees one cause.
-                signals = [error for error in errors.exceptions if isinstance(error, Signal)]
-                raise (signals or errors.exceptions)[0] from errors
-            finally:
-                self._saga_failed = None
-            return [task.result() for task in running if failed is None or not task.cancelled()]
+            return await self._run_together(places, decisions, limit, failed)
+
+    async def _run_together(
+        self,
+        places: Sequence[tuple[int, PreparedCall]],
+        decisions: Sequence[Settled],
+        limit: int | None,
+        failed: Callable[[], bool] | None,
+    ) -> list[ToolOutcome]:
+        running: dict[asyncio.Task[ToolOutcome], PreparedCall] = {}
+        slots = asyncio.Semaphore(limit or len(places) or 1)
+        self._saga_failed = failed
+        try:
+            async with asyncio.TaskGroup() as group:
+                for (position, prepared), decision in zip(places, decisions, strict=True):
+                    task = group.create_task(self._outcome(position, prepared, decision, slots))
+                    running[task] = prepared
+                if failed is not None:
+                    await self._cancel_on_failure(failed, running)
+        except BaseExceptionGroup as errors:
+            # A signal outranks what it caused in the siblings; either way the caller sees one cause.
+            signals = [error for error in errors.exceptions if isinstance(error, Signal)]
+            raise (signals or errors.exceptions)[0] from errors
+        finally:
+            self._saga_failed = None
+        return [task.result() for task in running if failed is None or not task.cancelled()]
 
     async def _cancel_on_failure(
         self, failed: Callable[[], bool], calls: dict[asyncio.Task[ToolOutcome], PreparedCall]
@@ -491,8 +549,12 @@ class TurnJournal:
         """Wait for the calls. After a failure, cancel those that only wait or have no effect: they delay a rollback."""
         assert self.shared is not None, "every open journal has a coordinator"
         await asyncio.sleep(0)  # let the calls start
-        while pending := [call for task, call in calls.items() if not task.done()]:
-            if failed() and not (self._tools_running and any(call.transactional or call.child for call in pending)):
+        while True:
+            pending = [call for task, call in calls.items() if not task.done()]
+            if not pending:
+                return
+            has_effects = any(call.transactional or call.child for call in pending)
+            if failed() and not (self._tools_running and has_effects):
                 for task in calls:
                     task.cancel()
                 return
@@ -555,14 +617,18 @@ class TurnJournal:
             fields |= {"state": kept.state, "snapshot": kept.snapshot}
         if action == "complete" or output is not None:
             fields["output"] = output
-        if (action == "complete" or reason == "answered") and (
-            unknown_calls := [*may_have_happened_in(fold), *self.unknown_below]
-        ):
-            fields["doubts"] = unknown_calls
+        if action == "complete" or reason == "answered":
+            unknown_calls = [*may_have_happened_in(fold), *self.unknown_below]
+            if unknown_calls:
+                fields["doubts"] = unknown_calls
         optional = {
-            "error": error, "retriable": retriable, "retry_after": retry_after, "reason": reason, "wait": wait,
+            "error": error,
+            "retriable": retriable,
+            "retry_after": retry_after,
+            "reason": reason,
+            "wait": wait,
             "below": below,
-        }  # fmt: skip
+        }
         fields |= {name: value for name, value in optional.items() if value is not None}
         record = await self.writer.append(Commit.model_validate(fields), what="the state of the turn")
         failpoint("after_commit", record.iteration)
@@ -570,9 +636,13 @@ class TurnJournal:
 
     @library
     async def pause(
-        self, reason: Literal["sleep", "question", "halt", "parked", "requested", "left"], *, wait: Wait | None = None,
-        cause: str | None = None, error: ErrorInfo | None = None,
-    ) -> Pause:  # fmt: skip
+        self,
+        reason: Literal["sleep", "question", "halt", "parked", "requested", "left"],
+        *,
+        wait: Wait | None = None,
+        cause: str | None = None,
+        error: ErrorInfo | None = None,
+    ) -> Pause:
         """Pause within the turn. The pause is the holder's last record."""
         head = self.writer.fold.head or 0
         pause = Pause(reason=reason, wait=wait, subjects=[], cause=cause, error=error, head=head)
@@ -602,7 +672,8 @@ class TurnJournal:
         """Drop the state that suspended code does not need: one process may host thousands of runs."""
         if self.writer.before_call:
             return  # a dry run has yet to inspect the fold
-        self.writer.fold, self.writer.ended_by = _EMPTY_FOLD, _WAITING
+        self.writer.fold = _EMPTY_FOLD
+        self.writer.ended_by = _WAITING
         if self.shared is not None:
             self.shared.release_memory(_WAITING)
 
@@ -622,7 +693,8 @@ class TurnJournal:
             await self.host.suspend(raised or Signal("the turn has ended"), early=False)
 
     def resume(self) -> None:
-        self._stopped, self.stopped = None, False
+        self._stopped = None
+        self.stopped = False
         if self.shared is not None:
             self.shared.resume()
 
@@ -669,11 +741,13 @@ class TurnJournal:
     async def _wait_for(self, blocked: Blocked) -> None:
         """Pause for a blocked call once all other calls have finished or are blocked. Return when the run resumes."""
         assert self.shared is not None, "every open journal has a coordinator"
-        if (signal := await self.shared.pause_for(blocked.signals)) is not None:
+        signal = await self.shared.pause_for(blocked.signals)
+        if signal is not None:
             await self.suspend(signal)
 
     async def _pause(self, pause: Pause) -> Pause:
-        if (signal := self.writer.ended_by or self._stopped) is not None:
+        signal = self.writer.ended_by or self._stopped
+        if signal is not None:
             raise signal
         record = await self.writer.append(pause)
         failpoint("after_pause", record.iteration)
@@ -715,7 +789,8 @@ class TurnJournal:
         return isinstance(self._stopped, CancelSignal)
 
     def check(self) -> None:
-        if (reason := self.stop_reason) is not None:
+        reason = self.stop_reason
+        if reason is not None:
             raise reason
 
     @contextmanager
@@ -738,7 +813,8 @@ class TurnJournal:
                 "them one after the other, or use named steps from `await ctx.workflow()`.",
                 "concurrent_use",
             )
-        self._busy, self._tools = True, tools
+        self._busy = True
+        self._tools = tools
         try:
             yield
         except Signal as signal:

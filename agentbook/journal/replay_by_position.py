@@ -155,7 +155,8 @@ def decide_recorded_call(
     if recorded.result is not None:
         return Recorded(recorded.result)
     assert recorded.intent is not None, "a call without an intent has a result"
-    if (denied := denial_of(past.facts, recorded.intent)) is not None:
+    denied = denial_of(past.facts, recorded.intent)
+    if denied is not None:
         return DeniedCall(recorded.intent.key, denied, recorded.intent.seq)
     if recorded.resolution is not None:
         if recorded.resolution.outcome == "did_not_happen":
@@ -239,7 +240,9 @@ def _key(past: Fold, attempt: int, position: int, name: str, value: JsonValue, b
     An external system thus sees the same key for a call in every attempt, and never the same key for two calls.
     """
     assert past.holder is not None, "a call has a claim"
-    run, step, iteration = past.holder.run, past.holder.step, past.iteration
+    run = past.holder.run
+    step = past.holder.step
+    iteration = past.iteration
     if attempt == 1:
         return call_key(run, step, iteration, position)
     taken = set(_keys(past, past.attempt(attempt).tool_calls(), batch))
@@ -264,8 +267,10 @@ def _keys(past: Fold, recorded: Iterable[PastCall], batch: Sequence[ToolDecision
     for decision in batch:
         if isinstance(decision, RunNow | RunAgain | DeniedCall):
             yield decision.key
-        elif isinstance(decision, Reuse) and (original := past.intents[decision.result.intent].intent) is not None:
-            yield original.key
+        elif isinstance(decision, Reuse):
+            original = past.intents[decision.result.intent].intent
+            if original is not None:
+                yield original.key
 
 
 def _number(key: str) -> int:
