@@ -394,17 +394,23 @@ class UsageChecks:
 
     def not_inside(self, what: str, name: str) -> None:
         """Raise ConfigError inside a step's function or an unsafe tool: a replay does not execute those again."""
-        inside = running_steps(self._journal)
-        tool = running_tool(self._journal.writer)
-        where = f"step {inside[-1]!r}" if inside else ""
-        unsafe = self._context.unsafe_tool or (tool[0] if tool and tool[1] == "unsafe" else "")
-        if unsafe and not where:
-            where = f"unsafe tool {unsafe!r}"
+        where = self._unreplayed_call()
         if where:
             raise ConfigError(
                 f"Cannot use {what} {name!r} inside {where}, which is not executed again in a replay. Move it before "
                 "or after, into the run's own code."
             )
+
+    def _unreplayed_call(self) -> str:
+        steps = running_steps(self._journal)
+        if steps:
+            return f"step {steps[-1]!r}"
+        if self._context.unsafe_tool:
+            return f"unsafe tool {self._context.unsafe_tool!r}"
+        tool = running_tool(self._journal.writer)
+        if tool is not None and tool.replay == "unsafe":
+            return f"unsafe tool {tool.name!r}"
+        return ""
 
     def not_ended(self) -> None:
         if self.ended:

@@ -24,10 +24,10 @@ class Scope:
         _stack.set((*_stack.get(), self))
         return self
 
+    enter = __enter__
+
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.leave()
-
-    enter = __enter__
 
     def leave(self) -> None:
         """Take the current task out of this scope, if it is inside."""
