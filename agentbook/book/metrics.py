@@ -20,6 +20,7 @@ from typing import NamedTuple, cast, get_args
 from pydantic import BaseModel, ValidationError
 
 from agentbook.book.base import BookBase
+from agentbook.book.diagnosis import COUNTED, counted_as
 from agentbook.errors import AgentbookError, JournalError, JournalUnavailable
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import PublishError, Stored
@@ -28,7 +29,6 @@ from agentbook.journal.fenced_writer import TAKEOVER
 from agentbook.journal.records import decode, model_paid_by, usage_in
 from agentbook.notices import notify
 from agentbook.runs.consumer import SERVER_ERRORS
-from agentbook.runs.diagnosis import COUNTED, counted_as
 from agentbook.runs.liveness import Holder, ask_holder
 from agentbook.runs.pending import ASKING, WaitingKind, waiting_in, waits_unannounced
 from agentbook.runs.snapshots import RunSnapshot

@@ -47,6 +47,7 @@ from pydantic import JsonValue
 from agentbook import codec
 from agentbook.book import operations
 from agentbook.book.base import BookBase
+from agentbook.book.diagnosis import PING
 from agentbook.book.options import MalformedOptions, Options, ResumeFilters
 from agentbook.errors import (
     AgentbookError,
@@ -63,7 +64,6 @@ from agentbook.jetstream.messages import Message
 from agentbook.jetstream.transport import Subscription
 from agentbook.runs import inputs
 from agentbook.runs.consumer import SERVER_ERRORS
-from agentbook.runs.diagnosis import PING
 from agentbook.runs.inputs import StoredInput
 
 log = logging.getLogger(__name__)

@@ -15,6 +15,7 @@ import typer
 
 import agentbook
 from agentbook import system
+from agentbook.book.diagnosis import count_runs, examine_runs
 from agentbook.cli.backups import existing_book
 from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, opened, say, settings_for, url_for
 from agentbook.errors import ConfigError, MissingExtra, ServerError, UsageError
@@ -22,7 +23,6 @@ from agentbook.jetstream import doctor as jetstream_doctor
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import Connection, parse
 from agentbook.jetstream.server import Folder as EmbeddedFolder
-from agentbook.runs.diagnosis import count_runs, examine_runs
 from agentbook.settings import Settings
 
 _SIGNS = {"ok": ("✓", "green"), "warn": ("!", "yellow"), "fail": ("✗", "bold red")}

@@ -164,7 +164,9 @@ def test_a_run_without_a_worker_reports_which_one_is_needed(book, told, waiting)
     book.service.call(book._start, first_snapshot(clerk, "r", "hi", book=book.id))
     waiting(book.get("r"))
     wait_until(told)
-    assert told() == ["run r needs an available worker for clerk. Start its script, or `agentbook worker FILE`."]
+    (line,) = told()
+    assert line.startswith("run r needs its script, or an available worker for clerk. Run: ")
+    assert line.endswith("agentbook worker FILE")
     book.register(clerk)
 
 
@@ -181,7 +183,7 @@ def test_a_run_of_a_dead_process_reports_when_and_how_it_recovers(new_book, told
     wait_until(told)
     (line,) = told()
     assert "run r lost its worker, and will be recovered within 600 s" in line
-    subprocess.run(line.split("run: ")[1], shell=True, check=True, env=ENVIRONMENT, stdout=subprocess.DEVNULL)
+    subprocess.run(line.split("Run: ")[1], shell=True, check=True, env=ENVIRONMENT, stdout=subprocess.DEVNULL)
 
 
 SCRIPT = """

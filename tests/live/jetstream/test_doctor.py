@@ -9,11 +9,11 @@ from processes import wait_until
 
 import agentbook
 from agentbook import system
+from agentbook.book.diagnosis import examine_runs
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.doctor import doctor
 from agentbook.jetstream.streams import JOURNAL
-from agentbook.runs.diagnosis import examine_runs
 from agentbook.settings import Settings
 
 

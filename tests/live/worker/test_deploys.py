@@ -34,8 +34,8 @@ from agentbook import (
     workflow,
 )
 from agentbook.book.code_loading import load_source
+from agentbook.book.diagnosis import examine_runs
 from agentbook.jetstream.streams import HISTORY, INPUTS, JOURNAL, MEMO, RUNS
-from agentbook.runs.diagnosis import examine_runs
 from agentbook.worker.deploy_check import predict
 from agentbook.worker.who_executes_a_run import KnownCode
 

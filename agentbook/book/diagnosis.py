@@ -5,22 +5,18 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator
-from typing import get_args
+from typing import NamedTuple, get_args
 
 import agentbook
+from agentbook.book.stuck_runs import Reason, why_stuck
 from agentbook.errors import JournalError
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.doctor import Check, Verdict
-from agentbook.jetstream.streams import DEAD, HISTORY, TASKS
+from agentbook.jetstream.streams import DEAD, HISTORY
 from agentbook.runs import storage
 from agentbook.runs.engine import DURABLE
-from agentbook.runs.liveness import Stalled, ask_holder, missing_version
-from agentbook.runs.pending import waiting_in
+from agentbook.runs.pending import ASKING, Waiting
 from agentbook.runs.snapshots import RunSnapshot, Status
-
-Reason = tuple[Verdict, str, str]
-"""A diagnosis of a stuck run: its severity, the problem, and advice on what to do."""
 
 PING = "$SRV.PING.agentbook"
 """The subject on which every engine reports its version and namespace."""
@@ -33,6 +29,14 @@ _START = "start the script or notebook, or `agentbook worker FILE`"
 
 
 COUNTED: tuple[str, ...] = tuple(status for status in get_args(Status) if status != "purged")
+
+
+class _Finding(NamedTuple):
+    """A problem that several runs may share, so it names none of them."""
+
+    problem: str
+    advice: str
+    verdict: Verdict = "warn"
 
 
 def counted_as(run: RunSnapshot) -> str | None:
@@ -48,24 +52,26 @@ async def count_runs(connection: Connection) -> dict[str, int]:
 async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Check]:
     """Check a book's processes and unfinished runs, for at most `seconds`. Read-only."""
     checks = await _processes(connection)
-    blocked: defaultdict[Reason, dict[str, None]] = defaultdict(dict)
+    blocked: defaultdict[_Finding, dict[str, None]] = defaultdict(dict)
     unreadable: dict[str, JournalError] = {}
     try:
         async with asyncio.timeout(seconds):
             async for run in storage.every(connection, unreadable=unreadable):
                 if not run.shown.ended and run.parent is None:
-                    async for reason in _reasons(connection, run):
-                        blocked[reason][run.run] = None
+                    findings = [_finding(run, reason) for reason in await why_stuck(connection, run)]
+                    for finding in filter(None, findings):
+                        blocked[finding][run.run] = None
     except TimeoutError:
         checks.append(
             Check("runs", "warn", f"not all runs could be checked in {seconds:g} s", "see `agentbook pending`")
         )
     for run in unreadable:
-        blocked["fail", "written by another version of agentbook", "upgrade agentbook"][run] = None
-    for (verdict, problem, advice), runs in blocked.items():
+        blocked[_Finding("written by another version of agentbook", "upgrade agentbook", "fail")][run] = None
+    for (problem, advice, verdict), runs in blocked.items():
         named = ", ".join(list(runs)[:_NAMED]) + ", …" * (len(runs) > _NAMED)
         checks.append(Check("runs", verdict, f"{len(runs):,} {problem} ({named})", advice))
-    if dead := await connection.count(DEAD, connection.names.dead("*")):
+    dead = await connection.count(DEAD, connection.names.dead("*"))
+    if dead:
         advice = "see `agentbook dead list`; after an upgrade, `agentbook dead replay --all`"
         checks.append(Check("runs", "warn", f"{dead:,} messages could not be processed", advice))
     return checks or [Check("runs", "ok", "no run is blocked")]
@@ -85,24 +91,29 @@ async def _processes(connection: Connection) -> list[Check]:
     return []
 
 
-async def _reasons(connection: Connection, run: RunSnapshot) -> AsyncIterator[Reason]:
-    async for waiting in waiting_in(connection, run):
-        if waiting.kind == "unreadable":
-            yield "fail", "damaged, or written by another version of agentbook", "run `agentbook pending` for details"
-        elif run.step.lacks_code:
-            yield "warn", f"halted, because the workers have different code for {run.type}", _PENDING
-        elif waiting.kind in ("question", "approval"):
-            yield "warn", "waiting for the user", _PENDING
-        else:
-            yield "warn", "halted", _PENDING
-    if run.step.status != "running":
-        return
-    holder, kind = await ask_holder(connection, run.run, run.step_name), run.type
-    if isinstance(holder, Stalled):
-        yield "warn", "held by an unresponsive process", "resume or stop that process"
-    elif holder is None and run.driver == "cell":
-        yield "warn", "abandoned by the cell or script that ran it", "run the cell or script again"
-    elif missing := await missing_version(connection, run):
-        yield "warn", f"waiting {missing}", "start `agentbook worker` with the code of that version"
-    elif holder is None and not await connection.fetching(TASKS, f"w-{kind}"):
-        yield "warn", f"waiting for a free worker that has the code of {kind}", _START
+def _finding(run: RunSnapshot, reason: Reason) -> _Finding | None:
+    """Return the heading under which a reason is counted, or None if the run is healthy."""
+    if reason.item is not None:
+        return _pending_finding(run, reason.item)
+    advice = f"run `{reason.command}`" if reason.command else f"it {reason.text}"
+    match reason.kind:
+        case "stalled":
+            return _Finding("held by an unresponsive process", "resume or stop that process")
+        case "no_caller" if run.step.status == "running":  # a run between two cells is at rest
+            return _Finding("abandoned by the cell or script that ran it", "run the cell or script again")
+        case "lost_worker":
+            return _Finding("left by a worker that died", "wait, or run `agentbook resume --all --reason interrupted`")
+        case "no_version":
+            return _Finding(f"waiting {reason.subject}", f"{advice} with the code of that version")
+        case "no_worker":
+            return _Finding(f"waiting for a free worker that has the code of {run.type}", advice)
+        case _:
+            return None
+
+
+def _pending_finding(run: RunSnapshot, item: Waiting) -> _Finding:
+    if item.kind == "unreadable":
+        return _Finding("damaged, or written by another version of agentbook", _PENDING, "fail")
+    if run.step.lacks_code:
+        return _Finding(f"halted, because the workers have different code for {run.type}", _PENDING)
+    return _Finding("waiting for the user" if item.kind in ASKING else "halted", _PENDING)
