@@ -3,41 +3,74 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
+from itertools import chain
 from typing import Any
 
 import typer
+from typer.core import TyperGroup
 
 import agentbook
 from agentbook.cli import backups, check_deploy, demo, proofs, runs, serve, server, worker
-from agentbook.cli.output import NOT_DONE, TakesValues, error_text, fail, set_up_process, with_book
+from agentbook.cli.output import NOT_DONE, TakesValues, error_text, fail, say, say_lines, set_up_process, with_book
+
+_Command = Callable[..., None]
+
+_COMMON: dict[_Command, str] = {
+    demo.demo: "Crash an agent, and watch it recover.",
+    server.lab: "Open the tutorial in JupyterLab.",
+    runs.runs: "List the runs.",
+    runs.show: "Show a run's timeline.",
+    runs.pending: "List what waits for you, with the commands that settle it.",
+    runs.resume: "Resume halted or interrupted runs.",
+    worker.worker: "Execute the runs of a module or notebook.",
+    server.doctor: "Check the server, and say why runs are stuck.",
+}
+"""The commands that ``agentbook --help`` describes."""
+
+_BY_TOPIC: dict[str, list[_Command | typer.Typer]] = {
+    "Inspect": [runs.calls, runs.graph, runs.inputs, runs.effects, runs.attach],
+    "Respond": [runs.answer, runs.approve, runs.deny, runs.resolve, runs.steer, runs.followup, runs.withdraw],
+    "Control": [runs.retry, runs.override, runs.stop, runs.fail, runs.cancel, runs.purge, runs.prune, runs.release],
+    "Experiment": [runs.fork, runs.compare],
+    "Audit": [runs.journal, proofs.prove, proofs.verify, proofs.key],
+    "Deploy": [serve.serve, serve.token, check_deploy.check_deploy],
+    "Server": [server.up, server.down, server.status, backups.backup, backups.restore, runs.dead],
+}
+"""The other commands, which ``agentbook --help`` only names."""
+
+
+def _name_of(command: _Command | typer.Typer) -> str:
+    if isinstance(command, typer.Typer):
+        return str(command.info.name)
+    return command.__name__.replace("_", "-")
+
+
+class _Overview(TyperGroup):
+    """The root command, whose help fits on one screen."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        del ctx, formatter  # Typer expects the help to be printed here
+        say("Usage: agentbook COMMAND [ARGS]...", "bold")
+        say_lines(f"{self.help}\n")
+        for command, summary in _COMMON.items():
+            say(f"  {_name_of(command):<12}{summary}")
+        say_lines("\nMore commands (see `agentbook COMMAND --help`):", "bold")
+        for topic, commands in _BY_TOPIC.items():
+            say(f"  {topic + ':':<12}{', '.join(map(_name_of, commands))}")
+        options = [option.opts[0] for option in self.params]
+        say_lines(f"\nOptions: {', '.join(options)}\n{self.epilog}")
+
 
 app = typer.Typer(
     name="agentbook",
+    cls=_Overview,
     help="Durable agents on NATS JetStream: inspect, resume and audit their runs.",
-    epilog="Exit codes: 0 success; 1 a problem was found (a damaged journal, a failed run); 2 the command could "
-    "not run (unknown run, no server, bad argument).",
+    epilog="Exit codes: 0 success, 1 a problem was found, 2 the command could not run.",
     no_args_is_help=True,
     add_completion=True,
     pretty_exceptions_enable=False,
 )
-_PANELS = {
-    "Get started": [demo.demo, server.lab],
-    "Inspect runs": [runs.runs, runs.pending, runs.show, runs.calls, runs.graph, runs.inputs, runs.effects],
-    "Answer and send messages": [
-        runs.answer, runs.approve, runs.deny, runs.resolve, runs.steer, runs.followup, runs.withdraw,
-    ],
-    "Control runs": [
-        runs.attach, runs.resume, runs.retry, runs.override, runs.stop, runs.fail, runs.cancel, runs.purge, runs.prune,
-        runs.release,
-    ],
-    "Experiment": [runs.fork, runs.compare],
-    "Audit": [proofs.prove, proofs.verify, proofs.key],
-    "Deploy": [worker.worker, serve.serve, serve.token, check_deploy.check_deploy],
-    "Manage the server": [
-        server.up, server.down, server.status, server.doctor, backups.backup, backups.restore,
-    ],
-}  # fmt: skip
-"""The commands, under their headings in ``agentbook --help``."""
 
 _TAKE_VALUES = (runs.fork, runs.steer, runs.followup, runs.withdraw, runs.answer, runs.approve, runs.deny)
 _OPTIONS: dict[object, dict[str, Any]] = {
@@ -45,11 +78,11 @@ _OPTIONS: dict[object, dict[str, Any]] = {
     # Arguments after ``--`` are passed to JupyterLab.
     server.lab: {"context_settings": {"allow_extra_args": True, "ignore_unknown_options": True}},
 }
-for panel, commands in _PANELS.items():
-    for command in commands:
-        app.command(rich_help_panel=panel, **_OPTIONS.get(command, {}))(with_book(command))
-app.add_typer(runs.journal, name="journal", rich_help_panel="Audit")
-app.add_typer(runs.dead, name="dead", rich_help_panel="Manage the server")
+for command in chain(_COMMON, *_BY_TOPIC.values()):
+    if isinstance(command, typer.Typer):
+        app.add_typer(command)
+    else:
+        app.command(**_OPTIONS.get(command, {}))(with_book(command))
 
 
 def _version(requested: bool) -> None:

@@ -73,8 +73,10 @@ Decider = Annotated[str | None, typer.Option("--by", help="Who decided, if that 
 Why = Annotated[str | None, typer.Option(help="A reason to store with the run.")]
 Reason = Annotated[str | None, typer.Option("--reason", help="A reason, which the model receives.")]
 
-journal = typer.Typer(help="Read and audit the journal of a run.", no_args_is_help=True)
-dead = typer.Typer(help="List and requeue dead letters: messages that no engine could process.", no_args_is_help=True)
+journal = typer.Typer(name="journal", help="Read and audit the journal of a run.", no_args_is_help=True)
+dead = typer.Typer(
+    name="dead", help="List and requeue dead letters: messages that no engine could process.", no_args_is_help=True
+)
 
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 

@@ -11,6 +11,7 @@ import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
+import typer
 from commands import run_agentbook
 from deadlines import DEADLINE, NEVER
 from processes import environment, wait_until
@@ -18,6 +19,7 @@ from processes import environment, wait_until
 import agentbook
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.authoring import Handler
+from agentbook.cli.app import app
 from agentbook.cli.output import short_duration
 from agentbook.errors import Failure, JournalError, RunNotFound
 from agentbook.jetstream import embedded
@@ -415,8 +417,9 @@ def test_a_store_that_cannot_be_used_is_one_line(tmp_path):
 def test_version_and_help(cli):
     assert cli("--version").strip()
     listed = cli("--help")
-    for command in ("demo", "up", "down", "status", "doctor", "runs", "show", "attach", "resume", "cancel", "journal"):
-        assert command in listed
+    assert set(typer.main.get_command(app).commands) <= set(re.findall(r"[\w-]+", listed))
+    assert len(listed.splitlines()) <= 24
+    assert max(map(len, listed.splitlines())) <= 80
 
 
 def test_reused_input_id_with_different_text_warns_in_one_line(book):
