@@ -72,7 +72,7 @@ def test_a_step_that_timed_out_is_no_new_call(book):
     assert_replays(run, impatient)
 
 
-def test_a_fork_replays_without_its_original(book):
+def test_a_fork_replays_without_its_original(book, monkeypatch):
     @tool(replay="safe")
     def look() -> str:
         return "found"
@@ -82,4 +82,5 @@ def test_a_fork_replays_without_its_original(book):
     run.wait()
     fork = run.fork(at="look", value="lost", code=clerk)
     fork.wait()
+    monkeypatch.setattr("agentbook.experiments.forks._originals", {})  # as in another process
     assert_replays(fork, clerk)
