@@ -132,7 +132,7 @@ def test_a_failed_call_is_not_waited_for(book):
 async def test_one_added_override_releases_all_calls_of_a_name_but_only_against_earlier_records(book):
     bank = Bank()
     await in_cell(book, charges(bank, "ada"))
-    with pytest.raises(StepMismatch, match="declared replay='safe'"):
+    with pytest.raises(StepMismatch, match="belong in replay='safe' steps"):
         await in_cell(book, charges(bank, "ben", "cleo"))
     await asyncio.to_thread(book.get("cell").override, "added", "charge")
     await in_cell(book, charges(bank, "ben", "cleo"))
