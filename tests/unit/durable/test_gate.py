@@ -28,7 +28,7 @@ def test_the_first_interceptor_that_decides_wins(decision):
 def test_a_tool_that_requires_an_approval_is_executed_only_with_one(note):
     call = replace(PAY, approval=note)
     assert admit(call, GateState()) == AskApproval(note)
-    assert admit(call._replace(approved=True), GateState()) == Execute()
+    assert admit(replace(call, approved=True), GateState()) == Execute()
 
 
 def test_an_approval_satisfies_an_interceptor_that_asks_for_one_and_overrides_no_other():
