@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 import functools
 import re
-import shlex
 from argparse import Namespace
 from collections.abc import Callable
 from difflib import get_close_matches
-from io import StringIO
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -19,13 +17,13 @@ from IPython.core.magic import Magics, cell_magic, line_magic, magics_class, no_
 import agentbook
 from agentbook.authoring import BaseAgent
 from agentbook.authoring.runnables import declared_in
-from agentbook.book import Book, Input, Run, operations
+from agentbook.book import Book, Run, operations
 from agentbook.book.book import open_books
 from agentbook.book.loop_thread import detached, interrupted
 from agentbook.book.notebook_origin import here, whose
-from agentbook.book.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
-from agentbook.book.run import execute, next_steps
-from agentbook.book.typed_answers import TypedText, json_or_text
+from agentbook.book.options import ResumeFilters, TypedFork
+from agentbook.book.run import execute
+from agentbook.book.typed_answers import json_or_text
 from agentbook.crashlab import Exploration, explore, failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install, place
 from agentbook.crashlab.processes import discard_empty_book
@@ -38,7 +36,7 @@ from agentbook.notebook.laboratory_widget import LaboratoryWidget
 from agentbook.notebook.magic_lines import Arguments, usage_of
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turn_magic import TurnCell, last_run, trail
-from agentbook.notebook.widgets import LivePending, RunCard, settle
+from agentbook.notebook.widgets import RunCard, settle
 from agentbook.notices import echo
 from agentbook.recordings.recording import Models
 from agentbook.runs import storage
@@ -53,7 +51,6 @@ _FAILPOINTS = "\n".join(f"        {name:<20} {meaning}" for name, meaning in fai
 
 _ACTIONS = ("up", "down", "status", "connect", "record")
 _CRASH_HINT = "For example %crash after_intent:refund. The failpoints: %crash?"
-_WHICH_CALLS = "%pending lists the calls"
 
 
 T = TypeVar("T")
@@ -240,18 +237,6 @@ class TurnMagics(AgentbookMagics):
         run, text = self._run_and_text("%followup", line)
         return run.follow_up(text)
 
-    @magic("[RUN] [-o NAME]")
-    def inputs(self, args: Namespace) -> object:
-        """List a run's inputs and their states: ``%inputs [RUN] [-o NAME]``, ``run.inputs()``."""
-        return self.assign(self.handle(args.run).inputs(), args.o)
-
-    @magic("[RUN] ID")
-    def withdraw(self, args: Namespace) -> object:
-        """Withdraw an unread input: ``%withdraw [RUN] ID``, ``run.withdraw(ID)``."""
-        run = self.handle(args.run)
-        run.withdraw(args.id)
-        return next(item for item in run.inputs() if item.request_id == args.id)
-
     def _run_and_text(self, name: str, line: str) -> tuple[Run, str]:
         run, text = self.run_before(line)
         if not text:
@@ -282,24 +267,12 @@ class RunMagics(AgentbookMagics):
         limit = 50 if args.limit is None else args.limit
         return self.assign(agentbook.current().runs(args.status, args.label, limit), args.o)
 
-    @magic("[RUN] [--wait] [-o NAME] [--force]")
-    def attach(self, args: Namespace) -> object:
-        """Show and continue a run: ``%attach [RUN] [--force] [--wait] [-o NAME]``, ``agentbook.current().attach(RUN)``.
-
-        Finished calls are not repeated. This kernel executes the run if the notebook defines its agent. A live holder
-        keeps the run, unless --force fences it. With --wait the cell ends when the run does, and its value is the
-        answer. -o NAME assigns the run to that variable.
-        """
-        run = self.handle(args.run)
-        laboratory.settle(run)
-        run.book.renew(run.id, resumed=True, begin=True, force=args.force)
-        return self._shown(agentbook.current().attach(run.id, force=args.force), args)
-
     @magic(f"[RUN] [--wait] [-o NAME] [--force] [--all] {usage_of(ResumeFilters)}")
     def resume(self, args: Namespace) -> object:
         """Resume a run and show it: ``%resume [RUN] [--force] [--wait] [-o NAME]``, ``run.resume()``.
 
-        --force, --wait and -o are those of %attach. A run that has reached a limit needs a higher one:
+        Finished calls are not repeated. A live holder keeps the run, unless --force fences it. With --wait the cell
+        ends when the run does, and its value is the answer. A run that has reached a limit needs a higher one:
         --max-iterations, --max-tokens, --max-cost or --max-model-calls N; --timeout or --max-duration SECONDS.
 
         ``%resume --all [--status STATUS] [--reason REASON] [--agent AGENT]`` is ``book.resume_all()``: it resumes
@@ -315,12 +288,6 @@ class RunMagics(AgentbookMagics):
             echo(result.text)
         return self._shown(run, args)
 
-    @magic("[RUN] [--wait] [-o NAME]")
-    def retry(self, args: Namespace) -> object:
-        """Start a new attempt of the halted turn: ``%retry [RUN] [--wait] [-o NAME]``, ``run.retry()``."""
-        echo(execute(run := self.handle(args.run), operations.retry).text)
-        return self._shown(run, args)
-
     @magic(f"[RUN] [--code AGENT] {usage_of(TypedFork)} [--wait] [-o NAME]", expands=False)
     def fork(self, args: Namespace) -> object:
         """Repeat a run with a change: ``%fork [RUN] [--at CALL] [--value VALUE] [--code AGENT]``, ``run.fork(…)``.
@@ -333,16 +300,6 @@ class RunMagics(AgentbookMagics):
         result = execute(run, operations.fork, TypedFork.among(vars(args)).change(code))
         echo(result.text)
         return self._shown(Run(run.book, result.value[0], is_new=result.value[1], is_fork=True), args)
-
-    @magic("[RUN] [--reason TEXT]", expands=False)
-    def fail(self, args: Namespace) -> None:
-        """Fail a halted run, and compensate its saga: ``%fail [RUN] [--reason TEXT]``, ``run.fail(TEXT)``."""
-        echo(execute(self.handle(args.run), operations.fail, args.reason).text)
-
-    @magic("[RUN]")
-    def stop(self, args: Namespace) -> None:
-        """Stop the current answer, and keep the conversation: ``%stop [RUN]``, ``run.stop()``."""
-        echo(execute(self.handle(args.run), operations.stop).text)
 
     @magic("[RUN] [--reason TEXT]", expands=False)
     def cancel(self, args: Namespace) -> None:
@@ -367,92 +324,6 @@ def _report_missing_worker(run: Run) -> None:
             echo(f"Run {run.id} stays with {snapshot.origin.name}, whose kernel is running.")
     elif snapshot.type not in book.worker.known.registered:
         echo(f"Waiting for a worker for {snapshot.type}. Run the cell that defines it, then %resume {run.id}")
-
-
-@magics_class
-class DecisionMagics(AgentbookMagics):
-    @magic("[-o NAME]")
-    def pending(self, args: Namespace) -> object:
-        """List open questions, approvals and halts: ``%pending [-o NAME]``, ``agentbook.current().pending()``."""
-        return self.assign(LivePending(agentbook.current()), args.o)
-
-    @magic(expands=False)
-    def answer(self, line: str) -> object:
-        """Answer an open question: ``%answer [--by NAME] [RUN] QUESTION VALUE``.
-
-        The same as ``run.answer(QUESTION, VALUE)``. VALUE is the rest of the line: JSON, or a plain string.
-        The first answer is final.
-        """
-        by = None
-        while (word := line.lstrip()).startswith("--"):
-            name, line = _word(word)
-            if name != "--by":
-                raise UsageError(f"unrecognized arguments: {name}. Usage: {_ANSWER}")
-            by, line = _word(line)
-        run, line = self.run_before(line)
-        question, line = _word(line)
-        if not line.strip():
-            raise UsageError(f"QUESTION and VALUE are required. Usage: {_ANSWER}")
-        run = run or self.handle(None)
-        return self._answered(run, run.answer(question, TypedText(_unquoted(line.strip())), by=by))
-
-    def _run_of_call(self, args: Namespace) -> Run:
-        if args.run is None and self.run_before(args.call)[0] is not None:
-            args.parser.error("the following arguments are required: CALL")
-        return self.handle(args.run)
-
-    def _answered(self, run: Run, answer: Input) -> Input:
-        for line in next_steps(run, "%"):
-            echo(line)
-        _report_missing_worker(run)
-        return answer
-
-    @magic(f"[RUN] CALL {usage_of(TypedApproval)}", hint=_WHICH_CALLS, expands=False)
-    def approve(self, args: Namespace) -> object:
-        """Approve a pending call: ``%approve [RUN] CALL [--by NAME]``, ``run.approve(CALL)``.
-
-        ``--arguments '{"cents": 590}'`` changes arguments. ``--value VALUE`` supplies the result instead of running it.
-        """
-        run = self._run_of_call(args)
-        return self._answered(run, run.approve(args.call, **TypedApproval.among(vars(args)).keywords()))
-
-    @magic("[RUN] CALL [--by NAME] [--reason TEXT]", hint=_WHICH_CALLS, expands=False)
-    def deny(self, args: Namespace) -> object:
-        """Deny a call permanently: ``%deny [RUN] CALL [--reason TEXT] [--by NAME]``, ``run.deny(CALL)``.
-
-        The model receives the denial and the reason.
-        """
-        run = self._run_of_call(args)
-        return self._answered(run, run.deny(args.call, by=args.by, reason=args.reason))
-
-    @magic(f"[RUN] CALL {usage_of(TypedOutcome)}", hint=_WHICH_CALLS, expands=False)
-    def resolve(self, args: Namespace) -> None:
-        """Record a call's outcome: ``%resolve [RUN] CALL --value VALUE``, ``--error TEXT`` or ``--did-not-happen``.
-
-        The same as ``run.resolve(CALL, value=…)``. Also: [--evidence TEXT] [--by NAME] [--min-age SECONDS].
-        --value is what the call returned, as JSON or a plain string; --did-not-happen runs the call again. The run
-        resumes once all halted calls are resolved.
-        """
-        outcome = TypedOutcome.among(vars(args)).keywords()
-        echo(execute(self._run_of_call(args), operations.resolve, args.call, **outcome).text)
-
-
-_ANSWER = "%answer [--by NAME] [RUN] QUESTION VALUE"
-
-
-def _word(line: str) -> tuple[str, str]:
-    text = StringIO(line)
-    lexer = shlex.shlex(text, posix=True)
-    lexer.whitespace_split, lexer.commenters = True, ""
-    try:
-        word = lexer.get_token()
-    except ValueError as error:
-        raise UsageError(f"{error}. Usage: {_ANSWER}") from None
-    return word or "", text.read()
-
-
-def _unquoted(text: str) -> str:
-    return text[1:-1] if text[0] == text[-1] == "'" and "'" not in text[1:-1] else text
 
 
 @magics_class
@@ -570,14 +441,6 @@ class ViewMagics(AgentbookMagics):
                 raise
             return self.agent_of(text)
 
-    @magic("[RUN] [-o NAME]")
-    def costs(self, args: Namespace) -> object:
-        """Show the tokens and costs that the models reported: ``%costs [RUN] [-o NAME]``, ``run.costs()``.
-
-        Without RUN it sums all runs: ``agentbook.current().costs()``.
-        """
-        return self.assign((agentbook.current() if args.run is None else self.handle(args.run)).costs(), args.o)
-
     @magic("RUN OTHERS... [-o NAME]")
     def compare(self, args: Namespace) -> object:
         """Show where runs diverge: ``%compare RUN OTHERS... [-o NAME]``, ``agentbook.compare(run, other)``."""
@@ -587,25 +450,6 @@ class ViewMagics(AgentbookMagics):
     def journal(self, args: Namespace) -> object:
         """Return a run's records as a DataFrame: ``%journal [RUN] [-o NAME]``, ``run.frame()``."""
         return self.assign(shown_in_short(self.handle(args.run).frame()), args.o)
-
-    @magic("[RUN] [-o NAME]")
-    def check(self, args: Namespace) -> object:
-        """Audit a run's journal: ``%check [RUN] [-o NAME]``, ``run.check()``."""
-        return self.assign(self.handle(args.run).check(), args.o)
-
-    @magic("[RUN] [CALL] [--save FILE] [-o NAME]")
-    def prove(self, given: Namespace) -> object:
-        """Prove a call: ``%prove [RUN] [CALL] [--save FILE] [-o NAME]``, ``run.prove(CALL).save(FILE)``.
-
-        CALL is a position, key or name from ``run.calls()``. Without it, the end of the run is proved.
-        """
-        run, call = given.run, given.call
-        if call is None and run is not None and self.run_before(run)[0] is None:
-            run, call = None, run
-        proof = execute(self.handle(run), operations.prove, None if call is None else TypedText(call)).value
-        if given.save is not None:
-            proof.save(given.save)
-        return self.assign(proof, given.o)
 
 
 @magics_class
@@ -701,4 +545,4 @@ def _check_failpoint(text: str) -> None:
         )
 
 
-MAGICS = (BookMagics, TurnMagics, RunMagics, ViewMagics, DecisionMagics, CrashMagics)
+MAGICS = (BookMagics, TurnMagics, RunMagics, ViewMagics, CrashMagics)
