@@ -6,11 +6,13 @@ import base64
 import json
 import re
 from collections.abc import Iterator
+from itertools import groupby
 
+from providers import ollama
 from providers.script import Answer
-from providers.wire import FORMATS, Json, Malformed, called, pieces, signature, tokens
+from providers.wire import FORMATS, Json, Malformed, called, counted, pieces, signature
 
-_PATH = re.compile(r"/v1beta/models/([^:]+):(generateContent|streamGenerateContent\?alt=sse)")
+_PATH = re.compile(r"/v1beta/models/([^:]+):(generateContent|streamGenerateContent)")
 _STATUS = {401: "UNAUTHENTICATED", 404: "NOT_FOUND", 429: "RESOURCE_EXHAUSTED", 500: "INTERNAL"}
 
 
@@ -26,15 +28,16 @@ class GenerateContent:
     def replies(body: Json) -> int:
         waiting: list[str] = []
         count = 0
-        for content in body["contents"]:
-            parts = content["parts"]
+        # A streamed chat keeps each chunk of a reply as a content of its own.
+        for role, contents in groupby(body["contents"], lambda content: content.get("role")):
+            parts = [part for content in contents for part in content["parts"]]
             if [part["functionResponse"]["name"] for part in parts if "functionResponse" in part] != waiting:
                 raise Malformed("the function response parts must be those of the function call turn before")
             calls = [part for part in parts if "functionCall" in part]
             waiting = [part["functionCall"]["name"] for part in calls]
             if calls and calls[0].get("thoughtSignature") != signed(calls[0]["functionCall"]):
                 raise Malformed("Function call is missing a thought_signature in functionCall parts")
-            count += content["role"] == "model"
+            count += role == "model"
         if waiting:
             raise Malformed("the function response parts must be those of the function call turn before")
         return count
@@ -56,7 +59,7 @@ class GenerateContent:
 
     @staticmethod
     def chunk(body: Json, answer: Answer, index: int, parts: list[Json], *, last: bool) -> Json:
-        sent, said = tokens(json.dumps(body["contents"])), tokens(answer.text) + 1
+        sent, said = counted(body["contents"], answer)
         ended = {"finishReason": "MAX_TOKENS" if answer.why == "length" else "STOP"} if last else {}
         return {
             "candidates": [{"content": {"role": "model", "parts": parts}, "index": 0, **ended}],
@@ -81,6 +84,10 @@ class GenerateContent:
 
 def read(path: str, body: Json) -> tuple[type, Json]:
     """The format of a request, and its body with what Google's paths say, as the others have it."""
-    if (found := _PATH.fullmatch(path)) is None:
-        return FORMATS[path.partition("?")[0]], body
+    path = path.partition("?")[0]
+    if path in ollama.FORMATS:
+        return ollama.FORMATS[path], {"stream": True, **body}
+    found = _PATH.fullmatch(path)
+    if found is None:
+        return FORMATS[path], body
     return GenerateContent, {**body, "model": found[1], "stream": found[2] != "generateContent"}

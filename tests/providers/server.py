@@ -44,11 +44,16 @@ class ModelServer:
 
     Args:
         respond: chooses each answer from the request's path and body instead.
+
+    Attributes:
+        routes: by path, a function of the request's bytes that answers anything but a conversation. It returns a dict,
+            or a status, a body and headers.
     """
 
     def __init__(self, respond: Callable[[str, dict], Item] | None = None) -> None:
         self._respond = respond
         self.asked: list[Asked] = []
+        self.routes: dict[str, Callable[[bytes], dict | tuple]] = {}
         self._answers: list[Answer | Callable[[list[str]], Answer]] = []
         self._before: dict[int, list[Item]] = {}
         server = self
@@ -61,6 +66,12 @@ class ModelServer:
                     super().handle()
 
             def do_POST(self) -> None:
+                server._answer(self)
+
+            def do_GET(self) -> None:
+                server._answer(self)
+
+            def do_DELETE(self) -> None:
                 server._answer(self)
 
             def log_message(self, *_: object) -> None:
@@ -78,7 +89,7 @@ class ModelServer:
         return {
             "OPENAI_BASE_URL": f"{self.url}/v1", "OPENAI_API_KEY": KEY,
             "ANTHROPIC_BASE_URL": self.url, "ANTHROPIC_API_KEY": KEY, "OLLAMA_BASE_URL": f"{self.url}/v1",
-            "GOOGLE_GEMINI_BASE_URL": self.url, "GOOGLE_API_KEY": KEY,
+            "GOOGLE_GEMINI_BASE_URL": self.url, "GOOGLE_API_KEY": KEY, "OLLAMA_HOST": self.url,
         }  # fmt: skip
 
     def say(self, *items: Item | Callable[[list[str]], Answer]) -> None:
@@ -107,12 +118,19 @@ class ModelServer:
         self._http.server_close()
 
     def _answer(self, http: BaseHTTPRequestHandler) -> None:
-        size = int(http.headers["Content-Length"])
+        size = int(http.headers.get("Content-Length", 0))
         if len(sent := http.rfile.read(size)) < size:
             raise ConnectionResetError("the client was killed while it sent its request")
-        wire, body = read(http.path, json.loads(sent))
         given = map(http.headers.get, ("Authorization", "x-api-key", "x-goog-api-key"))
         key = next(filter(None, given), "").removeprefix("Bearer ")
+        route = self.routes.get(http.path.partition("?")[0])
+        if route is not None:
+            self.asked.append(Asked(http.path, {}, -1, key))
+            reply = route(sent)
+            return _send(http, *reply) if isinstance(reply, tuple) else _send(http, 200, reply)
+        if http.command != "POST":
+            return _send(http, 404, {"error": "not found"})
+        wire, body = read(http.path, json.loads(sent))
         try:
             index = wire.replies(body)
         except Malformed as error:
@@ -129,11 +147,11 @@ class ModelServer:
         if not body.get("stream"):
             time.sleep(answer.pace)
             return _send(http, 200, wire.whole(body, answer, index))
+        http.send_response(200)
+        http.send_header("Content-Type", getattr(wire, "stream_type", "text/event-stream"))
         return self._stream(http, wire.events(body, answer, index), item, answer.pace)
 
     def _stream(self, http: BaseHTTPRequestHandler, events: Sequence[str], item: Item, pace: float) -> None:
-        http.send_response(200)
-        http.send_header("Content-Type", "text/event-stream")
         http.send_header("Transfer-Encoding", "chunked")
         http.end_headers()
         for number, event in enumerate(events):
@@ -152,12 +170,11 @@ class ModelServer:
         http.wfile.write(b"0\r\n\r\n")
 
 
-def _send(http: BaseHTTPRequestHandler, status: int, body: dict, more: dict[str, str] | None = None) -> None:
-    data = json.dumps(body).encode()
+def _send(http: BaseHTTPRequestHandler, status: int, body: dict | bytes, more: dict[str, str] | None = None) -> None:
+    data = body if isinstance(body, bytes) else json.dumps(body).encode()
     http.send_response(status)
-    http.send_header("Content-Type", "application/json")
     http.send_header("Content-Length", str(len(data)))
-    for name, value in (more or {}).items():
+    for name, value in {"Content-Type": "application/json", **(more or {})}.items():
         http.send_header(name, value)
     http.end_headers()
     http.wfile.write(data)
