@@ -1,0 +1,127 @@
+"""Insert notebook variables into the text of a magic, in place of ``{name}``."""
+
+from __future__ import annotations
+
+import csv
+import inspect
+import re
+from collections.abc import Iterator, Mapping
+from io import StringIO
+from typing import Any, cast
+
+from IPython import display
+
+from agentbook.errors import UsageError
+from agentbook.models.messages import Image
+from agentbook.models.plain_values import as_text, check_prompt, readable, without_images
+from agentbook.notices import echo
+
+Part = str | Image
+
+_BRACES = re.compile(
+    r"""
+    \{\{\w+\}\}                        # a template's {{name}}
+    | \\[A-Za-z]+ (?:\{[^{}]*\})+      # LaTeX's \frac{a}{b}
+    | \^\{\w+\}                        # LaTeX's x^{n}
+    | \{ (?P<name>[^\W\d]\w*) \}
+    """,
+    re.VERBOSE,
+)
+_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+(?=>)")
+
+
+def expand(text: str, namespace: Mapping[str, object]) -> str | list[Part]:
+    """Replace each ``{name}`` with that variable, as a model reads it. Inserted text is not expanded again.
+
+    Returns:
+        A string, or a list of strings and images if a variable holds an image.
+
+    Raises:
+        UsageError: A model cannot read a value, or the message is empty.
+
+    Example:
+        >>> expand('Refund {order}, and reply {"ok": true}.', {"order": 42})
+        'Refund 42, and reply {"ok": true}.'
+    """
+    parts: list[Part] = []
+    unknown: list[str] = []
+    end = 0
+    for match in _BRACES.finditer(text):
+        name = match["name"]
+        if name is None:
+            continue
+        if name not in namespace or _is_code(namespace[name]):
+            unknown.append(match[0])
+            continue
+        parts.append(text[end : match.start()])
+        parts += _inserted(name, namespace[name])
+        end = match.end()
+    parts.append(text[end:])
+
+    if unknown:
+        names = ", ".join(dict.fromkeys(unknown))
+        echo(f"No variable has a value for {names}, so that text stays as it is. If you intend that, pass --raw.")
+    message = _joined(parts)
+    if not message:
+        raise UsageError(f"The message {text!r:.80} is empty once its variables are inserted. Give them a value.")
+    if len(message) == 1 and isinstance(message[0], str):
+        return message[0]
+    return message
+
+
+def _is_code(value: object) -> bool:
+    """Return whether a value is something like an import, which ``{date}`` or ``{time}`` names only by accident."""
+    return inspect.ismodule(value) or inspect.isclass(value) or inspect.isroutine(value)
+
+
+def _inserted(name: str, value: object) -> list[Part]:
+    try:
+        return _parts_of(value)
+    except Exception as error:  # the value's own methods may raise anything
+        raise UsageError(f"Cannot insert {{{name}}}: {error}") from error
+
+
+def _parts_of(value: Any) -> list[Part]:
+    if isinstance(value, str):
+        return [as_text(readable(value))]
+    if isinstance(value, Iterator):
+        raise UsageError("Reading an iterator or a file would use it up. Assign its contents to a variable first.")
+    if isinstance(value, display.Image):
+        shown = cast("Any", value)
+        value = shown.data or Image(url=shown.url)
+    check_prompt(value)
+    plain = readable(value)
+    if isinstance(plain, Image):
+        return [plain]
+    if isinstance(plain, str):
+        return [_ADDRESS.sub("", plain)]  # an address would make the value look changed after every restart
+
+    images: list[Image] = []
+    plain = without_images(plain, images)
+    if isinstance(plain, list) and plain and hasattr(value, "columns"):
+        return [_as_csv(cast("list[Any]", plain)), *images]
+    return [as_text(cast("object", plain)), *images]
+
+
+def _as_csv(rows: list[Any]) -> str:
+    """Write a table on its own lines. CSV names each column once, so it takes far fewer tokens than JSON."""
+    file = StringIO()
+    writer = csv.writer(file, lineterminator="\n")
+    writer.writerow(rows[0])
+    for row in rows:
+        if isinstance(row, str):  # the note on omitted rows
+            file.write(f"{row}\n")
+        else:
+            writer.writerow(row.values())
+    return f"\n{file.getvalue()}"
+
+
+def _joined(parts: list[Part]) -> list[Part]:
+    """Merge adjacent strings, and drop blank ones, which some providers reject."""
+    merged: list[Part] = []
+    for part in parts:
+        if merged and isinstance(part, str) and isinstance(merged[-1], str):
+            merged[-1] += part
+        else:
+            merged.append(part)
+    return [part for part in merged if isinstance(part, Image) or part.strip()]
