@@ -13,6 +13,7 @@ from agentbook.errors import ConfigError, FormatVersion
 _ROOT = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 _ANY_RUN = re.compile(r"[A-Za-z0-9_~-]{1,512}\Z")
 _TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
+_ROW_RESTART = re.compile(r"\A([\w-]+-[0-9a-f]{20})--again(\d+)(?=[.~]|\Z)")
 
 FORMAT_VERSION = 4
 """The storage format version of books, messages, backups and exported runs."""
@@ -80,6 +81,19 @@ def is_generated_id(run: str) -> bool:
     return re.fullmatch(r"[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}", run) is not None
 
 
+def next_run_of_row(run: str) -> str:
+    """Return the id under which the failed row of a batch starts again."""
+    restart = _ROW_RESTART.match(run)
+    if restart is None:
+        return f"{run}--again1"
+    return f"{restart[1]}--again{int(restart[2]) + 1}"
+
+
+def first_run_of_row(run_or_key: str) -> str:
+    """Undo `next_run_of_row` in a run id, or at the start of a key."""
+    return _ROW_RESTART.sub(r"\1", run_or_key)
+
+
 def child_id(key: str) -> str:
     """Derive a child run's id from the key of the call that starts it: ``{run}~{step}~{iteration}~{call}``."""
     return key.replace(".", "~")
@@ -134,12 +148,15 @@ def outside_key(book: str, key: str) -> str:
     """Return the idempotency key for external services. It includes the book id, since two books may share a run id.
 
     `book` is the id in the journal's first record. If it is empty, `key` is returned unchanged.
+    A restarted row keeps the keys of its first run, because its safe calls may be safe only with those.
     """
-    return f"{book}.{key}" if book else key
+    return f"{book}.{first_run_of_row(key)}" if book else key
 
 
 def subject_of(typed: str, run: str) -> str:
     """Strip the optional book id from a key that the user typed, giving the key as the journal stores it."""
     if not isinstance(typed, str):  # pyright: ignore[reportUnnecessaryIsInstance] - the caller may be untyped
         raise ConfigError(f"Expected a string, such as the position '2.1' or item.subject, not {typed!r:.80}.")
-    return re.sub(rf"\A(approve:)?{BOOK_PREFIX}(?={re.escape(root_of(run))}[.~])", r"\1", typed)
+    root = root_of(run)
+    outside = rf"\A(approve:|){BOOK_PREFIX}{re.escape(first_run_of_row(root))}(?=[.~])"
+    return re.sub(outside, lambda found: found[1] + root, typed)

@@ -15,7 +15,7 @@ from agentbook.authoring.workflows import check_timeout, check_version
 from agentbook.codec.annotations import output_type_error
 from agentbook.durable.step_identity import is_serializable
 from agentbook.durable.workflow_control import WorkflowControl
-from agentbook.errors import AgentbookError, AnswerStopped, ConfigError, HaltSignal, InputsQueued
+from agentbook.errors import AgentbookError, AnswerStopped, ConfigError, HaltSignal, InputsQueued, RunEnded
 from agentbook.ids import check_name
 from agentbook.journal.records import Overrun, Stopped
 from agentbook.journal.redaction import Redactor
@@ -48,6 +48,12 @@ class ConversationTurn(NamedTuple):
 
 class RequestLimitReached(AgentbookError):
     """Raised by `SessionAgent.answer` at `max_requests`. The run halts until an operator raises the limit."""
+
+
+class UnrecordedRequest(RunEnded):
+    """A model request was not sent, because its run has ended. `digest` identifies the request."""
+
+    digest = ""
 
 
 class SessionAgent(WrappedAgent):
@@ -90,6 +96,15 @@ class SessionAgent(WrappedAgent):
             raise ConfigError(f"Agent {self.name} {self.lacks}")
         for name, secret in {**keys(), **self.secrets}.items():
             redactor.add(secret, name)
+
+    async def first_new_call(self, run_input: object) -> str | None:
+        try:
+            await self.answer(ConversationTurn(run_input, None, [], None))
+        except UnrecordedRequest as request:
+            return request.digest
+        except RunEnded:
+            return "tool call"
+        return None
 
     async def turn(self, ctx: Turn) -> None:
         run = await ctx.durable_run()

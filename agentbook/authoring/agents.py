@@ -133,6 +133,12 @@ class WrappedAgent(BaseAgent):
 
     agent: Any
     tools = ()
+    is_opaque = False
+    """True if its model and instructions cannot be read, so that only `first_new_call` reveals a change."""
+
+    async def first_new_call(self, run_input: object) -> str | None:
+        """Replay the enclosing run, which has ended. Return a digest of the first unrecorded call, or None."""
+        raise NotImplementedError
 
     @property
     def lacks(self) -> str | None:

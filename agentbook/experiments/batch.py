@@ -21,13 +21,14 @@ from agentbook.authoring import Runnable
 from agentbook.codec.changed_classes import classes_in
 from agentbook.durable.provenance import provenance_of
 from agentbook.errors import ConfigError, MissingExtra, OperationRejected
-from agentbook.ids import text_token
+from agentbook.ids import first_run_of_row, text_token
 from agentbook.runs.snapshots import BATCH_LABEL, CODE_LABEL, Fork, RunSnapshot
 
 if TYPE_CHECKING:
     import pandas as pd
 
 _ROW_DIGITS = 20
+_FAILURES_TO_STOP = 5
 
 
 class Score(NamedTuple):
@@ -43,6 +44,7 @@ class BatchRow:
     """One run of a batch. It has the columns that `Book.map` documents; `status` is None until it is known.
 
     Attributes:
+        is_new: False if an earlier call has started the row.
         tools: The number of calls of each tool or step. It is read only in a notebook.
         case: The name of an evaluation's case, whose expected output is `expected`.
     """
@@ -57,6 +59,7 @@ class BatchRow:
     cost: float | None = None
     seconds: float | None = None
     changed: str | None = None
+    is_new: bool = True
     is_started: bool = False
     tools: Mapping[str, int] = field(default_factory=dict[str, int])
     case: str | None = None
@@ -94,8 +97,8 @@ class Batch:
         self.provenance = provenance_of(what, entries=True, **(parts or {}))
         self.labels = {BATCH_LABEL: name, CODE_LABEL: self.provenance.stored}
         self._own = provenance_of(what)
-        plain = re.fullmatch(r"[A-Za-z0-9_-]{1,40}", name)
-        self._prefix = name if plain else f"{re.sub(r'[^A-Za-z0-9_-]', '-', name)[:31]}-{text_token(name)[:8]}"
+        plain = re.fullmatch(r"[A-Za-z0-9_-]{1,32}", name)
+        self._prefix = name if plain else f"{re.sub(r'[^A-Za-z0-9_-]', '-', name)[:23]}-{text_token(name)[:8]}"
         self.rows = list(self._rows(inputs))
         self.counts = Counter[str]()
         self.causes: dict[tuple[str, str], tuple[int, str]] = {}
@@ -104,6 +107,7 @@ class Batch:
         self.is_over = False
         self.executed = self.judged = 0
         self.cost = 0.0
+        self._error_types = Counter[str | None]()  # of the new rows; None for those that have not failed
 
     def _rows(self, inputs: Iterable[object]) -> Iterable[BatchRow]:
         seen = Counter[str]()
@@ -117,14 +121,14 @@ class Batch:
 
     def owns(self, run: str) -> bool:
         """Return whether a run id belongs to this batch's name, in this call or another."""
-        prefix, _, token = run.rpartition("-")
+        prefix, _, token = first_run_of_row(run).rpartition("-")
         return prefix == self._prefix and len(token) == _ROW_DIGITS
 
-    def check(self, run: RunSnapshot) -> str | None:
+    def changes_since(self, run: RunSnapshot) -> str | None:
         """Return what has changed since an existing row started, or None.
 
         Raises:
-            OperationRejected: (``run_conflict``) Something has changed, and `keep_old` is not set.
+            OperationRejected: (``run_conflict``) The row belongs to another agent, or another kind of batch.
         """
         started_with = run.labels.get(CODE_LABEL)
         if run.status == "purged" or started_with is None:
@@ -138,23 +142,36 @@ class Batch:
             advice = "Use another name to run every row again, including its unsafe calls."
             raise OperationRejected(f"Batch {self.name!r} was started with {other}. {advice}", "run_conflict")
         if not self.provenance.is_comparable(started_with):
-            changes = "the Python version, so the code cannot be compared"
-        else:
-            changes = self.provenance.changes(started_with) or self._own.changes(run.made_by)
-        if changes and not self.keep_old:
+            return "the Python version, so the code cannot be compared"
+        return self.provenance.changes(started_with) or self._own.changes(run.made_by) or None
+
+    def accept_change(self, run: str, changes: str) -> None:
+        """Raise `OperationRejected` for a row from other code, unless `keep_old` is set."""
+        if not self.keep_old:
             raise OperationRejected(
                 f"Batch {self.name!r} has rows from another version of `{self.what.name}` (changed: {changes}), such "
-                f"as run {run.run}. Nothing was started.\nTo run every row again, use another name. To keep the "
+                f"as run {run}. Nothing was started.\nTo run every row again, use another name. To keep the "
                 "finished rows and run only the others, pass keep_old=True.",
                 "run_conflict",
             )
-        return changes or None
+
+    def relabeled(self, run: RunSnapshot) -> RunSnapshot:
+        """Return a row's snapshot as if the present code had started it."""
+        return run.model_copy(update={"labels": run.labels | self.labels, "made_by": self._own.stored})
+
+    @property
+    def is_failing(self) -> bool:
+        """True if enough new rows have a result, and all of them have halted or failed with one type of error."""
+        types = self._error_types
+        return len(types) == 1 and None not in types and types.total() >= _FAILURES_TO_STOP
 
     def count(self, row: BatchRow, *, earlier: bool) -> None:
         """Add a row's result to the progress. `earlier` means that the row had ended before this call."""
         assert row.status is not None
         self.cost += row.cost or 0
         self.executed += not earlier
+        if row.is_new and not earlier:
+            self._error_types[_error_type(row)] += 1
         self.counts["earlier" if earlier and row.status == "completed" else row.status] += 1
         if row.status != "completed":
             cause = row.status, (row.error or "").partition("\n")[0].replace(row.run, "…")
@@ -176,6 +193,13 @@ class Batch:
             if not omitted.get(name)
         }
         return pd.DataFrame(columns).infer_objects().set_axis(index.repeat(self.times))
+
+
+def _error_type(row: BatchRow) -> str | None:
+    if row.status not in ("halted", "failed", "aborted"):
+        return None
+    first_line = (row.error or "").replace(row.run, "").partition("\n")[0]
+    return first_line.partition(":")[0]
 
 
 def fields_of(stored: JsonValue) -> str:

@@ -73,6 +73,8 @@ class BatchCard:
         parts = [size if done == total else f"{done:,} of {size}"]
         if batch.counts["earlier"]:
             parts.append(f"{batch.counts['earlier']:,} from before")
+        if batch.counts["skipped"]:
+            parts.append(f"{batch.counts['skipped']:,} skipped")
         parts.append(words.spent("", batch.cost))
         if batch.is_over and done < total:
             parts.append("interrupted")
@@ -201,7 +203,7 @@ class BatchCard:
         return f"omits {plural(number, self._noun)}" if number else ""
 
     def _started(self) -> list[BatchRow]:
-        return [row for row in self._batch.rows if row.status or row.is_started]
+        return [row for row in self._batch.rows if row.status not in (None, "skipped") or row.is_started]
 
     def _rows(self, text: str = "") -> list[BatchRow]:
         rows = self._started()

@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from types import FunctionType
 from typing import Any
 
 from pydantic_core import to_jsonable_python
@@ -67,6 +68,20 @@ def inputs_of(dataset: Dataset[Any, Any, Any]) -> list[object]:
     return [case.inputs for case in dataset.cases]
 
 
+def warn_of_lost_metrics(batch: Batch) -> None:
+    """Warn if the agent's modules use the functions with which a task of pydantic-evals reports on its case."""
+    names = set[str]()
+    for module in batch.provenance.modules:
+        for value in list(module.values()):
+            if type(value) is FunctionType:
+                names.update([value.__name__, *value.__code__.co_names])
+    for name in sorted(names & {"increment_eval_metric", "set_eval_attribute"}):
+        warn(
+            f"{name}() has no effect in book.evaluate(), because a case may run in another process, or be replayed. "
+            "Return the value in the output, or let an evaluator read book.get(ctx.attributes['run']).calls()."
+        )
+
+
 async def report_on(batch: Batch, dataset: Dataset[Any, Any, Any], once: Once) -> Report:
     """Judge a batch whose inputs are those of the dataset's cases, in order."""
     journaled = partial(_JournaledEvaluator, once=once)
@@ -99,7 +114,14 @@ async def report_on(batch: Batch, dataset: Dataset[Any, Any, Any], once: Once) -
         _output, name=batch.name, task_name=batch.what.name, max_concurrency=batch.limit, repeat=batch.times,
         lifecycle=Lifecycle, progress=False,
     )  # fmt: skip
-    if unjudged := [case for case in report.cases if case.evaluator_failures]:
+    if report.failures:
+        cause = report.failures[0].error_message.removeprefix("CaseNotCompleted: ").partition("\n")[0]
+        warn(
+            f"The averages omit {len(report.failures)} of {len(batch.rows)} cases, which failed. See report.failures. "
+            f"The first: {cause:.200}"
+        )
+    unjudged = [case for case in report.cases if case.evaluator_failures]
+    if unjudged:
         first = unjudged[0].evaluator_failures[0]
         warn(
             f"An evaluator failed on {len(unjudged)} of {len(report.cases)} cases, and the averages leave out those "

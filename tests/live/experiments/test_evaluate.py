@@ -14,7 +14,18 @@ from pydantic_evals import Case, Dataset
 from pydantic_evals.evaluators import EqualsExpected, HasMatchingSpan
 from tiers import EXHAUSTIVE
 
-from agentbook import Agent, OperationRejected, ScriptedModel, ToolCall, UsageError, handler, tool, workflow
+from agentbook import (
+    Agent,
+    ConfigError,
+    FunctionAgent,
+    OperationRejected,
+    ScriptedModel,
+    ToolCall,
+    UsageError,
+    handler,
+    tool,
+    workflow,
+)
 from agentbook.notices import AgentbookWarning
 
 pytestmark = [pytest.mark.anyio]
@@ -58,6 +69,7 @@ def dataset_of(*inputs, evaluators=()):
 
 
 @pytest.mark.parametrize("make", [ours, theirs, steps])
+@pytest.mark.filterwarnings("ignore:The averages omit")
 async def test_a_call_runs_only_if_it_is_named_in_live(book, make):
     dataset, billing = dataset_of("Refund it."), make()
     for _ in range(2):
@@ -84,13 +96,23 @@ async def test_a_question_or_a_long_held_call_ends_its_case_and_a_handler_is_ref
     async def unseen(ctx):
         effects.append(ctx.input)
 
-    question, mail = (await book.evaluate("asks", dataset_of("", "x" * 200), asks)).failures
+    with pytest.warns(AgentbookWarning, match="averages omit 2 of 2 cases"):
+        question, mail = (await book.evaluate("asks", dataset_of("", "x" * 200), asks)).failures
     assert "wanted to ask: Go on?" in question.error_message
     assert "wanted mail(" in mail.error_message
     assert "x" * 200 in mail.error_message
     with pytest.raises(UsageError):
         await book.evaluate("unseen", dataset_of("a"), unseen)
     assert (effects, book.pending()) == ([], [])
+
+
+async def test_a_task_of_pydantic_evals_is_told_what_it_needs_and_what_it_loses(book):
+    module = {}
+    exec("import pydantic_evals\ndef task(_): pydantic_evals.increment_eval_metric('calls', 1)", module)
+    with pytest.raises(ConfigError, match=r"FunctionAgent\(task\)"):
+        await book.evaluate("plain", dataset_of(), module["task"])
+    with pytest.warns(AgentbookWarning, match="increment_eval_metric"):
+        await book.evaluate("plain", dataset_of(), FunctionAgent(module["task"]))
 
 
 def longer_than(length):

@@ -21,6 +21,7 @@ from pydantic_ai.models.test import TestModel
 
 from agentbook import (
     Agent,
+    AgentbookWarning,
     ConfigError,
     Failure,
     OperationRejected,
@@ -214,6 +215,57 @@ def test_rows_that_stop_do_not_stop_the_others_and_continue_in_the_next_call(boo
     assert results["status"].tolist() == ["completed", "failed", "completed", "waiting", "purged"]
     assert results["output"]["asks"] == "L"
     assert pd.isna(results["seconds"]["naps"]), "the time until the purge is not its duration"
+
+
+def test_a_failed_row_starts_again_with_its_keys_unless_it_made_an_unsafe_call(book):
+    @workflow()
+    async def flaky(run, replay):
+        await run.step("call", executed.append, run.key("call"), replay=replay)
+        if len(executed) < 4:
+            raise Failure("rate limit")
+
+    tables = [book.map(flaky, ["unsafe", "safe"], name="n" * 32, limit=1) for _ in range(4)]
+    assert [table["status"].tolist() for table in tables] == [["failed", "failed"]] * 2 + [["failed", "completed"]] * 2
+    assert executed[1:] == [executed[1]] * 3
+
+
+def test_a_batch_stops_after_five_equal_errors_and_fixed_code_continues_it(book):
+    @workflow()
+    async def parse(run, number):
+        return {}[number]
+
+    with pytest.warns(AgentbookWarning, match="skipped 2 of 7 rows.*KeyError"):
+        results = book.map(parse, range(7), name="parse", limit=1)
+    assert results["status"].tolist() == ["halted"] * 5 + ["skipped"] * 2
+
+    @workflow()
+    async def parse(run, number):
+        return number
+
+    for _ in range(2):
+        assert book.map(parse, range(7), name="parse")["output"].tolist() == list(range(7))
+
+
+def test_quick_failures_do_not_stop_a_batch_whose_first_row_succeeds_later(book):
+    @workflow()
+    async def parse(run, number):
+        if number:
+            raise Failure("empty")
+        await run.step("slow", wait_until, lambda: len(book.runs(status="failed")) >= 5, replay="safe")
+
+    assert book.map(parse, range(8), name="parse", limit=2)["status"].tolist() == ["completed"] + ["failed"] * 7
+
+
+def test_changed_code_is_refused_if_a_halted_row_has_made_an_unsafe_call(book, monkeypatch):
+    @workflow()
+    async def pays(run, _):
+        await run.step("pay", int, replay="unsafe")
+        raise ValueError(PROMPT)
+
+    book.map(pays, [1], name="pays")
+    monkeypatch.setitem(globals(), "PROMPT", "Be kind.")
+    with pytest.raises(OperationRejected, match="keep_old"):
+        book.map(pays, [1], name="pays")
 
 
 def test_the_limits_on_concurrency_and_rate_hold(book):

@@ -1,0 +1,97 @@
+"""A batch replays a `FunctionAgent`'s finished rows, to find the changes that its code does not show."""
+
+import uuid
+
+import pytest
+from library_loops import Setup, openai_loop
+from library_shop import calls
+from providers.script import Answer
+from providers.server import ModelServer
+from pydantic_evals import Case, Dataset
+
+from agentbook import AgentbookWarning, FunctionAgent, OperationRejected, journaled_tools
+
+
+def respond(_, body):
+    if body["messages"][-1]["role"] == "tool":
+        return Answer("Paid.")
+    return calls(("pay", {"what": "cup"}))([])
+
+
+class Library:
+    """Keeps its instructions where no comparison of code finds them."""
+
+    def __init__(self):
+        self.provider = ModelServer(respond)
+        self.instructions = lambda: "Be brief."
+        self.paid = []
+
+        def pay(what):
+            self.paid.append(what)
+            return "paid"
+
+        def support(question):
+            setup = Setup(tools, self.provider.url, instructions=self.instructions())
+            return openai_loop(question, setup)
+
+        tools = journaled_tools([pay])
+        self.agent = FunctionAgent(support)
+
+
+@pytest.fixture
+def library():
+    library = Library()
+    yield library
+    library.provider.close()
+
+
+def test_a_hidden_change_is_found_without_a_request_an_effect_or_a_record(book, library):
+    old = book.map(library.agent, ["a"], name="v1")
+    records = len(book.get(old["run"][0]).frame())
+    assert book.map(library.agent, ["a"], name="v1").equals(old)
+
+    library.instructions = lambda: "Be kind."
+    for inputs in (["a", "b"], ["b"]):
+        with pytest.raises(OperationRejected, match="changed: the requests"):
+            book.map(library.agent, inputs, name="v1", append=True)
+    assert (len(library.provider.asked), library.paid, len(book.runs())) == (2, ["cup"], 1)
+    assert len(book.get(old["run"][0]).frame()) == records
+
+    mixed = book.map(library.agent, ["a", "b"], name="v1", keep_old=True)
+    assert mixed["changed"].notna().tolist() == [True, False]
+    library.instructions = lambda: "Be brief."
+    with pytest.raises(OperationRejected, match=mixed["run"][1]):
+        book.map(library.agent, ["a", "b"], name="v1")
+
+
+@pytest.mark.parametrize("instructions", [lambda: uuid.uuid4().hex, lambda: {}["API_KEY"]], ids=["volatile", "raises"])
+def test_rows_that_cannot_be_checked_are_returned_with_a_warning(book, library, instructions):
+    old = book.map(library.agent, ["a"], name="v1")
+    library.instructions = instructions
+    with pytest.warns(AgentbookWarning, match="could not be checked"):
+        assert book.map(library.agent, ["a"], name="v1").equals(old)
+
+
+@pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
+def test_a_row_that_finished_after_a_halt_is_not_taken_for_changed(book, library):
+    failures = [ValueError("unreadable")]
+
+    def checked(question):
+        answer = library.agent.agent(question)
+        if failures:
+            raise failures.pop()
+        return answer
+
+    statuses = [book.map(FunctionAgent(checked), ["a"], name="v1")["status"][0] for _ in range(3)]
+    assert statuses == ["halted", "completed", "completed"]
+
+
+@pytest.mark.anyio
+async def test_the_replay_of_a_case_runs_no_pretended_tool(book, library):
+    dataset = Dataset(name="cases", cases=[Case(inputs="a")])
+    for _ in range(2):
+        await book.evaluate("v1", dataset, library.agent, pretend={"pay": "ok"})
+    library.instructions = lambda: "Be kind."
+    with pytest.raises(OperationRejected, match="changed: the requests"):
+        await book.evaluate("v1", dataset, library.agent, pretend={"pay": "ok"})
+    assert (len(library.provider.asked), library.paid) == (2, [])
