@@ -94,7 +94,7 @@ class Spent(BaseModel, frozen=True):
     """
 
     # Commit records store this for sub-agents. The schema is built lazily, because most processes never read one.
-    model_config = ConfigDict(extra="forbid", ser_json_inf_nan="constants", defer_build=True)
+    model_config = ConfigDict(extra="forbid", ser_json_inf_nan="constants")
 
     model_calls: int = 0
     tokens: float = 0

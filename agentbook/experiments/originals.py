@@ -47,7 +47,7 @@ class OriginalCall(BaseModel):
             that timed out is ``unknown``.
     """
 
-    model_config = ConfigDict(extra="forbid", defer_build=True)
+    model_config = ConfigDict(extra="forbid", defer_build=codec.DEFER_BUILD)
 
     source: str
     place: str
@@ -67,7 +67,7 @@ class OriginalCall(BaseModel):
 class OriginalStop(BaseModel):
     """An answer that the user stopped. `replied` is True if the turn's model request had already returned."""
 
-    model_config = ConfigDict(extra="forbid", defer_build=True)
+    model_config = ConfigDict(extra="forbid", defer_build=codec.DEFER_BUILD)
 
     by: str | None
     text: str
@@ -83,7 +83,7 @@ class Original(BaseModel):
         stops: the stops before the point, by `journal_of` and iteration. A fork stops in the same turns.
     """
 
-    model_config = ConfigDict(extra="forbid", defer_build=True)
+    model_config = ConfigDict(extra="forbid", defer_build=codec.DEFER_BUILD)
 
     calls: list[OriginalCall] = []
     keys: str = ""

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
+from agentbook import codec
 from agentbook.ids import call_position, is_own_reply
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import PublishError
@@ -55,7 +56,7 @@ class Preview(BaseModel):
         at: offset of the chunk, in characters.
     """
 
-    model_config = ConfigDict(frozen=True, extra="ignore", defer_build=True)
+    model_config = ConfigDict(frozen=True, extra="ignore", defer_build=codec.DEFER_BUILD)
 
     run: str
     step: str

@@ -81,7 +81,7 @@ class Seal(BaseModel):
         statements: the leaf hashes of the statements.
     """
 
-    model_config = ConfigDict(extra="forbid", ser_json_bytes="hex", val_json_bytes="hex", defer_build=True)
+    model_config = ConfigDict(extra="forbid", ser_json_bytes="hex", val_json_bytes="hex", defer_build=codec.DEFER_BUILD)
 
     note: str
     key: str

@@ -33,7 +33,7 @@ Arguments = Sequence[object] | Mapping[str, object]
 class Statement(BaseModel):
     """The leaf that a proof discloses: one call, or the end of a run. See docs/concepts/proofs.md for the fields."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, defer_build=True)
+    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, defer_build=codec.DEFER_BUILD)
 
     salt: str = ""
     format: Literal["agentbook-statement/1"]

@@ -26,7 +26,7 @@ from zlib import error as zlib_error
 
 from pydantic import BaseModel, ConfigDict
 
-from agentbook import system
+from agentbook import codec, system
 from agentbook.errors import JournalError, ServerError, UsageError
 from agentbook.ids import FORMAT_VERSION, SEAL_OBJECT, other_format, root_of
 from agentbook.jetstream import stream_backups, streams
@@ -50,7 +50,7 @@ _CONCURRENCY = 32
 
 
 class _Part(BaseModel):
-    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", defer_build=True)
+    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", defer_build=codec.DEFER_BUILD)
 
 
 class _Entry(_Part):

@@ -11,6 +11,7 @@ from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, TypeAdapter
 
+from agentbook import codec
 from agentbook.ids import FORMAT_VERSION, other_format
 from agentbook.journal.records import Commit, ErrorInfo, Pause, Resolution, Wait
 from agentbook.runs.snapshots import Status
@@ -44,7 +45,7 @@ class StepEvent(BaseModel):
         output: the result, for a handler without a journal.
     """
 
-    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
+    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=codec.DEFER_BUILD)
 
     v: int = FORMAT_VERSION
     type: StepEventType
@@ -81,7 +82,7 @@ class StepEvent(BaseModel):
 class RunEvent(BaseModel):
     """Reports that a run has ended. Published once, with the message id ``{run}.end``."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
+    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=codec.DEFER_BUILD)
 
     v: int = FORMAT_VERSION
     type: Literal["run.completed", "run.failed", "run.cancelled", "run.aborted"]
@@ -147,7 +148,7 @@ def event_of(record: Commit | Pause | Resolution) -> StepEvent:
 class RunMessage(BaseModel):
     """Base class of messages about one run, stored as versioned JSON. `noun` names the message type in errors."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
+    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=codec.DEFER_BUILD)
     noun: ClassVar[str]
 
     v: int = FORMAT_VERSION

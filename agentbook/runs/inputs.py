@@ -104,7 +104,7 @@ class StoredInput(BaseModel):
         seq: stream sequence of the latest state. Not serialized.
     """
 
-    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
+    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=codec.DEFER_BUILD)
 
     v: int = FORMAT_VERSION
     run: str

@@ -10,6 +10,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue
 
+from agentbook import codec
 from agentbook.halt_messages import handle_code
 from agentbook.ids import AGENT_STEP as AGENT_STEP
 from agentbook.ids import FORMAT_VERSION, is_generated_id
@@ -53,7 +54,7 @@ Purpose = Literal["wait", "retry", "delay", "timeout", "duration"]
 
 
 class _SnapshotPart(BaseModel):
-    model_config = ConfigDict(frozen=True, extra="forbid", ser_json_inf_nan="strings", defer_build=True)
+    model_config = ConfigDict(frozen=True, extra="forbid", ser_json_inf_nan="strings", defer_build=codec.DEFER_BUILD)
 
 
 class Final(_SnapshotPart):
