@@ -48,6 +48,7 @@ class JournalRequest:
         write_behind: as `Claim.write_behind`.
         on_open: called with the journal once it is claimed, and with those of its sub-agents.
         cell_book: the id of the book whose cell drives the run. It hosts no suspended code.
+        changed: as `Claim.changed`.
     """
 
     place: Place
@@ -66,6 +67,7 @@ class JournalRequest:
     write_behind: bool = False
     on_open: Callable[[TurnJournal], None] | None = None
     cell_book: str = ""
+    changed: str = ""
 
     @property
     def process(self) -> str:
@@ -225,6 +227,7 @@ def _claim(request: JournalRequest, fold: Fold, *, in_place: bool, book: str = "
     )
     optional = {"forced": request.forced, "write_behind": request.write_behind, "in_place": in_place, "book": book}
     optional["process"] = request.process
+    optional["changed"] = "" if in_place else request.changed
     return claim.model_copy(update={name: value for name, value in optional.items() if value})  # stored only if set
 
 

@@ -90,7 +90,11 @@ class Fingerprint:
     def is_fix_of(self, old: Fingerprint) -> bool:
         """Return whether this redefines a function of `old` and captures the same values."""
         rewritten = any(old.sources.get(name, text) != text for name, text in self.sources.items())
-        return rewritten and all(old.held.get(name, value) == value for name, value in self.held.items())
+        return rewritten and self.captures_same(old)
+
+    def captures_same(self, old: Fingerprint) -> bool:
+        """Return whether the values that both definitions capture are equal."""
+        return all(old.held.get(name, value) == value for name, value in self.held.items())
 
 
 class _FingerprintBuilder:

@@ -340,6 +340,12 @@ class RunSnapshot(_SnapshotPart):
         return self.conversation and self.what == "agent" and not (self.undoes or self.by_name or self.ended)
 
     @property
+    def awaits_message(self) -> bool:
+        """True for a conversation that is between two answers."""
+        wait = self.step.wait
+        return self.conversation and self.status == "waiting" and wait is not None and bool(wait.modes)
+
+    @property
     def finished(self) -> bool:
         return self.status == "completed" or (self.status == "waiting" and self.finished_at is not None)
 

@@ -16,6 +16,7 @@ from operator import attrgetter, itemgetter
 from pydantic import JsonValue
 from pydantic_core import from_json
 
+from agentbook.codec.arrow_and_images import RichPart, outline
 from agentbook.history.calls import PROMPT, Call, Event, Origin
 from agentbook.history.previews import Listener, Preview
 from agentbook.history.processes import Handover
@@ -25,6 +26,7 @@ from agentbook.journal.error_locations import place_in_user_code
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import (
     Answer,
+    Claim,
     Commit,
     ErrorInfo,
     HistoryEdited,
@@ -183,6 +185,8 @@ class Transcript:
         self._first_calls: dict[int, int] = {}  # sequences, by iteration
         self._open: set[Call] = set()
         self._handovers: dict[int, Handover] = {}
+        self._edits: dict[int, str] = {}  # the agent's changed parts, by the sequence at which they are shown
+        self._unplaced_edit = ""
         self._failed: dict[tuple[int, int], int] = {}
         self._agent_texts: list[tuple[int, str]] = []
 
@@ -209,6 +213,7 @@ class Transcript:
         for index in range(self._read, len(events)):
             event = events[index]
             self._changed(event)
+            self._place_edit(event)
             # A claim, its first record and its end can change the origin of every call in their turn.
             pair = (events[index - 1], event)
             if any(each.call is None or each.resolution for each in pair):
@@ -225,6 +230,15 @@ class Transcript:
             for call, origin in self._origins[iteration].items():
                 if call.origin != origin or call in self._open:
                     self._dirty.update(call.seqs)
+
+    def _place_edit(self, event: Event) -> None:
+        """Mark a change of the agent at its first call, so that the mark belongs to the answer that it affects."""
+        if isinstance(event.record, Claim) and event.record.changed:
+            self._unplaced_edit = event.record.changed
+        is_work = event.of in _ROWS or isinstance(event.record, Commit)
+        if self._unplaced_edit and is_work and not event.hidden:
+            self._edits[event.seq] = self._unplaced_edit
+            self._unplaced_edit = ""
 
     def entries(self, timeline: Timeline, facts: RunFacts) -> tuple[Entry, ...]:
         self._read_events()
@@ -251,7 +265,7 @@ class Transcript:
         if value is None:
             return ()
         if self._input is None or self._input[0] != value:
-            entry = Entry("0", 0, "person", YOU, "", written(value), position="", attachments=_attachments(value))
+            entry = Entry("0", 0, "person", YOU, "", _message_text(value), position="", attachments=_attachments(value))
             self._input = value, entry
         return (self._input[1],)
 
@@ -265,6 +279,9 @@ class Transcript:
             yield Entry(f"{claim.seq}.fence", claim.seq, "handover", "", "", text, tone)
 
     def _entries(self, seq: int) -> Iterator[Entry]:
+        if seq in self._edits:
+            text = f"{self._agent} has changed: {sentence(self._edits[seq], 200)}"
+            yield Entry(f"{seq}.edit", seq, "note", "", "", text, "quiet")
         if seq in self._handovers:
             yield from self._handover(self._handovers[seq])
             for call in sorted(self._open, key=attrgetter("order")):
@@ -354,7 +371,7 @@ class Transcript:
             turn += 1  # it has joined after this turn's request
         read = f"steer, read at turn {turn}" if placed.mode == "steer" else ""
         how = placed.mode.replace("_", "-")
-        entry = self._entry(event, "person", _sender(placed.by), written(event.value), how=how, note=read)
+        entry = self._entry(event, "person", _sender(placed.by), _message_text(event.value), how=how, note=read)
         return replace(entry, attachments=_attachments(event.value))
 
     def _row_at(self, event: Event, call: Call) -> Iterator[Entry]:
@@ -444,6 +461,15 @@ class Transcript:
         where = words.joined(_turn_title(event), how)
         position = event.call and event.call.position
         return Entry(str(event.seq), event.seq, kind, who, where, text, note=note, position=position)
+
+
+def _message_text(value: JsonValue) -> str:
+    """Format a user's message. A list of texts and pictures reads as one text, and not as JSON."""
+    attached: list[RichPart] = []
+    parts = outline(value, attached)
+    if attached and isinstance(parts, list) and all(isinstance(part, str) for part in parts):
+        return prose(" ".join(str(part).strip(" ") for part in parts))
+    return written(value)
 
 
 def _attachments(value: JsonValue) -> str | None:

@@ -128,6 +128,7 @@ class Execution:
         self._since = now_of(loops.service)
         self._stopwatch = Stopwatch(loops.service)
         self._position = 0
+        self._changed = ""
         self._context: Turn | None = None
         self._work: asyncio.Task[None] | None = None
         self._graceful: asyncio.Task[None] | None = None
@@ -193,9 +194,11 @@ class Execution:
         task = await self._code_for(versioned, handed)
         if isinstance(task, Settlement):
             return task
+        edited = self._known.switch_if_due(versioned.snapshot)
+        task = edited or task
         self._registration = registration_of(task)
         if not versioned.snapshot.by_name:
-            await self._note_code(versioned.snapshot, task)
+            await self._note_code(versioned.snapshot, task, is_edited=edited is not None)
         if not first:
             if await self._held_elsewhere(self._loops.service):
                 # A stopping worker did not wait for the probe, so the next worker must probe again.
@@ -230,11 +233,17 @@ class Execution:
             if self._context is not None and self._context.journaled and self._context.outcome == "step.completed":
                 self._known.runs.pop(self.run, None)
 
-    async def _note_code(self, run: RunSnapshot, task: Runnable) -> None:
-        made_by, is_served = provenance_of(task), self._known.serves_all(task)
-        if moves := run.pin is None or (is_served and task.code != run.digest):
+    async def _note_code(self, run: RunSnapshot, task: Runnable, *, is_edited: bool) -> None:
+        made_by = provenance_of(task)
+        changes = made_by.changes(run.made_by)
+        if run.what == "agent":
+            # A variable that a tool reads may be state, which changes without any edit.
+            self._changed = ", ".join(part for part in changes.split(", ") if not part.startswith("variable "))
+        is_served = self._known.serves_all(task)
+        moves = is_edited or run.pin is None or (is_served and task.code != run.digest)
+        if moves:
             self._known.report_change(task, run)
-        elif not (made_by.changes(run.made_by) or (is_served and run.exported is None)):
+        elif not (changes or (is_served and run.exported is None)):
             return
         noted = {"made_by": made_by.stored, **({"exported": ANY_MODULE} if is_served else {})}
 
@@ -435,6 +444,7 @@ class Execution:
                 await storage.publish_event(self._loops.user, event, current.snapshot.trace)
                 return
             current = saved
+            self._changed = ""
 
     async def _skip_engine(self, current: Versioned, event: StepEvent) -> Versioned | None:
         """Apply a copied turn's event and return the saved run, or None if the event needs an engine."""
@@ -535,6 +545,7 @@ class Execution:
             delivery=self._delivery.delivered,
             worker=self._worker,
             code=self._registration.code,
+            changed=self._changed,
             head=dispatch.head,
             accepted=dispatch.journal_seq,
             halting=self._registration.halting,

@@ -58,6 +58,15 @@ class Started:
     exported: str | None
 
 
+@dataclass(frozen=True, slots=True)
+class _Upcoming:
+    """An edited agent that takes over a run after the turn `iteration`, or after the answer that includes that turn."""
+
+    started: Started
+    iteration: int
+    after_answer: bool
+
+
 class KnownCode:
     """The agents, handlers and workflows that a book knows. Modify it only on the service loop.
 
@@ -74,6 +83,7 @@ class KnownCode:
         self.named: set[str] = set()
         self.notebook: str | None = None
         self._book = book
+        self._upcoming: dict[str, _Upcoming] = {}
         self._newest: dict[str, Runnable] = {}
         self._several: set[str] = set()
         self._by_pin: WeakValueDictionary[str, Runnable] = WeakValueDictionary()
@@ -91,7 +101,34 @@ class KnownCode:
         self._newest.pop(name, None)
         self.runs = {run: started for run, started in self.runs.items() if started.what.name != name}
 
+    def bind(self, run: str, started: Started) -> None:
+        """Execute a run with this object from now on."""
+        self.runs[run] = started
+        self._upcoming.pop(run, None)
+
+    async def schedule(self, run: RunSnapshot, started: Started, mode: str) -> None:
+        """Switch a run to an edited agent at the first turn that can answer a message of this mode."""
+        earlier = self._upcoming.pop(run.run, None)
+        if started is self.runs.get(run.run):
+            return
+        after_answer = mode == "follow_up" and (earlier is None or earlier.after_answer)
+        iteration = run.step.iteration if earlier is None else earlier.iteration
+        self._upcoming[run.run] = _Upcoming(started, iteration, after_answer)
+
+    def switch_if_due(self, run: RunSnapshot) -> Runnable | None:
+        """Bind a run to its scheduled agent and return that agent, if the run has reached the scheduled turn."""
+        upcoming = self._upcoming.get(run.run)
+        if upcoming is None or run.rolling_back or self.own(run) is None:
+            return None
+        reached = run.step.answered if upcoming.after_answer else run.step.iteration
+        if reached <= upcoming.iteration:
+            return None
+        self.bind(run.run, upcoming.started)
+        self.note(upcoming.started.what)
+        return upcoming.started.what
+
     def release(self, run: str) -> None:
+        self._upcoming.pop(run, None)
         self.runs.pop(run, None)
         self.named.discard(run)
 
