@@ -326,8 +326,8 @@ def test_an_unknown_outcome_in_another_run_halts_the_calling_run_until_it_is_res
     model = ScriptedModel([ToolCall("pay", {}), lambda request: request.messages[-1].output])
     agent = Agent("billing", model=model, tools=[tool(replay="safe", description="Pay.")(pay)])
     run = book.start({"safe tool": agent, "handler": clerk}.get(caller, checkout), "go")
-    halted(run, "waits for run once-card", "once-card.main.@event")
-    book.get("once-card").resolve("once-card.main.@event", value="receipt")
+    halted(run, "waits for run once-card", "book.get('once-card').resolve('event',")
+    book.get("once-card").resolve("event", value="receipt")
     run.resume()
     assert run.wait() == "receipt"
 
