@@ -43,7 +43,12 @@ export class Transcript {
     this.root = make("div", { class: "ab-log", tabindex: 0, role: "group", "aria-label": "conversation" }, content);
     this.follows = true;
     this.top = 0;
+    this.end = 0;
+    this.isHandled = false; // whether the user has touched the transcript since it was last at its end
     this.root.addEventListener("scroll", () => this.scrolled());
+    for (const type of ["wheel", "touchmove", "pointerdown", "keydown"]) {
+      this.root.addEventListener(type, () => (this.isHandled = true), { passive: true });
+    }
     // A row that the user opens must stay in sight.
     this.list.addEventListener("click", ({ target }) => {
       if (target.closest("summary, button")) this.follows = false;
@@ -64,10 +69,12 @@ export class Transcript {
   }
 
   scrolled() {
-    const { scrollTop, clientHeight } = this.root;
+    const { scrollTop, scrollHeight, clientHeight } = this.root;
     if (clientHeight === 0) return;
+    // The browser also scrolls up, when a row disappears. By the time of this event, others may have been added.
+    const isByUser = this.isHandled || scrollHeight - clientHeight === this.end;
     if (this.isAtEnd()) this.follows = true;
-    else if (scrollTop < this.top) this.follows = false;
+    else if (scrollTop < this.top && isByUser) this.follows = false;
     this.top = scrollTop;
   }
 
@@ -80,6 +87,8 @@ export class Transcript {
     this.follows = true;
     this.root.scrollTop = this.root.scrollHeight;
     this.top = this.root.scrollTop;
+    this.end = this.root.scrollHeight - this.root.clientHeight;
+    this.isHandled = false;
   }
 
   // Entries that are already shown keep their nodes, so that a reconnection closes no panel.
