@@ -6,7 +6,7 @@ import logging
 import re
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from typing import ClassVar, Self
+from typing import Self
 
 from pydantic import JsonValue
 from pydantic_core import to_json
@@ -34,13 +34,21 @@ class CallOutput:
 
     Attributes:
         in_cell: True if a notebook cell is waiting for the call, and so displays its output too.
-        on_start: functions that are called when any call starts.
         on_end: functions to call before this call ends, while they can still add output.
     """
 
-    __slots__ = ("_bytes", "_omitted", "_open", "_redactor", "_text", "_token", "_values", "in_cell", "on_end")
-
-    on_start: ClassVar[list[Callable[[CallOutput], None]]] = []
+    __slots__ = (
+        "_bytes",
+        "_displayed",
+        "_omitted",
+        "_open",
+        "_redactor",
+        "_text",
+        "_token",
+        "_values",
+        "in_cell",
+        "on_end",
+    )
 
     def __init__(self, redactor: Redactor, *, in_cell: bool = False) -> None:
         self.in_cell = in_cell
@@ -48,13 +56,12 @@ class CallOutput:
         self._redactor = redactor
         self._text = ""
         self._values: list[JsonValue] = []
+        self._displayed: list[object] = []
         self._bytes = self._omitted = 0
         self._open = True
 
     def __enter__(self) -> Self:
         self._token = _current.set(self)
-        for start in self.on_start:
-            start(self)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -64,6 +71,7 @@ class CallOutput:
             except Exception:  # a display must never replace the call's outcome
                 log.exception("Could not collect the output of a call")
         self._open = False
+        self._displayed.clear()
         _current.reset(self._token)
 
     @staticmethod
@@ -92,11 +100,18 @@ class CallOutput:
             stored = codec.encode(value)
         except ValueNotJournalable:
             stored = codec.encode(fallback(value))
-        if self._bytes + (size := len(to_json(stored))) > MAX_BYTES:
+        if isinstance(stored, dict) and self.has_displayed(value) and stored in self._values:
+            return  # unchanged, as in `call.show(figure)` followed by `plt.show()`
+        self._displayed.append(value)
+        size = len(to_json(stored))
+        if self._bytes + size > MAX_BYTES:
             self._omitted += 1
         else:
             self._bytes += size
             self._values.append(stored)
+
+    def has_displayed(self, value: object) -> bool:
+        return any(value is displayed for displayed in self._displayed)
 
     def restore(self, printed: str, shown: Sequence[JsonValue]) -> None:
         """Add the stored output of another call, which is already serialized and within the limits."""

@@ -1,6 +1,6 @@
 """Captures prints, logs, displays and plots, so that they stay with their call instead of appearing in the latest cell.
 
-The standard streams and IPython's formatter are wrapped while the extension is loaded.
+The standard streams, IPython's formatter and pyplot's registry are wrapped while the extension is loaded.
 """
 
 # pyright: basic
@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable
 from functools import partial
-from typing import Any, TextIO, cast
+from typing import Any, TextIO
+
+from wrapt import register_post_import_hook
 
 from agentbook.book.loop_thread import on_our_loops
 from agentbook.durable.call_output import CallOutput
@@ -21,7 +23,7 @@ from agentbook.notices import is_notice
 
 _MAX_WRITES = 200
 
-_FIGURE_HOOK = f"{__name__}:_on_figure"
+_FIGURE_REGISTRY = "matplotlib._pylab_helpers"
 
 _outside_calls: deque[str] = deque(maxlen=_MAX_WRITES)
 
@@ -70,48 +72,56 @@ def _format(original: Any, value: object, *args: Any, **options: Any) -> object:
     return original(value, *args, **options) if output.in_cell else ({}, {})
 
 
-def _watch_figures(output: CallOutput) -> None:
-    """Arrange that the figures which a call leaves open are displayed when it ends, as those of a cell are."""
-    if hasattr(matplotlib := sys.modules.get("matplotlib"), "rcParams"):
-        # Only a hook can tell whose figure it is, because calls run concurrently. A style may have removed the hook.
-        if _FIGURE_HOOK not in (hooks := cast("Any", matplotlib).rcParams.get("figure.hooks", [_FIGURE_HOOK])):
-            cast("Any", matplotlib).rcParams["figure.hooks"] = [*hooks, _FIGURE_HOOK]
-    else:
-        output.on_end.append(partial(_take_first_figures, output))
+class _FiguresByCall:
+    """Replaces pyplot's global registry of open figures, so that each call has its own.
+
+    Otherwise a cell that ends would display and close the figures of running calls, and ``plt.plot`` would draw on the
+    figure that any call or cell had created last.
+    """
+
+    def __init__(self, of_cells: OrderedDict[int, Any]) -> None:
+        self._of_cells = of_cells
+        self._of_calls: dict[CallOutput, OrderedDict[int, Any]] = {}
+
+    def __get__(self, *_: object) -> OrderedDict[int, Any]:
+        output = CallOutput.current()
+        if output is None:
+            return self._of_cells
+        if output not in self._of_calls:
+            self._of_calls[output] = OrderedDict()
+            output.on_end.append(partial(self._display_open_figures, output))
+        return self._of_calls[output]
+
+    def _display_open_figures(self, output: CallOutput) -> None:
+        for manager in self._of_calls.pop(output).values():
+            figure = manager.canvas.figure
+            shown = [figure, *figure.axes]
+            if not any(map(output.has_displayed, shown)):
+                output.add(figure)
+            # A layout shifts slightly whenever it is drawn. If the call returns the figure, the pictures must be equal.
+            figure.set_layout_engine("none")
+            manager.destroy()
 
 
-def _on_figure(figure: Any) -> None:
-    figure.agentbook_output = output = CallOutput.current()
-    if output is not None:
-        output.on_end.append(partial(_take_figure, output, figure))
-
-
-def _take_first_figures(output: CallOutput) -> None:
-    """Take the figures of a call that imported matplotlib itself, before the hook could be installed."""
-    helpers = sys.modules.get("matplotlib._pylab_helpers")
-    for manager in helpers.Gcf.get_all_fig_managers() if hasattr(helpers, "Gcf") and helpers else ():
-        if not hasattr(manager.canvas.figure, "agentbook_output"):
-            _take_figure(output, manager.canvas.figure)
-
-
-def _take_figure(output: CallOutput, figure: Any) -> None:
-    if figure.canvas.manager in sys.modules["matplotlib._pylab_helpers"].Gcf.get_all_fig_managers():
-        output.add(figure)
-        sys.modules["matplotlib.pyplot"].close(figure)
+def _separate_figures(helpers: Any) -> None:
+    helpers.Gcf.figs = _FiguresByCall(helpers.Gcf.figs)
 
 
 def capture(shell: Any) -> None:
     shell.display_formatter.format = partial(_format, shell.display_formatter.format)
-    CallOutput.on_start[:] = [_watch_figures]
     for name in ("stdout", "stderr"):
         stream: TextIO = getattr(sys, name)
         if not isinstance(stream, Router):
             _replace(name, stream, Router(stream))
+    register_post_import_hook(_separate_figures, _FIGURE_REGISTRY)
 
 
 def release(shell: Any) -> None:
     vars(shell.display_formatter).pop("format", None)
-    CallOutput.on_start.clear()
+    if _FIGURE_REGISTRY in sys.modules:
+        registry = sys.modules[_FIGURE_REGISTRY].Gcf
+        of_cells = registry.figs
+        registry.figs = of_cells
     for name in ("stdout", "stderr"):
         router: object = getattr(sys, name)
         if isinstance(router, Router):

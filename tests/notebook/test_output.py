@@ -122,33 +122,49 @@ def test_a_warning_about_a_step_is_shown_in_the_cell(kernel):
 
 
 PAINTERS = '''
-import matplotlib.pyplot as plt
-drawn = asyncio.Barrier(3)
+WAYS = ["left open", "returned", "displayed", "shown", "shown twice", "axes shown", "redrawn"]
+drawing = threading.Semaphore(0)
+proceed = threading.Event()
+titles = {}
 
 
 @tool(replay="safe")
-async def paint(how: str):
-    """Draws while the other calls do."""
-    figure, axes = plt.subplots(figsize=(1, 1))
-    axes.set_title(how)
-    await drawn.wait()
+async def paint(how: str, *, call: ToolCall):
+    """Draws while the other calls do, and while a cell ends."""
+    import matplotlib.pyplot as plt
+    figure, axes = plt.subplots(figsize=(2, 1), layout="constrained")
+    drawing.release()
+    await asyncio.to_thread(proceed.wait)
+    plt.title(how)
+    titles[how] = axes.get_title()
     if how == "displayed":
         display(figure)
-        plt.close(figure)
+    if how in ("shown", "shown twice", "redrawn"):
+        call.show(figure)
+    if how == "axes shown":
+        call.show(axes)
+    if how == "redrawn":
+        plt.plot([1, 2])
+    if how in ("shown twice", "redrawn"):
+        plt.show()
     return figure if how == "returned" else None
 
 
-paints = [ToolCall("paint", {"how": how}) for how in ("left open", "returned", "displayed")]
+paints = [ToolCall("paint", {"how": how}) for how in WAYS]
 painting = book.start(Agent("painter", model=ScriptedModel([paints, "done"]), tools=[paint]), "Paint.")
-painting.wait()
+assert all(drawing.acquire(timeout=DEADLINE) for _ in WAYS)
 '''
 
 
 def test_each_figure_stays_with_its_call_and_is_stored_once(kernel):
     mark = len(kernel.heard)
     assert not kernel.execute(PAINTERS).errors
-    assert kernel.value("[len(call.end.shown) for call in painting.calls() if call.kind == 'tool']") == "[1, 0, 1]"
-    assert [each for each in kernel.heard[mark:] if each.kind == "display_data"] == []
+    assert not kernel.execute("import matplotlib.pyplot as plt; plt.plot([3]); proceed.set(); painting.wait()").errors
+    assert kernel.value("[titles[how] for how in WAYS] == WAYS") == "True"
+    counts = kernel.value("[len(call.end.shown) for call in painting.calls() if call.kind == 'tool']")
+    assert counts == "[1, 0, 1, 1, 1, 1, 2]"
+    of_cells = [message for message in kernel.heard[mark:] if message.kind == "display_data"]
+    assert len(of_cells) == 1
 
 
 def test_step_prints_in_its_cell_and_into_the_journal(kernel):
