@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from contextvars import Context, ContextVar
 from pkgutil import resolve_name
 from typing import Any, Protocol, TypeVar, cast
-from weakref import WeakValueDictionary
 
 from agentbook import BUILTIN_WRAPPERS
 from agentbook.errors import MissingExtra
@@ -15,22 +13,6 @@ from agentbook.errors import MissingExtra
 T = TypeVar("T")
 
 _wrappers: dict[str, Callable[[Any], object] | str] = dict(BUILTIN_WRAPPERS)
-
-
-def reduce_state(value: object) -> object:
-    """Pickle the context variables and weak dictionaries that other libraries' agents commonly hold."""
-    if isinstance(value, WeakValueDictionary):
-        return WeakValueDictionary, (dict(cast("Any", value)),)
-    if not isinstance(value, ContextVar):
-        return NotImplemented
-    try:
-        return _variable, (value.name, {"default": Context().run(cast("ContextVar[object]", value).get)})
-    except LookupError:
-        return _variable, (value.name, dict[str, object]())
-
-
-def _variable(name: str, options: dict[str, object]) -> ContextVar[object]:
-    return ContextVar(name, **options)
 
 
 reducers: list[Callable[[Any], Any]] = []

@@ -25,7 +25,8 @@ from agentbook.book.run import execute
 from agentbook.book.starting import check_startable
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import fork, send_json
-from agentbook.crashlab.processes import HolderProcess, environment_variables, pickled, scratch_book, where
+from agentbook.crashlab.pickling import pickled
+from agentbook.crashlab.processes import HolderProcess, environment_variables, scratch_book, where
 from agentbook.crashlab.trial_worker import Job, log_file
 from agentbook.crashlab.trials import CallCounts, Exploration, Trial, progress
 from agentbook.errors import AgentbookError, ConfigError, UsageError

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import atexit
 import base64
-import io
 import logging
 import os
 import pickle
@@ -36,13 +35,14 @@ from agentbook.book.starting import check_startable
 from agentbook.clock import Clock
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import Forked, fork, send_json
-from agentbook.errors import ConfigError, MissingExtra, UsageError
+from agentbook.crashlab.pickling import pickled
+from agentbook.errors import ConfigError, UsageError
 from agentbook.ids import check_run_id, new_run_id
 from agentbook.jetstream import embedded
 from agentbook.jetstream.messages import Target
 from agentbook.models.model import current_answering
 from agentbook.settings import Settings, url_from_environment
-from agentbook.wrappers import ForeignAgent, reducers
+from agentbook.wrappers import ForeignAgent
 
 log = logging.getLogger(__name__)
 
@@ -288,28 +288,6 @@ def portable(runnable: Runnable | ForeignAgent | str) -> dict[str, str]:
     # fingerprint it here, where cell sources are available, so that the child claims with the same digest
     _ = runnable.code
     return {"value": pickled(runnable, runnable.name)}
-
-
-def pickled(value: object, name: str) -> str:
-    """Serialize a value for a child process, with the notebook definitions that it uses."""
-    try:
-        import cloudpickle
-    except ImportError:
-        raise MissingExtra("Running a notebook's agent in a child process", "notebook") from None
-
-    class Pickler(cloudpickle.Pickler):
-        def reducer_override(self, obj: object) -> object:  # pyright: ignore[reportIncompatibleMethodOverride]
-            reductions = (reduced for reduce in reducers if (reduced := reduce(obj)) is not NotImplemented)
-            return next(reductions, None) or super().reducer_override(obj)  # pyright: ignore - untyped
-
-    try:
-        Pickler(file := io.BytesIO()).dump(value)  # pyright: ignore[reportUnknownMemberType]
-        return base64.b64encode(file.getvalue()).decode()
-    except (TypeError, pickle.PicklingError) as error:
-        raise ConfigError(
-            f"Cannot send {name} to another process: {error}. It refers to a process-local object, such as an "
-            "open connection or a lock. Create that object inside the tool."
-        ) from error
 
 
 @dataclass(eq=False)

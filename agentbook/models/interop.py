@@ -6,7 +6,7 @@ Importing this module needs the ``models`` extra.
 from agentbook.models.context_window import MAX_RESULT_CHARACTERS, truncated
 from agentbook.models.messages import arguments_of
 from agentbook.models.plain_values import readable
-from agentbook.models.provider_client import maker_of, on_this_loop, own_key
+from agentbook.models.provider_client import on_this_loop, own_key
 from agentbook.models.provider_messages import (
     check_complete,
     content_of,
@@ -19,7 +19,7 @@ from agentbook.models.provider_messages import (
 from agentbook.usage import usage_of
 
 __all__ = [
-    "MAX_RESULT_CHARACTERS", "arguments_of", "check_complete", "content_of", "maker_of", "on_this_loop", "own_key",
+    "MAX_RESULT_CHARACTERS", "arguments_of", "check_complete", "content_of", "on_this_loop", "own_key",
     "readable", "recordable_message", "recordable_request", "response_of", "sent_of", "text_of", "truncated",
     "usage_of",
 ]  # fmt: skip

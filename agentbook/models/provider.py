@@ -73,6 +73,9 @@ class ProviderModel:
         self._streams = stream
         self._client: Client | None = None
 
+    def __getstate__(self) -> dict[str, object]:
+        return {**vars(self), "_client": None}  # a copy connects by itself
+
     def check(self) -> None:
         """Check that this model and its fallbacks are usable. Called before a run starts or resumes.
 

@@ -23,7 +23,7 @@ from agentbook.adapters.base import OnUnknown, Replay, SessionAgent
 from agentbook.adapters.pydantic_ai.durable import Durable
 from agentbook.adapters.pydantic_ai.messages import has_library_content, history_of, history_of_stopped, prompt_of
 from agentbook.adapters.pydantic_ai.tools import function_tools
-from agentbook.models.interop import MAX_RESULT_CHARACTERS, content_of, maker_of, own_key, readable, truncated
+from agentbook.models.interop import MAX_RESULT_CHARACTERS, content_of, own_key, readable, truncated
 
 _OPTIONS = (
     "capabilities", "deps", "event_stream_handler", "instructions", "message_history", "metadata", "model",
@@ -215,8 +215,7 @@ def wrapper_of(agent: AbstractAgent[Any, Any]) -> PydanticAgent:
 def _reduce(value: object) -> object:
     if isinstance(value, AbstractAgent) and value.name is None:
         value.name = base.variable_name(cast("object", value), None)  # a child process cannot infer it
-    make = maker_of(cast("Model", value)) if isinstance(value, Model) else None
-    return base.reduce_state(cast("object", value)) if make is None else (make, ())
+    return NotImplemented
 
 
 base.reducers.append(_reduce)

@@ -1,0 +1,159 @@
+"""Serializes an agent for a child process, with the notebook definitions that it uses.
+
+An agent that has run holds clients with open connections, locks and caches. The child gets what a restarted process
+would have: the same configuration, with empty connection pools and free locks.
+"""
+
+# pyright: basic
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import copyreg
+import io
+import pickle
+import sqlite3
+import ssl
+import sys
+import threading
+from collections.abc import Callable
+from contextvars import Context, ContextVar
+from typing import Any
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+from agentbook.errors import ConfigError, MissingExtra
+from agentbook.wrappers import reducers
+
+_TLS_SETTINGS = ("check_hostname", "verify_mode", "verify_flags", "minimum_version", "maximum_version")
+
+
+def pickled(value: object, name: str) -> str:
+    """Return `value` as a pickle in base64. It may hold API keys, so pass it only through a pipe.
+
+    Raises:
+        ConfigError: The value refers to an object that cannot be copied, such as a socket or a generator.
+        MissingExtra: cloudpickle is not installed.
+    """
+    try:
+        import cloudpickle
+    except ImportError:
+        raise MissingExtra("Running a notebook's agent in a child process", "notebook") from None
+
+    variables = {id(held): variable for variable, held in vars(sys.modules["__main__"]).copy().items()}
+
+    class Pickler(cloudpickle.Pickler):
+        variable = name  # the latest of the notebook's variables that was reached
+
+        def reducer_override(self, obj: object) -> Any:
+            self.variable = variables.get(id(obj), self.variable)
+            for reduce in (*reducers, _reduce):
+                reduced = reduce(obj)
+                if reduced is not NotImplemented:
+                    return reduced
+            return super().reducer_override(obj)
+
+    file = io.BytesIO()
+    pickler = Pickler(file)
+    try:
+        pickler.dump(value)
+    except (TypeError, pickle.PicklingError, sqlite3.Error) as error:
+        raise ConfigError(
+            f"Cannot send {name} to another process: {error}, probably in `{pickler.variable}`. "
+            "Create that object inside the tool, or in a module that the tool imports."
+        ) from error
+    return base64.b64encode(file.getvalue()).decode()
+
+
+def _reduce(value: object) -> object:
+    for kind in type(value).__mro__:
+        package = kind.__module__.partition(".")[0]
+        reduce = _REDUCERS.get(f"{package}.{kind.__name__}")
+        if reduce is not None:
+            return reduce(value)
+    return NotImplemented
+
+
+def _new_instance(value: object) -> object:
+    return type(value), ()
+
+
+def _without_connections(pool: Any) -> object:
+    state = {**vars(pool), "_connections": [], "_requests": []}
+    return copyreg.__newobj__, (type(pool),), state  # pyright: ignore[reportAttributeAccessIssue] - not in the stubs
+
+
+def _without_loops(cache: WeakKeyDictionary[Any, Any]) -> object:
+    kept = {key: value for key, value in cache.items() if not isinstance(key, asyncio.AbstractEventLoop)}
+    return WeakKeyDictionary, (kept,)
+
+
+def _reduce_variable(variable: ContextVar[object]) -> object:
+    try:
+        options = {"default": Context().run(variable.get)}
+    except LookupError:
+        options = {}
+    return _restore_variable, (variable.name, options)
+
+
+def _restore_variable(name: str, options: dict[str, object]) -> ContextVar[object]:
+    return ContextVar(name, **options)
+
+
+def _reduce_tls(context: ssl.SSLContext) -> object:
+    """Keep how servers are verified. A client certificate cannot be read back from a context."""
+    try:
+        authorities = b"".join(context.get_ca_certs(binary_form=True))
+    except NotImplementedError:  # `truststore` asks the operating system
+        authorities = b""
+    settings = {name: getattr(context, name) for name in _TLS_SETTINGS}
+    return _restore_tls, (type(context), authorities, settings)
+
+
+def _restore_tls(kind: type[ssl.SSLContext], authorities: bytes, settings: dict[str, object]) -> ssl.SSLContext:
+    context = kind(ssl.PROTOCOL_TLS_CLIENT)
+    for name, value in settings.items():
+        setattr(context, name, value)
+    if authorities:
+        context.load_verify_locations(cadata=authorities)
+    else:
+        context.load_default_certs()
+    return context
+
+
+def _reduce_database(connection: sqlite3.Connection) -> object:
+    """Reconnect to a database file, and copy a database that is in memory."""
+    cursor = connection.cursor()
+    cursor.row_factory = None
+    (path,) = cursor.execute("select file from pragma_database_list where name = 'main'").fetchone()
+    (pages,) = cursor.execute("pragma page_count").fetchone()
+    content = connection.serialize() if pages and not path else b""
+    settings = {name: getattr(connection, name) for name in ("isolation_level", "row_factory", "text_factory")}
+    return _restore_database, (path or ":memory:", content, settings)
+
+
+def _restore_database(path: str, content: bytes, settings: dict[str, object]) -> sqlite3.Connection:
+    connection = sqlite3.connect(path, check_same_thread=False)
+    if content:
+        connection.deserialize(content)
+    for name, value in settings.items():
+        setattr(connection, name, value)
+    return connection
+
+
+# By package and class name, so that no library has to be imported.
+_REDUCERS: dict[str, Callable[[Any], object]] = {
+    "_contextvars.ContextVar": _reduce_variable,
+    "_thread._local": _new_instance,
+    "_thread.lock": lambda _: (threading.Lock, ()),
+    "_thread.RLock": _new_instance,
+    "asyncio.Lock": _new_instance,
+    "httpcore.AsyncConnectionPool": _without_connections,
+    "httpcore.ConnectionPool": _without_connections,
+    "httpcore2.AsyncConnectionPool": _without_connections,
+    "httpcore2.ConnectionPool": _without_connections,
+    "sqlite3.Connection": _reduce_database,
+    "ssl.SSLContext": _reduce_tls,
+    "weakref.WeakKeyDictionary": _without_loops,
+    "weakref.WeakValueDictionary": lambda cache: (WeakValueDictionary, (dict(cache),)),
+}
