@@ -21,6 +21,12 @@ FORMAT_VERSION = 4
 OTHER_RUN = "start of another run"
 """The name of the step that records that a workflow or a cell has started or entered another run."""
 
+CELL_REQUEST = "cell:"
+"""The prefix of the request id of a message that a notebook cell has sent."""
+
+CELL_RECEIPTS = "$cells"
+"""The folder of the object store that records which run each notebook cell has addressed. It outlives those runs."""
+
 AGENT_STEP = "agent"
 """The ``{step}`` in the subjects, keys and URLs of an agent's run."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -118,7 +119,7 @@ class Kernel:
         """Hand a cell to the kernel, and do not wait for it."""
         request = {
             "code": code, "silent": False, "store_history": True, "user_expressions": {},
-            "allow_stdin": False, "stop_on_error": False,
+            "stop_on_error": False,
         }  # fmt: skip
         sent = self._session.send(self._shell, "execute_request", request, metadata=metadata)
         return Cell(self, sent["header"]["msg_id"])
@@ -256,6 +257,17 @@ class Cell:
     def result(self) -> dict[str, str]:
         """Its value, by MIME type."""
         return next(each.content["data"] for each in self.outputs if each.kind == "execute_result")
+
+    @property
+    def card(self) -> str:
+        """The text of its card, as the notebook would save it now."""
+        saved = [output for output in self.outputs if output.kind.endswith("display_data")]
+        return saved[-1].content["data"]["text/plain"]
+
+    @property
+    def answer(self) -> str:
+        """The first line of the last message in its card."""
+        return re.findall(r"^\S+ · turn .*\n    (.*)", self.card, re.MULTILINE)[-1]
 
     @property
     def displays(self) -> list[dict]:

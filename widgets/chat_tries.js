@@ -31,10 +31,15 @@ export class Tries {
     this.newRun = this.action("New run", "new_run");
     this.newRun.title = "Starts again with your current code, and calls the model and every tool for real.";
     this.back = this.action("Back to the original", "show_original", () => this.showComparison(false));
+    this.forkEdited = this.action("Fork from here", "fork_edited");
+    this.forkEdited.classList.add("ab-primary");
+    this.forkEdited.title = "Replaces the message in a copy of the conversation. A new effect waits for approval.";
+    this.sendEdited = this.action("Send as a new message", "send_edited");
+    this.sendEdited.title = "Adds the message to the end of this conversation, as --again does.";
     this.notice = make("div", { role: "status" });
     this.bar = make("div", { class: "ab-bar ab-news", hidden: true }, this.notice, this.fork, this.back, this.newRun);
     this.changes = make("div", { class: "ab-changes", role: "group", "aria-label": "Changes", tabindex: 0 });
-    this.bar.append(this.changes);
+    this.bar.append(this.forkEdited, this.sendEdited, this.changes);
     this.unfinished = make("div", { role: "status" });
     this.notices = make("div", {}, this.bar, this.unfinished);
   }
@@ -87,6 +92,8 @@ export class Tries {
     }
     this.root.hidden = this.steps.hidden && !frame.original;
     this.fork.hidden = !isEdited || frame.tone === "busy";
+    this.forkEdited.hidden = !frame.edited;
+    this.sendEdited.hidden = !frame.edited;
     this.back.hidden = !frame.original;
     this.newRun.hidden = !frame.new_run;
     this.bar.hidden = !(isEdited || frame.lead || frame.news || frame.new_run);

@@ -78,7 +78,8 @@ class BookBase(ABC):
         service: The event loop of the engine, the worker and all reads. It runs no user code.
         user: The event loop of tools, models and handlers.
         connection: The service loop's connection.
-        last_run: The id of the run that a notebook cell started or entered last.
+        last_run: The id of the run that a notebook cell last started, resumed or found again.
+        run_of_cell: The id of the run that each notebook cell last started or found again, by `Origin.starter`.
     """
 
     id: str
@@ -94,6 +95,7 @@ class BookBase(ABC):
     worker: Worker
     cells: Cells
     last_run: str | None = None
+    run_of_cell: dict[str, str]
     _lease: Lease | None
 
     def __dir__(self) -> list[str]:

@@ -485,6 +485,11 @@ class LiveChat(LiveView):
         self._flush()
         return chat_display.snapshot(self.chat, self._shown, request)
 
+    @property
+    def drafts(self) -> tuple[Draft, ...]:
+        """The streaming responses, as the listeners have received them."""
+        return self._shown
+
     def previewed(self, preview: Preview) -> None:
         if self._drafts.receive(preview) and self._flushing is None:
             wait = max(0.0, self._flushed + max(FLUSH_SECONDS, _SHARE * self._rendering) - time.monotonic())

@@ -23,6 +23,7 @@ from agentbook.views import chat_display, dashboard
 from agentbook.views.call_panel import Panel
 from agentbook.views.card import Frame
 from agentbook.views.dashboard import Dashboard, RunQuery
+from agentbook.views.exchanges import exchange_of
 from agentbook.views.messages import Message, to_json
 
 log = logging.getLogger(__name__)
@@ -67,9 +68,14 @@ class CardPresenter:
 
     Args:
         frame: returns the chat's frame as this card shows it.
+        message: the request id of the message whose exchange the card shows; None for the whole chat.
     """
 
-    def __init__(self, send: Send, views: RunViews, frame: Callable[[], Frame] | None = None) -> None:
+    def __init__(
+        self, send: Send, views: RunViews, frame: Callable[[], Frame] | None = None, message: str | None = None
+    ) -> None:
+        self._message = message
+        self._exchange = exchange_of(views.chat.chat, message)
         self._send = send
         self._chat = views.chat
         self._frame = frame or (lambda: views.chat.chat.frame)
@@ -80,9 +86,29 @@ class CardPresenter:
 
     async def open(self, request: str | None = None) -> None:
         """Send a snapshot to the view that sent `request`, or to all views, and then every change."""
-        snapshot = await self._chat.snapshot(request)
-        self._chat.listen(id(self), self._send_all)
-        self._send_all([snapshot])
+        await self._chat.ready()
+        self._exchange = exchange_of(self._chat.chat, self._message)
+        self._chat.listen(id(self), self._send_all if self._message is None else self._update_exchange)
+        self._send_all([self._snapshot(request)])
+
+    def _snapshot(self, request: str | None = None) -> Message:
+        drafts = self._chat.drafts if self._exchange.is_current else ()
+        return chat_display.snapshot(self._exchange.chat, drafts, request)
+
+    def _update_exchange(self, changes: list[Message]) -> None:
+        """Send those `changes` of the whole chat that affect this card's exchange."""
+        streamed = [change for change in changes if change["type"] in ("draft", "drafts", "alive")]
+        if len(streamed) < len(changes):
+            old = self._exchange
+            self._exchange = exchange_of(self._chat.chat, self._message)
+            updates = chat_display.changes(old.chat, self._exchange.chat)
+            is_rebuilt = any(update["type"] == "snapshot" for update in updates)
+            if is_rebuilt or old.is_current != self._exchange.is_current:
+                self._send_all([self._snapshot()])
+                return
+            self._send_all(updates)
+        if self._exchange.is_current:
+            self._send_all(streamed)
 
     async def answer(self, message: Mapping[str, object]) -> None:
         request = str(message.get("id"))
@@ -93,7 +119,8 @@ class CardPresenter:
             await self.open(request)
         elif message.get("type") == "earlier":
             before = str(message.get("before"))
-            self._send(await asyncio.to_thread(chat_display.earlier, self._chat.chat, before, request))
+            chat = exchange_of(self._chat.chat, self._message).chat
+            self._send(await asyncio.to_thread(chat_display.earlier, chat, before, request))
         elif message.get("type") == "panel":
             self._send(await asyncio.to_thread(self._panel, str(message.get("position")), request))
 

@@ -9,12 +9,12 @@ from agentbook.book import book, run
 from agentbook.book.export import live_views
 from agentbook.errors import StepMismatch
 from agentbook.notebook.batch_widget import BatchWidget
+from agentbook.notebook.cell_requests import note_cell, trail
 from agentbook.notebook.completion import register_completer, unregister_completer
 from agentbook.notebook.loaded_run import LoadedRunWidget
 from agentbook.notebook.magic_lines import await_magics, keep_question_marks
 from agentbook.notebook.magics import MAGICS
 from agentbook.notebook.tool_output import capture, release
-from agentbook.notebook.turn_magic import note_cell, trail
 from agentbook.notebook.widgets import RunCard, show_book
 
 if TYPE_CHECKING:

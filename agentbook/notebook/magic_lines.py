@@ -6,6 +6,7 @@ import argparse
 import ast
 import re
 import shlex
+from collections.abc import Collection
 from typing import NoReturn
 
 from IPython.core.error import UsageError
@@ -15,7 +16,7 @@ from agentbook.book.options import Options
 
 _QUESTION = re.compile(r"(\s*(?:\w+\s*=\s*)?)%(steer|followup|answer|deny|cancel|fail|resolve) +(\S.*\?)\s*")
 
-_WAITING = {"run_cell_magic": ("turn",), "run_line_magic": ("attach", "resume", "retry", "fork")}
+_WAITING = {"run_cell_magic": ("turn", "followup"), "run_line_magic": ("followup", "resume", "fork")}
 
 
 class Arguments(argparse.ArgumentParser):
@@ -36,7 +37,7 @@ class Arguments(argparse.ArgumentParser):
         for part in re.findall(r"\[[^]]+\]|\S+", usage):
             name, _, value = part.strip("[]").partition(" ")
             if name.endswith("..."):
-                self.add_argument(name[:-3].lower(), metavar=name[:-3], nargs="+")
+                self.add_argument(name[:-3].lower(), metavar=name[:-3], nargs="*")
             elif not name.startswith("-"):
                 self.add_argument(name.lower(), metavar=name, nargs=None if part == name else "?")
             elif not value:
@@ -71,6 +72,27 @@ def usage_of(options: type[Options]) -> str:
     return " ".join(parts)
 
 
+def split_flags(text: str, known: Collection[str]) -> tuple[set[str], str]:
+    """Remove the flags at both ends of a message, and return them and the rest.
+
+    Raises:
+        UsageError: The message starts with a flag that is not `known`.
+    """
+    flags: set[str] = set()
+    text = text.strip()
+    while re.match(r"--[a-z]", text):
+        flag = text.split()[0]
+        if flag not in known:
+            raise UsageError(f"Unknown option {flag}. Use one of: {', '.join(known)}.")
+        flags.add(flag)
+        text = text.removeprefix(flag).lstrip()
+    while text and text.split()[-1] in known:
+        flag = text.split()[-1]
+        flags.add(flag)
+        text = text.removesuffix(flag).rstrip()
+    return flags, text
+
+
 def keep_question_marks(lines: list[str]) -> list[str]:
     """Rewrite a magic whose text ends in "?" as a call. IPython would show help for the last word instead."""
     if lines and lines[0].startswith("%%"):
@@ -89,7 +111,7 @@ def await_magics(lines: list[str]) -> list[str]:
     """Insert ``await`` before magics with ``--wait``, so that the kernel can serve widgets while they wait.
 
     ``await %%turn …`` is a syntax error, so users cannot write it. IPython has already turned the magic into a call.
-    Only top-level statements are rewritten.
+    Only top-level statements are rewritten. Unless the answer is assigned, it is dropped, because the card shows it.
     """
     if not any("--wait" in line for line in lines):
         return lines
@@ -103,7 +125,10 @@ def await_magics(lines: list[str]) -> list[str]:
         call = statement.value if isinstance(statement, ast.Expr | ast.Assign) else None
         if isinstance(call, ast.Call) and _waits(call):
             line = rewritten[call.lineno - 1].encode()
-            rewritten[call.lineno - 1] = (line[: call.col_offset] + b"await " + line[call.col_offset :]).decode()
+            awaited = (line[: call.col_offset] + b"await " + line[call.col_offset :]).decode()
+            if isinstance(statement, ast.Expr) and call.lineno == call.end_lineno:
+                awaited = f"{awaited.rstrip().removesuffix(';')}; pass\n"
+            rewritten[call.lineno - 1] = awaited
     return rewritten
 
 

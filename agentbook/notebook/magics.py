@@ -7,12 +7,13 @@ import functools
 import re
 from argparse import Namespace
 from collections.abc import Callable
+from dataclasses import replace
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from IPython.core.error import UsageError
-from IPython.core.magic import Magics, cell_magic, line_magic, magics_class, no_var_expand
+from IPython.core.magic import Magics, cell_magic, line_cell_magic, line_magic, magics_class, no_var_expand
 
 import agentbook
 from agentbook.authoring import BaseAgent
@@ -28,19 +29,25 @@ from agentbook.crashlab import Exploration, explore, failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install, place
 from agentbook.crashlab.processes import discard_empty_book
 from agentbook.errors import AgentbookError, ConfigError, RunNotFound
+from agentbook.experiments.compare import compare_named
+from agentbook.experiments.forks import fork_id
+from agentbook.ids import text_token
 from agentbook.jetstream import embedded
+from agentbook.notebook.cell_messages import CellMessage, answer_in, continue_here, past_exchange
+from agentbook.notebook.cell_requests import CellRequest, executing_cell, last_run, trail, tries_of
 from agentbook.notebook.example_agent import clerk
 from agentbook.notebook.journal_table import shown_in_short
 from agentbook.notebook.laboratory import laboratory
 from agentbook.notebook.laboratory_widget import LaboratoryWidget
-from agentbook.notebook.magic_lines import Arguments, usage_of
+from agentbook.notebook.magic_lines import Arguments, split_flags, usage_of
 from agentbook.notebook.tool_output import printed
-from agentbook.notebook.turn_magic import TurnCell, last_run, trail
+from agentbook.notebook.turn_magic import TurnCell
+from agentbook.notebook.variables import expand
 from agentbook.notebook.widgets import RunCard, settle
 from agentbook.notices import echo
 from agentbook.recordings.recording import Models
 from agentbook.runs import storage
-from agentbook.runs.snapshots import Origin
+from agentbook.views.chat_types import Mode
 from agentbook.worker.who_executes_a_run import ask_owner
 
 _SHOWN_SECONDS = 5.0
@@ -58,7 +65,7 @@ Method = Callable[..., object]
 
 
 def magic(
-    usage: str | None = None, *, hint: str = "", expands: bool = True, cell: bool = False
+    usage: str | None = None, *, hint: str = "", expands: bool = True, kind: Callable[..., Any] = line_magic
 ) -> Callable[[Method], Method]:
     """Register a method as a magic that shows an `AgentbookError` as one line, without a traceback.
 
@@ -66,19 +73,19 @@ def magic(
         usage: its `Arguments`, which the method receives parsed. None passes the line unparsed.
         hint: one more sentence for an error in the arguments.
         expands: whether IPython replaces ``$name`` and ``{name}`` in the line.
-        cell: whether it is a cell magic.
+        kind: IPython's decorator for a line magic, a cell magic, or both.
     """
 
     def register(method: Method) -> Method:
         @functools.wraps(method)
         def call(self: Magics, line: str, *text: str) -> object:
-            name = f"{'%%' if cell else '%'}{method.__name__}"
+            name = f"{'%%' if text else '%'}{method.__name__}"
             try:
                 return method(self, line if usage is None else Arguments(name, usage, hint=hint).read(line), *text)
             except AgentbookError as error:
                 raise UsageError(str(error)) from None
 
-        return (cell_magic if cell else line_magic)(call if expands else no_var_expand(call))
+        return kind(call if expands else no_var_expand(call))
 
     return register
 
@@ -111,6 +118,13 @@ class AgentbookMagics(Magics):
             return self.handle(word.strip("'\"")), rest.strip()
         except (RunNotFound, ConfigError):
             return None, line.strip()
+
+    def addressed(self, magic_name: str, text: str, word: str | None) -> tuple[CellRequest, Run]:
+        """Return the request of a magic that writes, and its run, which `word` may name."""
+        named = None if word is None else self.handle(word)
+        book = agentbook.current() if named is None else cast("Book", named.book)
+        request = CellRequest(book, magic_name, text, word)
+        return request, request.address(named)
 
     def assign(self, value: T, name: str | None) -> T:
         """Return a magic's value, after assigning it to the variable of `-o NAME`."""
@@ -145,10 +159,18 @@ async def _fault_report(run: Run) -> str | None:
     return struck.result()
 
 
-async def shown_until_it_ends(run: Run, card: RunCard | None = None, *, waits: bool = True) -> object:
-    """Show a run live until it ends, and return its answer. If ``%crash`` is armed, return after the crash."""
-    shown = (card or RunCard(run)).show()
+async def shown_until_it_ends(card: RunCard, *, waits: bool = True) -> object:
+    """Show a card until its message is answered, and return the answer. With ``%crash``, return after the crash."""
+    run = card.run
+    shown = card.show()
     if not waits:
+        return None
+    # What a later cell has done to the run must not block or fail this cell in the next Run All.
+    if card.message is not None and card.found != "new" and not laboratory.watches(run):
+        calls = past_exchange(run, card.message)
+        if calls is not None:
+            return answer_in(calls)
+    if run.status == "cancelled":
         return None
     try:
         if (happened := await _fault_report(run)) is not None:
@@ -183,10 +205,10 @@ class _ShownRun(Run):
 @magics_class
 class TurnMagics(AgentbookMagics):
     @magic(
-        "AGENT [--run ID] [--conversation] [--timeline] [--again] [--wait] [-o NAME]",
+        "AGENT [--run ID] [--conversation] [--timeline] [--again] [--raw] [--wait] [-o NAME]",
         hint="The cell's text is the message",
         expands=False,
-        cell=True,
+        kind=cell_magic,
     )
     def turn(self, args: Namespace, cell: str) -> object:
         """Send the cell's text to an agent: ``%%turn AGENT [--wait] [--timeline] [--run ID] [-o NAME]``.
@@ -195,7 +217,8 @@ class TurnMagics(AgentbookMagics):
         without repeating finished calls; after its end the cell shows the result. New text starts a new run. In Python:
         ``agentbook.current().start(AGENT, text, run_id=…)``.
 
-        --wait          the cell ends when the agent has answered, and its value is the answer
+        --wait          the cell ends when the agent has answered
+        --raw           sends ``{name}`` as it is, instead of inserting that variable
         --timeline      opens the timeline
         --run ID        names the run, for other cells and programs; new text is then its next message
         --again         starts a new run if this one has ended, or is halted and has made no unsafe call; with --run,
@@ -207,46 +230,99 @@ class TurnMagics(AgentbookMagics):
         if not text:
             raise UsageError(f"The cell is empty. Write the message to {args.agent} below the first line.")
         agent = self.agent_of(args.agent)
-        noted = {"trail": trail[-1], "turn": "named" if args.run else "unnamed", "finishes": not args.conversation}
-        origin = (here() or Origin(notebook=str(Path.cwd()))).model_copy(update=noted)
-        turn = TurnCell(agentbook.current(), agent, text, origin, laboratory.armed)
+        content = text if args.raw else expand(text, self.user_namespace)
+        noted = {
+            "trail": trail[-1],
+            "text": text_token(text),
+            "turn": "named" if args.run else "unnamed",
+            "finishes": not args.conversation,
+        }
+        origin = executing_cell().model_copy(update=noted)
+        turn = TurnCell(agentbook.current(), agent, text, content, origin, laboratory.armed)
         laboratory.armed = None
-        run, found = turn.named_run(args.run, again=args.again) if args.run else turn.own_run(again=args.again)
-        self.assign(run, args.o)
+        card = turn.named_run(args.run, again=args.again) if args.run else turn.own_run(again=args.again)
+        self.assign(card.run, args.o)
         new_run = None if args.run else lambda: self.assign(turn.new_run(self.agent_of(args.agent)), args.o)
         turn.resume_forks()
-        card = RunCard(
-            run,
-            found=found,
+        card = replace(
+            card,
             tab="timeline" if args.timeline else "chat",
             new_run=new_run,
             fork=lambda shown: turn.fork(shown, self.agent_of(args.agent)),
             cell=turn.facts,
         )
-        return shown_until_it_ends(run, card, waits=found is not None) if args.wait else _ShownRun(card)
+        return shown_until_it_ends(card, waits=card.found is not None) if args.wait else _ShownRun(card)
 
     @magic(expands=False)
-    def steer(self, line: str) -> object:
-        """Send a message to a running agent: ``%steer [RUN] TEXT``, ``run.steer(TEXT)``."""
-        run, text = self._run_and_text("%steer", line)
-        return run.steer(text)
+    def steer(self, line: str) -> None:
+        """Send a message to a running agent: ``%steer [RUN] TEXT``, ``run.steer(TEXT)``.
 
-    @magic(expands=False)
-    def followup(self, line: str) -> object:
-        """Send a message for after the next answer: ``%followup [RUN] TEXT``, ``run.follow_up(TEXT)``."""
-        run, text = self._run_and_text("%followup", line)
-        return run.follow_up(text)
+        The cell shows when the agent has read the message. Executing the cell again sends nothing.
 
-    def _run_and_text(self, name: str, line: str) -> tuple[Run, str]:
+        --again  sends the message again
+        --raw    sends ``{name}`` as it is, instead of inserting that variable
+        """
+        flags, word, text = self._parse_message("%steer", line, None, ("--again", "--raw"))
+        self._send_once("steer", word, text, flags).show()
+
+    @magic(expands=False, kind=line_cell_magic)
+    def followup(self, line: str, cell: str | None = None) -> object:
+        """Continue a conversation: ``%followup [RUN] TEXT``, ``run.follow_up(TEXT)``.
+
+        With ``%%followup [RUN]``, the cell's text is the message. The agent reads it after its current answer, and the
+        cell shows this exchange. Executing the cell again sends nothing.
+
+        --wait   the cell ends when the agent has answered; ``answer = %followup --wait TEXT`` assigns the answer
+        --again  sends the message again
+        --raw    sends ``{name}`` as it is, instead of inserting that variable
+        """
+        flags, word, text = self._parse_message("%followup", line, cell, ("--wait", "--again", "--raw"))
+        card = self._send_once("follow_up", word, text, flags)
+        if "--wait" in line.split():  # the call is awaited even if the word is part of the message
+            return shown_until_it_ends(card, waits="--wait" in flags)
+        card.show()
+        return None
+
+    def _parse_message(
+        self, name: str, line: str, cell: str | None, known: tuple[str, ...]
+    ) -> tuple[set[str], str | None, str]:
+        """Return a magic's flags, the word that names its run, and its message."""
+        flags, line = split_flags(line, known)
         run, text = self.run_before(line)
+        word = None if run is None else line.split()[0].strip("'\"")
+        more_flags, text = split_flags(text, known)
+        if cell is not None:
+            if text:
+                raise UsageError(f"Run {text!r} not found. List the runs with %runs, and write the message on line 2.")
+            text = cell.strip()
+        elif text and run is None and _looks_like_an_id(text.split()[0]):
+            raise UsageError(
+                f"Run {text.split()[0]!r} not found in this book. List the runs with %runs. If the word is part of "
+                "your message, name a run before it."
+            )
         if not text:
             raise UsageError(f"Usage: {name} [RUN] TEXT")
-        if run is None and _looks_like_an_id(word := text.split()[0]):
-            raise UsageError(
-                f"Run {word!r} not found in this book. List the runs with %runs. If the word is part of your message, "
-                "name a run before it."
-            )
-        return run or self.handle(None), text
+        return flags | more_flags, word, text
+
+    def _send_once(self, mode: Mode, word: str | None, text: str, flags: set[str]) -> RunCard:
+        content = text if "--raw" in flags else expand(text, self.user_namespace)
+        request, run = self.addressed(mode, text, word)
+        message = CellMessage(request, run, mode, content)
+        again = "--again" in flags
+        card = None if again else message.recorded()
+        if card is None:
+            card = message.send(again=again)
+        elif mode == "follow_up" and card.message and past_exchange(run, card.message) is None:
+            laboratory.settle(run)
+            continue_here(run, even_if_halted=True)
+        _make_default(run)
+        return card
+
+
+def _make_default(run: Run) -> None:
+    snapshot = run.book.snapshot_of(run.id)
+    if snapshot is not None and not snapshot.in_batch:
+        run.book.last_run = run.id
 
 
 def _looks_like_an_id(word: str) -> bool:
@@ -267,52 +343,104 @@ class RunMagics(AgentbookMagics):
         limit = 50 if args.limit is None else args.limit
         return self.assign(agentbook.current().runs(args.status, args.label, limit), args.o)
 
-    @magic(f"[RUN] [--wait] [-o NAME] [--force] [--all] {usage_of(ResumeFilters)}")
+    @magic(f"[RUN] [--wait] [-o NAME] [--force] [--again] [--all] {usage_of(ResumeFilters)}")
     def resume(self, args: Namespace) -> object:
         """Resume a run and show it: ``%resume [RUN] [--force] [--wait] [-o NAME]``, ``run.resume()``.
 
         Finished calls are not repeated. A live holder keeps the run, unless --force fences it. With --wait the cell
-        ends when the run does, and its value is the answer. A run that has reached a limit needs a higher one:
+        ends when the run does, and ``x = %resume --wait`` assigns the answer. A run at a limit needs a higher one:
         --max-iterations, --max-tokens, --max-cost or --max-model-calls N; --timeout or --max-duration SECONDS.
+
+        Executing the cell again recovers the run from a crash. Only --again retries a halt or fences a holder again.
 
         ``%resume --all [--status STATUS] [--reason REASON] [--agent AGENT]`` is ``book.resume_all()``: it resumes
         every stopped run that needs no decision, and reports the others.
         """
         options = ResumeFilters.among(vars(args))
+        text = f"{options.model_dump_json(exclude_defaults=True)} {args.force}"
         if options.selects_all(args.all, one_run=args.run is not None or args.force):
-            return self.assign(agentbook.current().resume_all(**dict(options)), args.o)
-        run = self.handle(args.run)
+            return self._resume_all(options, text, args)
+        request, run = self.addressed("resume", text, args.run)
         laboratory.settle(run)
+        if request.receipt(run.id) and not args.again:
+            continue_here(run)
+            if run.status == "halted":
+                echo(f"This cell has already resumed run {run.id}. To resume it again, add --again.")
+            return self._shown(run, args)
         result = execute(run, operations.resume, dict(options), force=args.force)
-        if result.value != "dispatched":  # the card shows that, and `_shown` reports a missing worker
+        if run.id in run.book.worker.known.runs or run.status != "halted":  # or its notebook has kept the run
+            request.record(run.id)
+        if result.value not in ("dispatched", "ended"):  # the card shows that, and `_shown` reports a missing worker
             echo(result.text)
         return self._shown(run, args)
 
-    @magic(f"[RUN] [--code AGENT] {usage_of(TypedFork)} [--wait] [-o NAME]", expands=False)
+    def _resume_all(self, options: ResumeFilters, text: str, args: Namespace) -> object:
+        if args.wait:
+            raise UsageError("--wait needs a single run. Omit --wait or --all.")
+        request = CellRequest(agentbook.current(), "resume_all", text)
+        if request.receipt("") and not args.again:
+            echo("This cell has already resumed its runs. To resume those that have stopped since, add --again.")
+            return self.assign(operations.ResumeReport([], [], []), args.o)
+        report = request.book.resume_all(**dict(options))
+        request.record("")
+        return self.assign(report, args.o)
+
+    @magic(f"[RUN] [--code AGENT] {usage_of(TypedFork)} [--again] [--wait] [-o NAME]", expands=False)
     def fork(self, args: Namespace) -> object:
         """Repeat a run with a change: ``%fork [RUN] [--at CALL] [--value VALUE] [--code AGENT]``, ``run.fork(…)``.
 
         CALL is a position, key or name from ``run.calls()``, VALUE is JSON or a plain string, and AGENT is a variable.
         New tool calls and steps wait for an approval, unless you pass ``--live NAME`` or ``--pretend NAME=VALUE``.
         Also: [--input VALUE] [--max-cost COST] [--id ID] [--wait] [-o NAME].
-        """
-        run, code = self.handle(args.run), args.code and self.user_namespace.get(args.code, args.code)
-        result = execute(run, operations.fork, TypedFork.among(vars(args)).change(code))
-        echo(result.text)
-        return self._shown(Run(run.book, result.value[0], is_new=result.value[1], is_fork=True), args)
 
-    @magic("[RUN] [--reason TEXT]", expands=False)
+        Executing the cell again shows the same fork, and --again starts another.
+        """
+        if args.again and args.id:
+            raise UsageError("--again starts another fork, which needs another id. Omit --again or --id.")
+        options = TypedFork.among(vars(args))
+        change = options.change(args.code and self._code_of(args.code))
+        request, run = self.addressed("fork", f"{options.model_dump_json(exclude_defaults=True)} {args.code}", args.run)
+        receipt = None if args.again else request.receipt(run.id)
+        if receipt is not None and run.book.snapshot_of(receipt.result) is not None:
+            fork = Run(run.book, receipt.result, is_fork=True)
+            continue_here(fork)
+            echo(f"This cell has already forked run {run.id}. For another fork, add --again.")
+        else:
+            name = args.id or fork_id(run.id, request.id_for(run.id, again=args.again))
+            result = execute(run, operations.fork, replace(change, run_id=name))
+            request.record(run.id, name)
+            fork = Run(run.book, name, is_new=result.value[1], is_fork=True)
+            echo(result.text)
+        request.note_started(fork.id)
+        return self._shown(fork, args)
+
+    def _code_of(self, word: str) -> object:
+        """Return the agent or workflow in this variable, or with this name."""
+        if word in self.user_namespace:
+            return self.user_namespace[word]
+        return word if word in agentbook.current().agents() else self.agent_of(word)
+
+    @magic("[RUN] [--reason TEXT] [--again]", expands=False)
     def cancel(self, args: Namespace) -> None:
         """End a run now: ``%cancel [RUN] [--reason TEXT]``, ``run.cancel(TEXT)``.
 
-        Running tools are interrupted, and their outcomes are recorded as unknown.
+        Running tools are interrupted, and their outcomes are recorded as unknown. Executing the cell again only shows
+        the status of the same run, unless you pass --again.
         """
-        echo(execute(self.handle(args.run), operations.cancel, args.reason).text)
+        request, run = self.addressed("cancel", "", args.run)
+        if request.receipt(run.id) and not args.again:
+            advice = "" if run.info.ended else " To cancel it now, add --again."
+            echo(f"This cell has already been executed for run {run.id}, which is {run.status}.{advice}")
+            return
+        result = execute(run, operations.cancel, args.reason)
+        request.record(run.id)
+        echo(result.text)
 
     def _shown(self, run: Run, args: Namespace) -> object:
         _report_missing_worker(run)
+        _make_default(run)
         self.assign(run, args.o)
-        return shown_until_it_ends(run) if args.wait else run
+        return shown_until_it_ends(RunCard(run)) if args.wait else run
 
 
 def _report_missing_worker(run: Run) -> None:
@@ -441,10 +569,21 @@ class ViewMagics(AgentbookMagics):
                 raise
             return self.agent_of(text)
 
-    @magic("RUN OTHERS... [-o NAME]")
+    @magic("[RUNS...] [-o NAME]")
     def compare(self, args: Namespace) -> object:
-        """Show where runs diverge: ``%compare RUN OTHERS... [-o NAME]``, ``agentbook.compare(run, other)``."""
-        return self.assign(agentbook.compare(*map(self.handle, [args.run, *args.others])), args.o)
+        """Show where runs diverge: ``%compare [RUNS...] [-o NAME]``, ``agentbook.compare(run, other)``.
+
+        With one run or none, it compares the last two tries of that conversation. A fork counts as a try.
+        """
+        runs = [self.handle(word) for word in args.runs or [None]]
+        if len(runs) > 1:
+            return self.assign(agentbook.compare(*runs), args.o)
+        run = runs[0]
+        tries = list(enumerate(tries_of(run), 1))
+        if len(tries) < 2:
+            raise UsageError(f"Run {run.id} has no other try. Make one with %fork, or name two runs: %compare A B")
+        named = {f"Try {number}": Run(run.book, name) for number, name in tries[-2:]}
+        return self.assign(compare_named(named), args.o)
 
     @magic("[RUN] [-o NAME]")
     def journal(self, args: Namespace) -> object:

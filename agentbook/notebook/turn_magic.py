@@ -3,60 +3,40 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from agentbook.authoring import Agent, BaseAgent
 from agentbook.authoring.agents import SubAgent
 from agentbook.book import Book, Run, operations
-from agentbook.book.notebook_origin import acting_for, here, name_now, whose
+from agentbook.book.notebook_origin import acting_for, name_now, whose
 from agentbook.crashlab import Fault
 from agentbook.durable.provenance import provenance_of
 from agentbook.errors import OperationRejected, RunEnded, UsageError
 from agentbook.experiments.forks import fork_id, fork_prefix
 from agentbook.history.calls import PROMPT, Call
 from agentbook.history.model_requests import Request
-from agentbook.ids import check_run_id, text_token
+from agentbook.ids import CELL_REQUEST, check_run_id, text_token
 from agentbook.journal.model_requests import without_credentials
+from agentbook.notebook.cell_messages import CellMessage, continue_here, differs
+from agentbook.notebook.cell_requests import CellRequest, is_unattended, trail
 from agentbook.notebook.laboratory import laboratory
+from agentbook.notebook.widgets import Edit, RunCard
 from agentbook.notices import echo
-from agentbook.runs import control, idempotent_start, storage
+from agentbook.runs import idempotent_start, storage
 from agentbook.runs.retention import made_unsafe_call
 from agentbook.runs.snapshots import Origin, RunSnapshot
 from agentbook.views.card import Found
 from agentbook.views.cell_changes import CellFacts, Change, changes_between
 from agentbook.views.dashboard import line_of
-from agentbook.views.untrusted_text import visible
-from agentbook.views.words import counted
+from agentbook.views.exchanges import OPENING
+from agentbook.views.untrusted_text import clipped, visible
+from agentbook.views.words import VARIABLE_CHANGED, counted
 
-_CELL_REQUEST_ID = re.compile(r"[0-9a-f]{32}(\.\d+)?")
-"""The request id of a message sent by a cell."""
-
+_TITLE = 120
 _CELL_RUN_ID = re.compile(r"[\w-]+-[0-9a-f]{10}(-\d+)?")
-
-trail: list[str] = [""]
-"""One digest per executed cell, covering the cell's text and that of all cells executed before it."""
-
-
-def note_cell(text: str) -> None:
-    trail.append(text_token(trail[-1] + text.strip()))
-
-
-def last_run(book: Book) -> Run:
-    """Return the run that this kernel last started or resumed; after a restart, the notebook's newest run."""
-    if book.last_run is not None:
-        return Run(book, book.last_run)
-
-    async def of_notebooks() -> list[RunSnapshot]:
-        return [run async for run in storage.every(book.connection) if run.origin and not run.started_by]
-
-    for run in sorted(book.service.call(of_notebooks), key=lambda run: run.created, reverse=True):
-        if whose(run.origin, here()) == "own":
-            return Run(book, run.run)
-    raise UsageError("This notebook has no run yet. Start one with %%turn, or name one from %runs.")
 
 
 class _Unfinished(UsageError):
@@ -65,11 +45,18 @@ class _Unfinished(UsageError):
 
 @dataclass(slots=True)
 class TurnCell:
-    """One execution of a ``%%turn`` cell. `fault` is the fault armed by ``%crash``, until a run receives it."""
+    """One execution of a ``%%turn`` cell.
+
+    Attributes:
+        text: the cell's text, which identifies its run.
+        content: that text with the variables inserted, which the agent receives.
+        fault: the fault armed by ``%crash``, until a run receives it.
+    """
 
     book: Book
     agent: BaseAgent
     text: str
+    content: object
     origin: Origin
     fault: Fault | None = None
     _name: str | None = None
@@ -77,7 +64,7 @@ class TurnCell:
     _made_by: dict[str, str | None] = field(default_factory=dict[str, str | None])
     """The provenance of each run when this cell found it. Resuming a run replaces it with that of the new code."""
 
-    def own_run(self, *, again: bool = False) -> tuple[Run, Found]:
+    def own_run(self, *, again: bool = False) -> RunCard:
         """Resume the newest run that this cell started with this text, or start one. `again` asks for a new run.
 
         A purged run is only displayed: running the notebook again must not repeat its calls.
@@ -90,11 +77,16 @@ class TurnCell:
             self._refuse_repetition(since=run)
         if run is None or again:
             try:
-                return self.new_run(), "new"
+                return RunCard(self.new_run(), found="new", message=OPENING)
             except _Unfinished as refusal:
                 echo(f"--again did not start a new run. {refusal}")
         assert run is not None
-        return (Run(self.book, run.run), "purged") if run.status == "purged" else self._resume(run)
+        if run.status == "purged":
+            self.book.last_run = run.run
+            return RunCard(Run(self.book, run.run), found="purged")
+        handle, found = self._resume(run)
+        edit = Edit(VARIABLE_CHANGED) if self._has_other_input(run) else None
+        return RunCard(handle, found=found, message=OPENING, edit=edit)
 
     def _refuse_repetition(self, since: RunSnapshot | None) -> None:
         """Refuse a new run if this text has led to unsafe calls: with another agent, or in an unidentified cell.
@@ -104,6 +96,8 @@ class TurnCell:
         for run in reversed(self._tries(everywhere=True)):
             if since is not None and (run.created <= since.created or run.type == since.type):
                 continue
+            if self.origin.cell is None and is_unattended() and run.origin and run.origin.trail in trail[:-1]:
+                continue  # the run of an earlier cell
             has_text = run.origin and run.run.startswith(self._stem_for(run.type, run.origin))
             may_call = run.shown.status == "running" and run.type != self.agent.name and not self.agent.read_only
             if not (has_text and (may_call or self.book.service.call(made_unsafe_call, self.book.connection, run))):
@@ -150,7 +144,7 @@ class TurnCell:
         self.agent = agent or self.agent
         number = max(self._ids(), default=0) + 1
         try:
-            return self._start(self._stem if number == 1 else f"{self._stem}-{number}", self.text)
+            return self._start(self._stem if number == 1 else f"{self._stem}-{number}", self.content)
         except OperationRejected as error:
             if error.reason != "run_conflict" or number not in self._ids():
                 raise
@@ -171,20 +165,15 @@ class TurnCell:
 
     def resume_forks(self) -> None:
         """Take over the cell's unfinished forks from an earlier kernel, if this kernel has their code."""
-        book = self.book
         for run in self._shown_tries():
-            is_unfinished = run.shown.status in ("running", "waiting")
-            if run.fork is None or not is_unfinished or run.book == book.id:
-                continue
-            book.renew(run.run, resumed=True, begin=True)
-            if run.status == "running":
-                book.service.call(control.resume, book.connection, run.run)
+            if run.fork is not None:
+                continue_here(Run(self.book, run.run))
 
-    def named_run(self, name: str, *, again: bool = False) -> tuple[Run, Found | None]:
+    def named_run(self, name: str, *, again: bool = False) -> RunCard:
         """Start the named run with the cell's text, or send the text as a follow-up. Only `again` resends a text.
 
         Returns:
-            The run and the state in which the cell found it, or None if a later cell is responsible for the run.
+            The cell's card. Its `found` is None if a later cell is responsible for the run.
 
         Raises:
             OperationRejected: The run belongs to another notebook or agent (``run_conflict``).
@@ -193,27 +182,50 @@ class TurnCell:
         self._name = check_run_id(name)
         run = self._load(name)
         if run is None:
-            return self._start(name, self.text), "new"
+            return RunCard(self._start(name, self.content), found="new", message=OPENING)
         self._check_own(run)
-        handle = Run(self.book, name)
-        sent = [item.request_id for item in handle.inputs() if _CELL_REQUEST_ID.fullmatch(item.request_id)]
-        request = hashlib.sha256(self.text.encode("utf-8", "backslashreplace")).hexdigest()[:32]
-        first = self._first_text(run) == self.book.redactor.value(self.text)
-        if again or not (first or request in sent or _was_read(handle, request)):
-            if run.ended:
-                raise RunEnded(f"Run {name} has ended, and was started with a different text. {_omit_run_hint(name)}")
-            if again and run.status == "halted":
-                echo(f"Run {name} is halted, so --again only queues the text. {_omit_run_hint(name)}")
-            self._start(name, self._first_text(run), run)
-            handle.follow_up(
-                self.text, request_id=f"{request}.{len(handle.journal()) + len(sent)}" if again else request
-            )
-            return handle, "new"
-        later = bool(sent) and not sent[-1].startswith(request)
-        if later and run.digest != self.agent.code and not self._is_over(run):
+        request = CellRequest(self.book, "follow_up", self.text, name)
+        message = CellMessage(request, request.address(Run(self.book, name)), "follow_up", self.content)
+        card = None if again else self._recorded(run, message)
+        if message.run.id != name:  # the conversation has moved to a fork
+            continue_here(message.run)
+            self.book.last_run = message.run.id
+            return card or message.send(again=again)
+        if card is None:
+            return self._send(run, message, again=again)
+        is_other_code = run.digest != self.agent.code and not self._is_over(run)
+        if is_other_code and _has_later_message(card):
             echo(f"Run {name} is at a later cell's message, with another `{run.type}`. Run that cell to resume.")
-            return handle, None
-        return self._resume(run)
+            self.book.last_run = name
+            return replace(card, found=None)
+        _, found = self._resume(run)
+        return replace(card, found=found)
+
+    def _recorded(self, run: RunSnapshot, message: CellMessage) -> RunCard | None:
+        if message.request.receipt(message.run.id) is not None:
+            return message.recorded()
+        # As in `Book.start`, the same id and input are the same run, whichever cell has them.
+        if not self._has_other_input(run):
+            return RunCard(message.run, found="finished", message=OPENING)
+        origin = run.origin
+        if origin and (origin.cell, origin.text) == (self.origin.cell, self.origin.text):
+            is_earlier_cell = origin.cell is None and is_unattended() and origin.trail in trail[:-1]
+            if not is_earlier_cell:
+                return message.offer(OPENING, VARIABLE_CHANGED)
+        return message.recorded()
+
+    def _send(self, run: RunSnapshot, message: CellMessage, *, again: bool) -> RunCard:
+        name = run.run
+        if run.ended:
+            raise RunEnded(f"Run {name} has ended, and was started with a different text. {_omit_run_hint(name)}")
+        if again and run.status == "halted":
+            echo(f"Run {name} is halted, so --again only queues the text. {_omit_run_hint(name)}")
+        self._start(name, self._first_text(run), run)
+        return message.send(again=again)
+
+    def _has_other_input(self, run: RunSnapshot) -> bool:
+        recorded = self.book.service.call(storage.with_input, self.book.connection, run).input
+        return differs(self.book, self.content, recorded)
 
     def _check_own(self, run: RunSnapshot) -> None:
         idempotent_start.refuse_purged(run)
@@ -315,9 +327,14 @@ class TurnCell:
         with acting_for(origin):
             if inject_fault and self.fault is not None:
                 fault, self.fault = self.fault, None
+                if origin.starter:
+                    self.book.run_of_cell[origin.starter] = name
                 return laboratory.start(self.book, self.agent, run_input, name, fault, conversation=conversation)
             laboratory.settle(Run(self.book, name))
-            return self.book.start(self.agent, run_input, run_id=name, conversation=conversation)
+            # An inserted table or image would make a poor title.
+            has_variables = origin.turn == "unnamed" and self.content != self.text
+            title = clipped(" ".join(self.book.redactor.text(self.text).split()), _TITLE) if has_variables else None
+            return self.book.start(self.agent, run_input, run_id=name, conversation=conversation, title=title)
 
     @property
     def _stem(self) -> str:
@@ -374,9 +391,11 @@ def _unsafe_tools(agent: BaseAgent) -> list[str]:
     return names
 
 
-def _was_read(run: Run, request: str) -> bool:
-    """Return whether the run has read a message. The journal is checked because `Run.inputs` covers only a week."""
-    return any(record.kind == "commit" and request in record.inputs for record in run.journal())
+def _has_later_message(card: RunCard) -> bool:
+    """Return whether another cell has sent a follow-up after the message of a card."""
+    sent = [item.request_id for item in card.run.inputs() if item.mode == "follow_up"]
+    of_cells = [request for request in sent if request.startswith(CELL_REQUEST)]
+    return bool(of_cells) and of_cells[-1] != card.message
 
 
 def _omit_run_hint(name: str) -> str:

@@ -37,10 +37,11 @@ from agentbook.live.presenters import (
     read_now,
 )
 from agentbook.runs import storage
-from agentbook.views import chat_display, graph, messages
+from agentbook.views import chat_display, graph, messages, words
 from agentbook.views.card import Found, Frame, TabName, for_execution
 from agentbook.views.cell_changes import CellFacts
 from agentbook.views.dashboard import RunQuery
+from agentbook.views.exchanges import OPENING, exchange_of
 from agentbook.views.html import stylesheet
 from agentbook.views.timeline import Timeline
 from agentbook.views.widget_sources import module
@@ -181,6 +182,8 @@ class CardWidget(LiveWidget):
         task.add_done_callback(report)
 
     async def _save_with_graph(self) -> None:
+        if self._saves_only_chat:
+            return
         async with self._drawing:
             timeline = self._views.timeline.timeline
             state = _state_of(timeline)
@@ -188,8 +191,18 @@ class CardWidget(LiveWidget):
                 self._graph = {state: await asyncio.to_thread(lambda: graph.of_run(timeline).to_html())}
                 self.save(self._static())
 
+    @property
+    def _saves_only_chat(self) -> bool:
+        """True for a later message of a conversation. The first cell saves the timeline and graph of the whole run."""
+        return bool(self._card.message) and self._card.tab == "chat"
+
+    def _chat(self) -> chat_display.Chat:
+        return exchange_of(self._views.chat.chat, self._card.message).chat
+
     def _static(self) -> dict[str, object]:
-        chat = replace(self._views.chat.chat, frame=self._frame())
+        chat = replace(self._chat(), frame=self._frame())
+        if self._saves_only_chat:
+            return {"text/html": chat_display.render_html(chat), "text/plain": str(chat)}
         timeline = self._views.timeline.timeline
         text = f"{chat}\n\n{timeline}" if chat.frame.tab == "timeline" or chat.frame.eventful else str(chat)
         drawing = self._graph.get(_state_of(timeline), _NOT_DRAWN)
@@ -197,13 +210,18 @@ class CardWidget(LiveWidget):
         return {"text/html": chat_display.render_html(chat, tabs), "text/plain": text}
 
     def _frame(self) -> Frame:
-        card, frame = self._card, replace(self._views.chat.chat.frame, cell=self._facts)
-        return for_execution(frame, card.found, self._made, tab=card.tab, new_run=card.new_run is not None)
+        card = self._card
+        frame = replace(self._chat().frame, cell=self._facts)
+        frame = for_execution(frame, card.found, self._made, tab=card.tab, new_run=card.new_run is not None)
+        if card.edit is None:
+            return frame
+        offers = {"edited": card.edit.fork is not None, "new_run": card.new_run is not None}
+        return replace(frame, lead=card.edit.notice, news=words.NOT_SENT, **offers)
 
     def _present(self, card: RunCard, facts: CellFacts) -> None:
         run = card.run
         self._card, self._facts, self._views = card, facts, _views_of(run)
-        self._presenter = CardPresenter(self.send, self._views, self._frame)
+        self._presenter = CardPresenter(self.send, self._views, self._frame, card.message)
 
     async def _answer(self, message: dict[str, object]) -> None:
         kind, request = message.get("type"), str(message.get("id"))
@@ -215,6 +233,8 @@ class CardWidget(LiveWidget):
         reply = chat_display.done(request)
         if kind == "new_run":
             await self._start_new_run()
+        elif kind in ("fork_edited", "send_edited"):
+            await self._apply_edit(forks=kind == "fork_edited")
         elif kind == "show_try":
             await self._switch_to(self._card.showing(self._try(message).id))
         elif kind == "fork_and_compare" and self._card.fork is not None:
@@ -257,7 +277,20 @@ class CardWidget(LiveWidget):
         except BaseException:
             self._card = card
             raise
-        await self._switch_to(replace(card, run=run, found="new"))  # until then, a second click does nothing
+        # Until the switch, a second click does nothing.
+        await self._switch_to(replace(card, run=run, found="new", message=OPENING, edit=None))
+
+    async def _apply_edit(self, *, forks: bool) -> None:
+        card = self._card
+        if card.edit is None or card.edit.fork is None or card.edit.send is None:
+            return  # another view of the card was faster
+        self._card = replace(card, edit=None)
+        try:
+            applied = await asyncio.to_thread(card.edit.fork if forks else card.edit.send)
+        except BaseException:
+            self._card = card
+            raise
+        await self._switch_to(applied)
 
     async def _switch_to(self, card: RunCard) -> None:
         facts = await asyncio.to_thread(card.facts)
@@ -278,11 +311,28 @@ _views: WeakKeyDictionary[BookBase, dict[str, RunViews]] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
+class Edit:
+    """A cell's message that differs from the recorded one, and was not sent.
+
+    Attributes:
+        notice: Says what has changed.
+        fork: Forks the run with the changed message, and returns the card to show. It blocks.
+        send: Sends the changed message, and returns the card to show. It blocks.
+    """
+
+    notice: str
+    fork: Callable[[], RunCard] | None = None
+    send: Callable[[], RunCard] | None = None
+
+
+@dataclass(frozen=True)
 class RunCard:
     """A run as displayed below a cell: its chat, timeline and graph.
 
     Attributes:
         found: The state in which the cell found the run, or None if the cell only displays it.
+        message: The request id of the message whose exchange the chat shows; None for the whole conversation.
+        edit: Set if the cell's message differs from the recorded one.
         tab: The tab that is initially open.
         new_run: Starts a new run for the card. The "New run" button calls it in a thread.
         fork: Forks a run with the current code. "Fork and compare" calls it in a thread.
@@ -293,6 +343,8 @@ class RunCard:
     run: Run
     _: KW_ONLY
     found: Found | None = None
+    message: str | None = None
+    edit: Edit | None = None
     tab: TabName = "chat"
     new_run: Callable[[], Run] | None = None
     fork: Callable[[Run], Run] | None = None
@@ -308,7 +360,9 @@ class RunCard:
     def showing(self, run: str) -> RunCard:
         """Return this card with another of its tries."""
         visited = tuple(dict.fromkeys([*self.visited, self.run.id, run]))
-        return replace(self, run=Run(self.run.book, run), found="finished" if self.cell else None, visited=visited)
+        found = "finished" if self.cell else None
+        # No other cell shows the rest of that try, so this card shows all of it.
+        return replace(self, run=Run(self.run.book, run), found=found, visited=visited, message=None, edit=None)
 
     def show(self) -> Future[None]:
         """Display the card. The future completes once the run is idle and the static copy is up to date."""

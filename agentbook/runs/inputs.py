@@ -33,7 +33,7 @@ from agentbook.errors import (
     ValueNotJournalable,
 )
 from agentbook.failpoints import failpoint
-from agentbook.ids import FORMAT_VERSION, check_any_run_id, other_format, run_of
+from agentbook.ids import CELL_REQUEST, FORMAT_VERSION, check_any_run_id, other_format, run_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import Stored
@@ -458,10 +458,11 @@ class Placement:
             elif not self._finished:
                 await self._finish_recorded()
             found: list[InputPlaced] = []
-            for each in (mode, *more):
-                known = recorded(fold, attempt, each, position)
+            for wanted in (mode, *more):
+                known = recorded(fold, attempt, wanted, position)
                 found += [record for record in known if record.request_id not in self.delivered]
-                found += await self._new(queue, each, position)
+                if not any(map(_needs_own_answer, found)):
+                    found += await self._new(queue, wanted, position)
             self.delivered += [record.request_id for record in found]
         return found
 
@@ -485,7 +486,11 @@ class Placement:
         for current in queue:
             if current.mode == mode and current.unread and (self._only is None or current.request_id in self._only):
                 placed = await self._place(current, position, before)
-                new += [placed] if placed is not None else []
+                if placed is None:
+                    continue
+                new.append(placed)
+                if _needs_own_answer(placed):
+                    break
         return new
 
     async def _finish_recorded(self) -> list[StoredInput]:
@@ -536,6 +541,11 @@ class Placement:
 
     def _records(self) -> list[InputPlaced]:
         return [record for attempt in self._writer.fold.attempts.values() for record in attempt.placed]
+
+
+def _needs_own_answer(record: InputPlaced) -> bool:
+    """Return whether later follow-ups wait. Run All queues many, and must converse as if the cells ran one by one."""
+    return record.mode == "follow_up" and record.request_id.startswith(CELL_REQUEST)
 
 
 def placed_earlier(fold: Fold, attempt: int) -> list[InputPlaced]:

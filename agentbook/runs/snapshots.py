@@ -82,6 +82,7 @@ class Origin(_SnapshotPart):
         inode: the notebook file's inode, used to find it after a rename.
         cell: the cell id. Empty if the front end has no stable ids, None if it reports no cell.
         trail: for a ``%%turn``, a digest of the source of all cells executed before it.
+        text: for a ``%%turn``, a digest of its text before variables were inserted.
         turn: for a ``%%turn``, whether the user named the run.
         finishes: True for a conversation that counts as completed whenever it has answered.
     """
@@ -91,8 +92,14 @@ class Origin(_SnapshotPart):
     inode: int | None = None
     cell: str | None = None
     trail: str = ""
+    text: str = ""
     turn: Literal["named", "unnamed"] | None = None
     finishes: bool = False
+
+    @property
+    def starter(self) -> str | None:
+        """What all tries of a conversation share: the cell's id, or else the text of the ``%%turn``."""
+        return self.cell or self.text or None
 
     @property
     def nameless(self) -> bool:
@@ -323,6 +330,11 @@ class RunSnapshot(_SnapshotPart):
     @property
     def ended(self) -> bool:
         return self.status in TERMINAL
+
+    @property
+    def in_batch(self) -> bool:
+        """True for a row of a batch, and for a judgement of one."""
+        return CODE_LABEL in self.labels or (self.title or "").startswith(JUDGE_TITLE)
 
     @property
     def by_name(self) -> bool:

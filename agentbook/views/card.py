@@ -36,6 +36,7 @@ class Frame:
         cancel: whether to offer the "Cancel run" button.
         recorded: whether the run had ended before this execution of the cell, and nothing has run since.
         new_run: whether to offer the "New run" button.
+        edited: whether to offer the buttons that fork with, or send, the changed message of the card's cell.
         original: the id of the run of which this one is a fork.
         cell: the other runs of the card's ``%%turn`` cell, and the changes to its agent.
     """
@@ -55,6 +56,7 @@ class Frame:
     cancel: bool = False
     recorded: bool = False
     new_run: bool = False
+    edited: bool = False
     halted: bool = False
     original: str | None = None
     cell: CellFacts | None = None

@@ -372,7 +372,7 @@ class Transcript:
         read = f"steer, read at turn {turn}" if placed.mode == "steer" else ""
         how = placed.mode.replace("_", "-")
         entry = self._entry(event, "person", _sender(placed.by), _message_text(event.value), how=how, note=read)
-        return replace(entry, attachments=_attachments(event.value))
+        return replace(entry, attachments=_attachments(event.value), request=placed.request_id)
 
     def _row_at(self, event: Event, call: Call) -> Iterator[Entry]:
         """Yield the row of a call, if `event` is its place in the conversation."""

@@ -16,6 +16,7 @@ duplicate cannot resolve the next halt. A cell's card also accepts ``new_run``, 
 the ``run`` of one of the cell's tries. All its views then get a snapshot. The reply to ``compare_try`` has the
 ``comparison`` of that run with the card's, as HTML. The reply to ``edit`` has the ``field`` of an entry's value, and
 the reply to ``fork`` has the fork's ``run``. The card then shows that fork, until ``show_original``.
+If the frame is ``edited``, ``fork_edited`` and ``send_edited`` apply the changed message of the card's cell.
 
 Every view also receives an initial snapshot without an id, and idempotent updates:
 

@@ -40,6 +40,7 @@ class Entry:
         error: a call's error, with the line of user code that raised it.
         asked: whether an `Ask` or a later entry already shows the same text.
         attachments: the HTML of the tables and images in a message or an answer.
+        request: the request id of a steer or follow-up.
         panel: the details of a call or model request, which a live card loads on demand.
     """
 
@@ -62,6 +63,7 @@ class Entry:
     error: str | None = None
     asked: bool = False
     attachments: str | None = None
+    request: str | None = None
     panel: Panel | None = field(default=None, compare=False, repr=False)
 
 

@@ -1,0 +1,143 @@
+"""Send the message of a ``%steer``, ``%followup`` or ``%%turn --run`` cell once, and build the card that shows it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from pydantic import JsonValue
+
+from agentbook import codec
+from agentbook.book import Book, Run
+from agentbook.book.notebook_origin import acting_for
+from agentbook.experiments.forks import fork_id
+from agentbook.history.calls import Call
+from agentbook.ids import CELL_REQUEST
+from agentbook.models.messages import FINAL_ANSWER
+from agentbook.notebook.cell_requests import CellRequest
+from agentbook.notebook.widgets import Edit, RunCard
+from agentbook.runs import control, inputs, storage
+from agentbook.views import words
+from agentbook.views.chat_types import Mode
+from agentbook.views.exchanges import OPENING
+
+
+@dataclass(frozen=True, slots=True)
+class CellMessage:
+    """A cell's message to a run. `content` is its text with the variables inserted."""
+
+    request: CellRequest
+    run: Run
+    mode: Mode
+    content: object
+
+    def recorded(self) -> RunCard | None:
+        """Return the card of this message if the run already has it, or if the user must decide about an edit."""
+        run = self.run
+        book = self.request.book
+        snapshot = book.service.call(storage.require, book.connection, run.id).snapshot
+        receipt = self.request.receipt(run.id)
+        if snapshot.status == "purged":
+            return RunCard(run, found="purged") if receipt else None
+
+        received = book.service.call(inputs.received, book.connection, run.id, snapshot.step_name)
+        message = receipt.result if receipt else self.request.id_for(run.id)
+        if message in received and differs(book, self.content, received[message]):
+            return self.offer(message, words.VARIABLE_CHANGED)
+        if message in received and receipt is None and snapshot.fork is None:
+            self.request.record(run.id, message)  # the kernel died between the two writes
+        # Only the receipt remains of a message that was withdrawn a week ago.
+        if receipt or message in received:
+            return RunCard(run, found="finished", message=message)
+
+        if self.mode == "steer":
+            return None
+        earlier = [message for message in self.request.earlier_results() if message in received]
+        origin = snapshot.origin
+        if origin and origin.turn and origin.cell and origin.cell == self.request.origin.cell:
+            earlier.append(OPENING)
+        if earlier and self._has_continued_after(earlier[0]):
+            return self.offer(earlier[0], words.MESSAGE_EDITED)
+        return None
+
+    def send(self, *, again: bool = False) -> RunCard:
+        """Send the message, and return its card."""
+        message = self.request.id_for(self.run.id, again=again)
+        send = self.run.steer if self.mode == "steer" else self.run.follow_up
+        with acting_for(self.request.origin):
+            send(self.content, request_id=message)
+        self.request.record(self.run.id, message)
+        return RunCard(self.run, found="new", message=message)
+
+    def _has_continued_after(self, message: str) -> bool:
+        later = {call.key for call in _calls_after(self.run, message) if _is_follow_up(call)}
+        return bool(later - self.request.results_of_cell())
+
+    def offer(self, message: str, notice: str) -> RunCard:
+        """Return the card of a recorded message, with the buttons that replace it by this one or send this one."""
+        edit = Edit(notice, fork=lambda: self._fork(message), send=lambda: self.send(again=True))
+        return RunCard(self.run, found="finished", message=message, edit=edit)
+
+    def _fork(self, message: str) -> RunCard:
+        """Fork the run with this content in place of a recorded message, and continue the conversation there."""
+        run = self.run
+        name = fork_id(run.id, self.request.id_for(run.id, again=True))
+        with acting_for(self.request.origin):
+            if message == OPENING:
+                fork = self.request.book.fork(run, name, input=self.content)
+            else:
+                fork = self.request.book.fork(run, name, at=message, value=self.content)
+        self.request.move_conversation(run.id, fork.id)
+        self.request.record(fork.id, message)
+        return RunCard(fork, found="new", message=message, visited=(run.id, fork.id))
+
+
+def differs(book: Book, content: object, recorded: JsonValue) -> bool:
+    """Return whether a message differs from a stored one, apart from secrets."""
+    return book.redactor.value(codec.encode(content, "content")) != book.redactor.value(recorded)
+
+
+def continue_here(run: Run, *, even_if_halted: bool = False) -> None:
+    """Continue an unfinished run that an earlier kernel has left. A live holder keeps its run."""
+    book = run.book
+    snapshot = book.snapshot_of(run.id)
+    if snapshot is None or snapshot.shown.ended or snapshot.suspended:
+        return
+    is_due = even_if_halted if snapshot.status == "halted" else snapshot.book != book.id
+    if not is_due:
+        return
+    book.renew(run.id, resumed=True, begin=True)
+    if snapshot.status != "waiting":
+        book.service.call(control.resume, book.connection, run.id)
+
+
+def past_exchange(run: Run, message: str) -> list[Call] | None:
+    """Return the calls that answered a message if the run has moved on to another cell's follow-up, or else None."""
+    calls = _calls_after(run, message)
+    for index, call in enumerate(calls):
+        if _is_follow_up(call) and call.key.startswith(CELL_REQUEST):
+            return calls[:index]
+    return None
+
+
+def answer_in(calls: list[Call]) -> object:
+    """Return the last answer that these calls gave."""
+    for call in reversed(calls):
+        output: Any = call.output
+        if call.name == FINAL_ANSWER:
+            return output
+        if call.kind == "model":
+            return output.get("text") if isinstance(call.output, dict) else output
+    return None
+
+
+def _calls_after(run: Run, message: str) -> list[Call]:
+    calls = [call for call in run.calls() if call.parent is None]
+    if message == OPENING:
+        return calls
+    keys = [call.key for call in calls]
+    return calls[keys.index(message) + 1 :] if message in keys else []
+
+
+def _is_follow_up(call: Call) -> bool:
+    return call.kind == "input" and call.name == "follow_up"
