@@ -86,10 +86,15 @@ class CardPresenter:
 
     async def open(self, request: str | None = None) -> None:
         """Send a snapshot to the view that sent `request`, or to all views, and then every change."""
-        await self._chat.ready()
-        self._exchange = exchange_of(self._chat.chat, self._message)
-        self._chat.listen(id(self), self._send_all if self._message is None else self._update_exchange)
-        self._send_all([self._snapshot(request)])
+        if self._message is None:
+            snapshot = await self._chat.snapshot(request)
+            self._chat.listen(id(self), self._send_all)
+        else:
+            await self._chat.ready()
+            self._exchange = exchange_of(self._chat.chat, self._message)
+            snapshot = self._snapshot(request)
+            self._chat.listen(id(self), self._update_exchange)
+        self._send_all([snapshot])
 
     def _snapshot(self, request: str | None = None) -> Message:
         drafts = self._chat.drafts if self._exchange.is_current else ()

@@ -45,7 +45,7 @@ def test_the_next_turn_dies_at_the_failpoint_and_resume_repeats_nothing_that_fin
 
     # The fault triggers once: the next run executes in this kernel.
     kernel.open_gate("unharmed")
-    assert kernel.execute("%%turn holder --run unharmed --wait\nunharmed").result["text/plain"] == "'done'"
+    assert kernel.execute("%%turn holder --run unharmed --wait\nunharmed").answer == "done"
     assert set(claims(kernel, "unharmed")) == {f"kernel {kernel.pid}"}
 
 
@@ -55,7 +55,7 @@ def test_a_stalled_holder_is_fenced_and_writes_nothing_when_it_wakes(kernel):
     assert "stalled (SIGSTOP)" in begun
     assert "is not responding" in kernel.value("book.get('asleep').timeline")
     kernel.open_gate("asleep")
-    assert kernel.execute("%resume asleep --force --wait").result["text/plain"] == "'done'"
+    assert kernel.execute("%resume asleep --force --wait").answer == "done"
     # Either its heartbeat or its next record may hit the fence first.
     woken = output(kernel.execute("%crash wake"))
     assert re.search("woke up: (the result of pay was rejected by the fence|it found itself fenced)", woken), woken
@@ -99,7 +99,7 @@ def test_armed_kernel_dies_and_a_new_one_resumes_the_run(kernel, ledger, setup_c
     kernel.start()
     kernel.execute(setup_cell)
     kernel.open_gate("selfmade")
-    assert kernel.execute("%%turn holder --run selfmade --wait\nselfmade").result["text/plain"] == "'done'"
+    assert kernel.execute("%%turn holder --run selfmade --wait\nselfmade").answer == "done"
     # The unsafe call never started, but the journal cannot tell, so it is not started now.
     assert ledger.count("pay") == paid
 

@@ -155,7 +155,7 @@ def test_crashed_cell_resumes_but_leaves_a_later_cells_message_alone(kernel, led
     cell = "%%turn holder --wait -o run\ncut"
     ran(kernel, "%crash inside_tool:pay")
     assert "was killed" in ran(kernel, cell, cellId="a").text
-    assert ran(kernel, cell, cellId="a").result["text/plain"] == "'done'"
+    assert ran(kernel, cell, cellId="a").answer == "done"
     assert "pay" in kernel.value("run.info.warning")
     ran(kernel, "%crash inside_tool:pay")
     assert "This run has finished" in ran(kernel, cell, cellId="a").text
@@ -168,7 +168,7 @@ def test_crashed_cell_resumes_but_leaves_a_later_cells_message_alone(kernel, led
     ran(kernel, ECHO)
     assert "Run that cell to resume" in ran(kernel, "%%turn talker --run both --wait\nearly", cellId="a").text
     ran(kernel, later)
-    assert ran(kernel, "%resume --wait").result["text/plain"] == "'early | late'"
+    assert ran(kernel, "%resume --wait").answer == "early | late"
 
 
 def test_a_cell_whose_agent_was_renamed_pays_again_only_if_asked(kernel, ledger):
@@ -238,7 +238,7 @@ def test_a_cell_whose_agent_has_lost_a_called_tool_halts_its_run(kernel):
     ran(kernel, "whole, mailer = [mailer], Agent('mailer', model=mailer.model)")
     assert "was removed from agent" in ran(kernel, cell, cellId="a").text
     ran(kernel, "(mailer,) = whole")
-    assert ran(kernel, cell, cellId="a").result["text/plain"] == "'ok'"
+    assert ran(kernel, cell, cellId="a").answer == "ok"
 
 
 def test_child_that_cannot_start_reports_the_reason(kernel):
@@ -268,7 +268,7 @@ def test_an_agent_of_pydantic_ai_is_crashed_resumed_and_talked_to_as_it_is(kerne
     ran(kernel, THEIRS + "%crash after_model")
     ran(kernel, "%%turn talker --wait --run talk\none", cellId="a")
     assert kernel.value("book.get('talk').status") == "'running'"
-    assert ran(kernel, "%resume talk --wait").result["text/plain"] == "'one'"
+    assert ran(kernel, "%resume talk --wait").answer == "one"
     for _ in range(2):
         turn(kernel, "two", "--run talk", cellId="b")
         assert kernel.value("run.wait()") == "'one | two'"
