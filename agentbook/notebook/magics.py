@@ -327,6 +327,8 @@ def _make_default(run: Run) -> None:
 
 def _looks_like_an_id(word: str) -> bool:
     """Return whether a word may be a mistyped run id, so that the message is not sent to the default run by mistake."""
+    if not re.fullmatch(r"[\w-]+", word):
+        return False
     book = agentbook.current()
     near = get_close_matches(word, book.service.call(storage.ids, book.connection), 1, 0.8)
     return bool(near or re.fullmatch(r"[A-Za-z][\w-]*[\d_][\w-]*", word))

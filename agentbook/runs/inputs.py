@@ -436,10 +436,13 @@ class Placement:
         attempts = sorted(self._writer.fold.attempts.items())
         return [record.request_id for _, attempt in attempts for record in attempt.placed]
 
-    async def place(self, mode: str, position: int, *more: str) -> list[InputPlaced]:
+    async def place(
+        self, mode: str, position: int, *more: str, first: Collection[str] = (), others: bool = True
+    ) -> list[InputPlaced]:
         """Return the inputs of `mode` that join the conversation before the call at `position`, recorded ones first.
 
-        The inputs of `more` modes follow, without another read of the queue.
+        The inputs of `more` modes follow, without another read of the queue. The ids in `first` go ahead of the
+        queue, and the rest stays queued unless `others` is set.
 
         Raises:
             ConfigError: the mode is invalid.
@@ -457,6 +460,8 @@ class Placement:
                 queue = await self._finish_recorded()
             elif not self._finished:
                 await self._finish_recorded()
+            queue = [item for item in queue if others or item.request_id in first]
+            queue.sort(key=lambda item: item.request_id not in first)
             found: list[InputPlaced] = []
             for wanted in (mode, *more):
                 known = recorded(fold, attempt, wanted, position)

@@ -32,7 +32,7 @@ def test_the_next_turn_dies_at_the_failpoint_and_resume_repeats_nothing_that_fin
 
     kernel.open_gate("victim")
     resumed = kernel.execute("%resume victim --wait")
-    assert resumed.result["text/plain"] == "'done'"
+    assert resumed.answer == "done"
     # The saved notebook shows the finished run, not the crashed one.
     saved = {each.content["transient"].get("display_id"): each.content["data"]["text/plain"] for each in shown(resumed)}
     del saved[None]  # the widgets

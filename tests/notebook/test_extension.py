@@ -35,11 +35,11 @@ def test_loading_twice_is_loading_once(kernel):
     for code in ("%load_ext agentbook", "%reload_ext agentbook", "%reload_ext agentbook", by_hand):
         assert not kernel.execute(code).errors
         assert hooks(kernel) == once
-    assert value_of_turn(kernel) == "'You said: hi'"
+    assert answer_of_turn(kernel) == "You said: hi"
 
 
-def value_of_turn(kernel):
-    return kernel.execute("%%turn greeter --wait\nhi").result["text/plain"]
+def answer_of_turn(kernel):
+    return kernel.execute("%%turn greeter --wait\nhi").answer
 
 
 def test_unloading_removes_all_hooks_and_keeps_the_runs(kernel):

@@ -45,7 +45,7 @@ def test_run_halted_by_a_typo_resumes_after_the_fix(kernel, ledger, way):
     kernel.execute(CELL.format(key="order"))
     cell = kernel.execute(AGAIN[way].format(run=run))
     assert not cell.errors, cell.errors[0]
-    assert cell.result["text/plain"] == "'paid 42'"
+    assert kernel.value(f"await book.get({run!r})") == "'paid 42'"
     assert ledger.count("pay") == paid + 1
 
 
@@ -61,7 +61,7 @@ def test_run_halted_by_a_wrong_api_key_resumes_with_a_new_one(kernel, ledger, pr
     kernel.execute("os.environ['OPENAI_API_KEY'] = 'sk-which-is-accepted'")
     cell = kernel.execute(AGAIN[way].format(run=run))
     assert not cell.errors, cell.errors[0]
-    assert cell.result["text/plain"] == "'Paid.'"
+    assert kernel.value(f"await book.get({run!r})") == "'Paid.'"
     assert ledger.count("pay") == paid + 1
     assert provider.asked[-1].key == "sk-which-is-accepted"
 

@@ -95,7 +95,7 @@ def test_with_wait_the_cell_ends_with_the_answer(kernel):
     kernel.until(lambda: cell.displays)
     assert cell.is_running_after(0.5)
     kernel.open_gate("waits")
-    assert cell.wait().result["text/plain"] == "'done'"
+    assert cell.wait().answer == "done"
     assert kernel.value("kept.id, kept.status") == "('waits', 'completed')"
 
 
@@ -145,7 +145,7 @@ def test_an_interrupt_frees_a_turn_that_waits(kernel):
     assert cell.errors == ["Run cut-turn continues without this cell. To end it: %cancel cut-turn"]
     kernel.open_gate("cut-turn")
     again = kernel.execute("%%turn holder --run cut-turn --wait\ncut-turn")
-    assert again.result["text/plain"] == "'done'"
+    assert again.answer == "done"
 
 
 def test_cancelling_a_user_task_raises_cancelled_error(kernel):

@@ -20,7 +20,7 @@ def test_new_kernel_resumes_the_run_of_a_killed_one(kernel, ledger, setup_cell):
     cell = kernel.begin(TURN)
     kernel.until(lambda: ledger.count("hold") == 2)
     kernel.open_gate("order")
-    assert cell.wait().result["text/plain"] == "'done'"
+    assert cell.wait().answer == "done"
 
     # The payment and both model responses are replayed. The interrupted safe tool runs again.
     assert (ledger.count("pay"), ledger.count("model"), ledger.count("hold")) == (1, 2, 2)
@@ -44,5 +44,5 @@ def test_the_finished_cell_run_again_answers_and_runs_nothing(kernel, ledger, se
     kernel.stop()
     kernel.start()
     kernel.execute(setup_cell)
-    assert kernel.execute(TURN).result["text/plain"] == "'done'"
+    assert kernel.execute(TURN).answer == "done"
     assert ledger.starts() == before

@@ -256,9 +256,9 @@ talker = agentbook.Agent("talker", model=echo)
 
 def test_new_text_is_a_follow_up_and_repeated_text_is_deduplicated(kernel):
     kernel.execute(ECHO)
-    assert "You said: hi" in value_of(kernel.execute("%%turn talker --run talk --conversation --wait\nhi"))
+    assert "You said: hi" in kernel.execute("%%turn talker --run talk --conversation --wait\nhi").card
     for _ in range(2):  # the cell is run again
-        assert "You said: and?" in value_of(kernel.execute("%%turn talker --run talk --wait\nand?"))
+        assert "You said: and?" in kernel.execute("%%turn talker --run talk --wait\nand?").card
     said = "[each.content for each in agentbook.current().get('talk').inputs()]"
     assert kernel.value(said) == "['and?']"
     kernel.execute("%%turn talker --run talk --wait --again\nand?")
@@ -269,8 +269,8 @@ def test_new_text_is_a_follow_up_and_repeated_text_is_deduplicated(kernel):
 def test_steer_and_followup_send_their_text_verbatim(kernel):
     kernel.execute(ECHO)
     kernel.execute("%%turn talker --run steered --conversation --wait\nhi")
-    assert "steer" in value_of(kernel.execute("%steer steered use 'staging' for $5"))
-    assert "follow_up" in value_of(kernel.execute("%followup steered and then, {why}"))
+    assert "steer" in kernel.execute("%steer steered use 'staging' for $5").card
+    assert "follow-up" in kernel.execute("%followup steered and then, {why}").card
     kernel.execute("await agentbook.current().get('steered')")
     assert kernel.value("[each.content for each in agentbook.current().get('steered').inputs()]") == (
         "[\"use 'staging' for $5\", 'and then, {why}']"

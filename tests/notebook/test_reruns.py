@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 
 import pytest
-
 from notebook.test_tries import answers, ask, chat
 
 AGENTS = """
@@ -94,7 +93,7 @@ def test_queued_cells_each_get_their_own_answer_live(kernel, cell):
     shown = [chat(kernel, executed.chat, "completed") for executed in (first, steer, second, third)]
     expected = [["gate-page+briefly"], [], ["gate-page+briefly+two"], ["gate-page+briefly+two+three"]]
     assert [answers(exchange) for exchange in shown] == expected
-    assert [exchange["box"]["mode"] for exchange in shown] == [None, None, None, "follow_up"]
+    assert [exchange["box"].get("mode") for exchange in shown] == [None, None, None, "follow_up"]
     assert "three" not in str(kernel.told(second.chat))
     kernel.until(lambda: "read at turn 2" in steer.card)
 

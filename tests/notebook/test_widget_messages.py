@@ -106,6 +106,9 @@ def test_a_run_that_waits_shows_its_end_in_its_own_cell(kernel):
     """Tools that execute notebooks drop what comes after a cell has ended."""
     kernel.open_gate("own-cell")
     cell = kernel.execute("%%turn holder --run own-cell --wait\nown-cell")
-    kinds = [each.kind for each in cell.outputs]
-    assert "update_display_data" in kinds
-    assert kinds[-1] == "execute_result"
+    kinds = [message.kind for message in list(kernel.heard) if message.parent == cell.message]
+    assert [kind for kind in kinds if kind in ("update_display_data", "status")][-2:] == [
+        "update_display_data",
+        "status",
+    ]
+    assert cell.answer == "done"

@@ -135,12 +135,12 @@ def test_the_id_of_a_purged_run_that_made_an_unsafe_call_is_refused_permanently(
 
 @pytest.mark.rule("ids-are-not-reused")
 def test_cell_does_not_restart_its_purged_run(book, large, tmp_path):
-    cell = TurnCell(book, large, "q", Origin(notebook=str(tmp_path), cell="a", turn="unnamed", finishes=True))
-    first, _ = cell.own_run()
+    cell = TurnCell(book, large, "q", "q", Origin(notebook=str(tmp_path), cell="a", turn="unnamed", finishes=True))
+    first = cell.own_run().run
     first.wait()
     book.purge(first.id)
-    run, found = cell.own_run()
-    assert (run.id, found) == (first.id, "purged")
+    card = cell.own_run()
+    assert (card.run.id, card.found) == (first.id, "purged")
     assert cell.new_run().wait() == "secret answer"
 
 
