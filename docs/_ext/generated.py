@@ -189,6 +189,8 @@ def magics() -> Iterator[str]:
         for name in owner.magics[kind]
     }
     for name, method in sorted(methods.items()):
+        if name.startswith("%%") and name[1:] in methods:
+            continue  # the line magic's help covers both forms
         yield heading(name)
         for paragraph in (inspect.getdoc(method) or "").split("\n\n"):
             # An option list has two columns, separated by at least two spaces. Indented lines continue a row.
