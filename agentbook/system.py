@@ -25,6 +25,7 @@ if sys.platform == "win32":
     import msvcrt
 else:
     import fcntl
+    import termios
 
 T = TypeVar("T")
 
@@ -327,6 +328,39 @@ def end_with_stdin() -> None:
     if not poller.poll(_ORPHAN_MS):
         kill(watched)
     os._exit(0)
+
+
+def has_keyboard() -> bool:
+    """Return whether a user can see standard error and type into standard input. A background job cannot read."""
+    try:
+        if not (sys.stdin.isatty() and sys.stderr.isatty()):
+            return False
+        return sys.platform == "win32" or os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    except (AttributeError, OSError, ValueError):  # no stream, a closed one, or another session's terminal
+        return False
+
+
+def read_typed() -> str:
+    """Return what the user has entered in the terminal, without waiting. Raises `EOFError` after Ctrl-D."""
+    if sys.platform == "win32":
+        if not msvcrt.kbhit():
+            return ""
+        return msvcrt.getwche().replace("\r", "\n")
+    readable, _, _ = select.select([sys.stdin], [], [], 0)
+    if not readable:
+        return ""
+    typed = os.read(sys.stdin.fileno(), 4096)
+    if not typed:
+        raise EOFError
+    return typed.decode(errors="replace")
+
+
+def discard_typed() -> None:
+    if sys.platform == "win32":
+        while msvcrt.kbhit():
+            msvcrt.getwch()
+    else:
+        termios.tcflush(sys.stdin, termios.TCIFLUSH)
 
 
 def exec_program(command: Sequence[str]) -> NoReturn:

@@ -86,7 +86,10 @@ class Kernel:
         self._session = Session(key=ports["key"].encode())
         self._context = zmq.Context()
         self._shell = self._context.socket(zmq.DEALER)
-        self._shell.connect(f"tcp://127.0.0.1:{ports['shell_port']}")
+        self._stdin = self._context.socket(zmq.DEALER)
+        for socket, port in ((self._stdin, "stdin_port"), (self._shell, "shell_port")):
+            socket.identity = self._session.bsession  # a prompt goes to the client that has sent the cell
+            socket.connect(f"tcp://127.0.0.1:{ports[port]}")
         self._open = True
         self._listening = threading.Thread(target=self._listen, args=(ports["iopub_port"],), daemon=True)
         self._listening.start()
@@ -115,11 +118,11 @@ class Kernel:
         assert self._process is not None
         return self._process.pid
 
-    def begin(self, code: str, **metadata: object) -> Cell:
+    def begin(self, code: str, *, allow_stdin: bool = False, **metadata: object) -> Cell:
         """Hand a cell to the kernel, and do not wait for it."""
         request = {
             "code": code, "silent": False, "store_history": True, "user_expressions": {},
-            "stop_on_error": False,
+            "allow_stdin": allow_stdin, "stop_on_error": False,
         }  # fmt: skip
         sent = self._session.send(self._shell, "execute_request", request, metadata=metadata)
         return Cell(self, sent["header"]["msg_id"])
@@ -133,6 +136,15 @@ class Kernel:
         cell = self.execute(expression)
         assert not cell.errors, cell.errors
         return cell.result["text/plain"]
+
+    def prompt(self) -> dict:
+        """Wait for the kernel's next input request."""
+        self.until(lambda: self._stdin.poll(20))
+        return self._session.recv(self._stdin)[1]
+
+    def type(self, prompt: dict | None, line: str) -> None:
+        """Answer an input request. Some front ends do not say which one."""
+        self._session.send(self._stdin, "input_reply", {"value": line}, parent=prompt)
 
     def interrupt(self) -> None:
         """The stop button."""

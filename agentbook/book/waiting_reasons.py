@@ -96,7 +96,7 @@ async def waiting_reasons(book: BookBase, run: str, known: set[str]) -> dict[str
     for item in items:
         asked = summary(item, 200)
         until = f" {still_waits(item.until)}" if item.until else ""
-        found[item.subject] = f"{_NEEDS_INPUT}: {asked}{until} Run: {_for_this_book(book, item.command)}"
+        found[item.subject] = f"{_NEEDS_INPUT}: {asked}{until} Run: {for_this_book(book, item.command)}"
     step = snapshot.step
     if step.status == "running":
         found |= await _at_work(book, snapshot)
@@ -110,10 +110,10 @@ def _waits(book: BookBase, run: str, step: StepSnapshot) -> str:
     if (error := step.failure) is not None:
         what += f" after {sentence(f'{error.type}: {error.message}', 200)}"
     if step.wait is None:
-        return f"{what}. Run: {_for_this_book(book, shlex.join(('agentbook', 'resume', run)))}"
+        return f"{what}. Run: {for_this_book(book, shlex.join(('agentbook', 'resume', run)))}"
     if step.wait.modes:
         command = "steer" if "steer" in step.wait.modes else "followup"
-        return f"{what}. Run: {_for_this_book(book, shlex.join(('agentbook', command, run)))} TEXT"
+        return f"{what}. Run: {for_this_book(book, shlex.join(('agentbook', command, run)))} TEXT"
     return f"{what}. {_MEANWHILE}"
 
 
@@ -149,7 +149,7 @@ async def _without_holder(book: BookBase, run: RunSnapshot) -> dict[str, str]:
         # An idle worker would already have received the task unless it was delivered to a process that died.
         lease = f"lost its worker, and will be recovered within {book.settings.ack_wait:g} s."
         if await holding_of(book.connection, run) == "abandoned":
-            lease += f" To recover it now, run: {_for_this_book(book, shlex.join(('agentbook', 'resume', run.run)))}"
+            lease += f" To recover it now, run: {for_this_book(book, shlex.join(('agentbook', 'resume', run.run)))}"
         return {"lease": lease}
     if kind in book.worker.types:
         return {}  # this process is busy with other runs
@@ -165,7 +165,7 @@ async def _newest(book: BookBase, run: str, step: str) -> Record | None:
     return record
 
 
-def _for_this_book(book: BookBase, command: str) -> str:
+def for_this_book(book: BookBase, command: str) -> str:
     """Prefix a command with the variables that it needs to find this book from another terminal in this folder."""
     defaults = Settings.from_environment()
     names = ("dir", "durability", "namespace") if book.embedded else ("namespace",)

@@ -19,7 +19,7 @@ from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind
 from agentbook.history.model_requests import RequestLog
 from agentbook.history.positions import Positions
 from agentbook.history.processes import Handover, Process, ProcessLog
-from agentbook.ids import call_key, step_key
+from agentbook.ids import TRY_STEP, call_key, step_key
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import (
     FENCING,
@@ -71,6 +71,7 @@ class History:
         endings: the commit or pause that ended each claim.
         changed_code: the claims whose code differs from that of the previous claim.
         agents: the sequence and the agent's name of each step that names its agent.
+        tries: the events of the `TRY_STEP` steps.
     """
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
@@ -81,6 +82,7 @@ class History:
         self.endings: dict[str, Commit | Pause] = {}
         self.changed_code: set[str] = set()
         self.agents: list[tuple[int, str]] = []
+        self.tries: list[Event] = []
         self._log = ProcessLog()
         self.processes = self._log.processes
         self.handovers = self._log.handovers
@@ -325,6 +327,8 @@ class History:
         call = self._call(kind, record, key)
         is_internal = kind == "step" and role is not None and role.kind != "tool"
         event.hidden = is_internal and not call.order and not isinstance(record, StepError)
+        if event.hidden and record.name.startswith(TRY_STEP):
+            self.tries.append(event)
         call.step, call.call_id = record.name, role and role.call_id
         if isinstance(record, StepAttempt):
             event.replay, call.child, call.source = record.replay, record.child, record.source

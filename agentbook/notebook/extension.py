@@ -15,7 +15,7 @@ from agentbook.notebook.loaded_run import LoadedRunWidget
 from agentbook.notebook.magic_lines import await_magics, keep_question_marks
 from agentbook.notebook.magics import MAGICS
 from agentbook.notebook.tool_output import capture, release
-from agentbook.notebook.widgets import RunCard, show_book
+from agentbook.notebook.widgets import RunCard, settle, show_book
 
 if TYPE_CHECKING:
     from IPython.core.interactiveshell import ExecutionInfo, ExecutionResult, InteractiveShell
@@ -32,7 +32,7 @@ def load(shell: InteractiveShell) -> None:
             note_cell(text)
     shell.events.register("pre_run_cell", _before_cell)
     shell.events.register("post_run_cell", _after_cell)
-    live_views.update(run=lambda handle: RunCard(handle).show(), book=show_book)
+    live_views.update(run=lambda handle: RunCard(handle).show(), book=show_book, settle=settle)
     live_views["loaded"] = lambda loaded: LoadedRunWidget(loaded).show()
     live_views["batch"] = lambda owner, batch: BatchWidget(owner, batch).show()
     capture(shell)

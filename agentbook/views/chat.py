@@ -49,6 +49,7 @@ from agentbook.views.call_panel import Panel
 from agentbook.views.card import frame_of
 from agentbook.views.chat_display import Chat
 from agentbook.views.chat_types import YOU, Ask, Box, Draft, Entry, EntryKind, EntryTone, InputStatus
+from agentbook.views.latest_try import latest_try
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline import Timeline
 from agentbook.views.timeline import build as timeline_of
@@ -90,7 +91,7 @@ def chat_of(
     asks: Sequence[Ask] = (),
 ) -> Chat:
     """Return the chat of a transcript, given the timeline of the same history."""
-    entries = transcript.entries(timeline, facts)
+    entries = latest_try(transcript.entries(timeline, facts), timeline.history)
     history = timeline.history
     facts = replace(facts, listens=True) if history.agents else facts
     explained = bool(entries) and _is_error(entries[-1])

@@ -353,7 +353,8 @@ def changes(old: Chat, new: Chat, drafts: Sequence[Draft] = ()) -> list[Message]
     same = kept(old.rows, new.rows)
     known = {entry.id: entry for entry in old.rows[same:]}
     changed = [entry for entry in new.rows[same:] if known.get(entry.id) != entry]
-    if len(changed) > SHOWN:  # a takeover changes the origin of every step of a workflow
+    removed = known.keys() - {entry.id for entry in new.rows[same:]}  # by a new try of a block
+    if removed or len(changed) > SHOWN:  # a takeover changes the origin of every step of a workflow
         return [snapshot(new, drafts)]
     found: list[Message] = [{"type": "entry", "entry": entry} for entry in _sent(changed)]
     for part in ("head", "frame", "queue", "asks", "box"):

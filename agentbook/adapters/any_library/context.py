@@ -56,7 +56,8 @@ class OpenBlock:
 
     def advance(self, step: CallerStep[Any], error: BaseException | None = None) -> bool:
         """Call `CallerStep.advance`, and stop the block if the journal refuses."""
-        with self._stopping(step):
+        # In an async block too, this keeps the caller's event loop from handling an interrupt.
+        with self._stopping(step), self.journal.session.waits.interruptible():
             return step.advance(error)
 
     async def async_advance(self, step: CallerStep[Any], error: BaseException | None = None) -> bool:
