@@ -1,8 +1,9 @@
-"""The arguments of a plain function as an approval offers them for editing: their schema, and the edited call."""
+"""Arguments that an approval may edit: their schema, the edited call, and the note that tells the model."""
 
 from __future__ import annotations
 
 import inspect
+import json
 import typing
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -36,6 +37,26 @@ def with_changes(function: Callable[..., object], arguments: Arguments, changes:
     except ValidationError as error:
         raise InvalidInput(f"The approved arguments are invalid, so the call did not start: {error}") from error
     return bound.args, bound.kwargs
+
+
+def note_about(changes: Mapping[str, JsonValue]) -> str:
+    """Return what the model reads before the result of an edited call; empty if nothing was changed."""
+    if not changes:
+        return ""
+    arguments = json.dumps(changes, ensure_ascii=False, sort_keys=True, default=str)
+    return f"A reviewer changed these arguments before the call: {arguments}"
+
+
+def with_note(output: object, note: str) -> str | dict[str, Any] | None:
+    """Return a result of the same type that starts with the note, or None if the type has no room for one."""
+    if type(output) is dict:
+        return {"reviewer_note": note, **output}
+    if type(output) is not str:
+        return None
+    if output.startswith("{"):
+        with suppress(ValueError):  # the caller's code may parse the string
+            return json.dumps(with_note(json.loads(output), note), ensure_ascii=False)
+    return f"{note}\n{output}"
 
 
 def _types(function: Callable[..., object], arguments: Arguments) -> dict[str, Any]:

@@ -74,6 +74,7 @@ class Batch:
         counts: The rows that have a result: ``earlier`` (completed before this call), or else by status.
         causes: The number of rows for each status and error, except completed ones, with one such run.
         notes: What an evaluation reports about its cases as a whole.
+        fatal_row: The first row that has met a tool without its wrapper. Each further row could have a real effect.
         is_over: Whether the call has returned or raised.
         executed: The number of rows that this call has started or resumed, and that have a result.
         judged: The number of rows that an evaluation has scored.
@@ -107,6 +108,7 @@ class Batch:
         self.is_over = False
         self.executed = self.judged = 0
         self.cost = 0.0
+        self.fatal_row: BatchRow | None = None
         self._error_types = Counter[str | None]()  # of the new rows; None for those that have not failed
 
     def _rows(self, inputs: Iterable[object]) -> Iterable[BatchRow]:
@@ -161,7 +163,9 @@ class Batch:
 
     @property
     def is_failing(self) -> bool:
-        """True if enough new rows have a result, and all of them have halted or failed with one type of error."""
+        """True after a `fatal_row`, or if enough new rows have a result, and all have failed with one type of error."""
+        if self.fatal_row is not None:
+            return True
         types = self._error_types
         return len(types) == 1 and None not in types and types.total() >= _FAILURES_TO_STOP
 
@@ -170,6 +174,8 @@ class Batch:
         assert row.status is not None
         self.cost += row.cost or 0
         self.executed += not earlier
+        if not earlier and _error_type(row) == "UnwrappedTool":
+            self.fatal_row = self.fatal_row or row
         if row.is_new and not earlier:
             self._error_types[_error_type(row)] += 1
         self.counts["earlier" if earlier and row.status == "completed" else row.status] += 1

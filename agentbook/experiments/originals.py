@@ -19,8 +19,18 @@ from agentbook.errors import ConfigError, UsageError
 from agentbook.history.calls import PROMPT, Call, CallKind
 from agentbook.history.run_history import History
 from agentbook.ids import call_key, outside_key, root_of, run_of
-from agentbook.journal.approval_requests import key_of_approval
-from agentbook.journal.records import ErrorInfo, InputPlaced, ModelResponse, Question, Role, StepValue, Stopped, Timer
+from agentbook.journal.approval_requests import changed_arguments, key_of_approval
+from agentbook.journal.records import (
+    Answer,
+    ErrorInfo,
+    InputPlaced,
+    ModelResponse,
+    Question,
+    Role,
+    StepValue,
+    Stopped,
+    Timer,
+)
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.model import as_reply
 
@@ -43,6 +53,7 @@ class OriginalCall(BaseModel):
         place: see `place_of`.
         ended: the sequence of its outcome.
         input: a tool's arguments if they are short, for the card of a call that the fork holds.
+        changes: the arguments that a reviewer replaced.
         state: ``open`` if it has no outcome that a fork may use. A sub-agent is open, because it is entered. A question
             that timed out is ``unknown``.
     """
@@ -57,6 +68,7 @@ class OriginalCall(BaseModel):
     ended: int = 0
     state: Literal["known", "unknown", "open"] = "known"
     input: JsonValue = None
+    changes: dict[str, JsonValue] = {}
     value: JsonValue = None
     error: ErrorInfo | None = None
     raised: JsonValue = None
@@ -100,6 +112,10 @@ class Original(BaseModel):
         alike = [call for call in self.calls if call.input and prompt.startswith(f"May {call.signature[1]}(")]
         alike = [call for call in alike if call.place == place_of(run_of(key), "tool", key)] or alike
         return alike[0].input if len(alike) == 1 else None
+
+    @cached_property
+    def changes_by_source(self) -> dict[str, dict[str, JsonValue]]:
+        return {call.source: call.changes for call in self.calls if call.changes}
 
     @cached_property
     def by_place(self) -> dict[str, int]:
@@ -165,13 +181,16 @@ def original_of(
         if _refusal(call) is None and (not _is_positional(call) or attempts[call.run, call.iteration] == call.attempt)
     ]
     frozen = [_frozen(call, calls) for call in usable]
+    approvals = {key_of_approval(event.record.id): event.record for event in events if isinstance(event.record, Answer)}
+    for call, copy in zip(usable, frozen, strict=True):
+        copy.changes = changed_arguments(approvals.get(call.key))
     for index in range(0 if point is None else usable.index(point), len(usable)):
         if usable[index].name in outdated:
             frozen[index].state = "open"
     if point is not None:
         fields = {"source": EDITED, "value": value[0], "state": "known"} if value else {"state": "open"}
         frozen[usable.index(point)] = frozen[usable.index(point)].model_copy(
-            update={"error": None, "raised": None, "printed": "", "shown": [], **fields}
+            update={"error": None, "raised": None, "changes": {}, "printed": "", "shown": [], **fields}
         )
     claim = next(iter(histories[0].claims.values()), None)
     keys = "" if claim is None else outside_key(claim.book, f"{claim.run}.")

@@ -306,6 +306,25 @@ def load_tool_result(stored: AdapterResult, codec: Any) -> Any:
     return result
 
 
+def with_reviewer_note(result: Any, stored: AdapterResult) -> Any:
+    """Add `AdapterResult.note` to a `CallToolResult`. The `return_value` keeps its type."""
+    if not stored.note:
+        return result
+    if stored.error is not None and hasattr(result, "message"):
+        return replace(result, message=stored.error.message)
+    if not hasattr(result, "result"):
+        return result
+    value: Any = result.result
+    noted = base.with_note(value, stored.note)
+    if noted is not None:
+        return replace(result, result=noted)
+    returned = cast("Any", value if isinstance(value, ToolReturn) else ToolReturn(value))
+    content: Any = returned.content or []
+    if isinstance(content, str):
+        content = [content]
+    return replace(result, result=replace(returned, content=[stored.note, *content]))
+
+
 def deferred_result_of(part: ToolReturnPart) -> object:
     """Return the result of a deferred call from which the library builds `part` again."""
     if part.outcome != "success":

@@ -231,7 +231,7 @@ def test_ready_made_langchain_tools_and_structured_output_in_an_async_agent(shop
         refunded: bool
 
     async def work():
-        async with httpx2.AsyncClient() as http, journaled("r", ignore_tools=["Outcome"]):
+        async with httpx2.AsyncClient() as http, journaled("r"):
             model = ChatOpenAI(model="gpt-5", http_async_client=http)
             agent = create_agent(model, journaled_tools([Mail(), refund]), response_format=ToolStrategy(Outcome))
             return (await agent.ainvoke({"messages": "Refund me."}))["structured_response"]

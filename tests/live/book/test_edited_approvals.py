@@ -19,6 +19,7 @@ from agentbook.errors import OperationRejected, OutcomeUnknown, RunCancelledErro
 
 ASKED = {"order": 42, "cents": 900}
 APPROVED = {"order": 42, "cents": 590}
+NOTE = 'A reviewer changed these arguments before the call: {"cents": 590}'
 
 
 def held(run):
@@ -66,6 +67,34 @@ def test_a_tool_its_reconciler_its_halt_and_its_proof_see_the_approved_arguments
     assert run.wait() == "done"
     assert (len(seen), run.calls().find("refund").input, run.prove("refund").statement.input) == (2, APPROVED, APPROVED)
     assert run.check()
+
+
+@pytest.mark.parametrize("outcome", ["Done.", None, {"ok": True}, ValueError("declined"), TimeoutError()], ids=repr)
+@pytest.mark.parametrize("host", ["agent", "pydantic-ai"])
+def test_the_model_reads_the_changed_arguments_and_so_does_that_of_a_fork(book, host, outcome):
+    def refund(order: int, cents: int) -> object:
+        if isinstance(outcome, ValueError):
+            raise pydantic_ai.ModelRetry(str(outcome))
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    async def own_model(request):
+        return repr(request.messages[-1]) if request.messages[1:] else ToolCall("refund", ASKED)
+
+    def their_model(messages, _):
+        return ModelResponse([TextPart(repr(messages[-1])) if messages[1:] else ToolCallPart("refund", ASKED)])
+
+    agent = Agent("billing", model=own_model, tools=[tool(replay="unsafe", approve=True)(refund)])
+    if host == "pydantic-ai":
+        tools = [pydantic_ai.Tool(refund, requires_approval=True)]
+        agent = pydantic_ai.Agent(FunctionModel(their_model), name="billing", tools=tools)
+    run = book.start(agent, "go")
+    run.approve(held(run).subject, arguments={"cents": 590})
+    assert NOTE in run.wait()
+    assert NOTE not in repr(run.calls().find("refund").output)
+    *_, last_request = (call for call in run.calls() if call.kind == "model")
+    assert NOTE in run.fork(at=last_request.position).wait()
 
 
 def test_a_saga_compensates_the_approved_arguments_and_no_supplied_result(book):
@@ -154,7 +183,7 @@ def test_a_pydantic_ai_tool_takes_approved_arguments_that_its_validator_accepts(
     assert rejection(run, arguments={"cents": "many"}) == "wrong_answer"
     for amendment in ({"arguments": {"cents": 590}}, {"value": "pretended"}, {"arguments": {"cents": 5000}}):
         run.approve(held(run).subject, **amendment)
-    assert (run.wait(), paid, read[:2]) == ("done", [590], ["refunded 590", "pretended"])
+    assert (run.wait(), paid, read[:2]) == ("done", [590], [f"{NOTE}\nrefunded 590", "pretended"])
     first, second, third = (call for call in run.calls() if call.kind == "tool")
     assert (first.input, second.source, third.status) == (APPROVED, "supplied", "failed")
     assert run.check()

@@ -1,0 +1,217 @@
+"""Which tools have a wrapper, and what follows if a request offers a tool that has none.
+
+A replay runs an unwrapped tool again, and a fork or an evaluation cannot hold or pretend its calls.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakValueDictionary
+
+from agentbook import ConfigError
+from agentbook.adapters import base
+from agentbook.adapters.any_library.wire import WireRequest
+from agentbook.adapters.base import AdapterCall, AgentSession, ToolPolicy
+
+# The tools that libraries add themselves, as "name: description". They only pass control or end the loop.
+_CONTROL_TOOLS = (
+    r"[^:]+: Handoff to the .+ agent to handle the request\.",  # the Agents SDK
+    r"handoff: Useful for handing off to another agent\.",  # LlamaIndex
+    r"final_answer: Provides a final answer to the given problem\.",  # smolagents
+    r"delegate_work_to_coworker: Delegate a specific task to one of the following coworkers",  # CrewAI
+    r"ask_question_to_coworker: Ask a specific question to one of the following coworkers",  # CrewAI
+)
+
+_CLASS_NAME = re.compile(r"[A-Z][A-Za-z0-9]*")
+
+_rules: WeakValueDictionary[int, ToolRule] = WeakValueDictionary()
+
+
+class UnwrappedTool(ConfigError):
+    """A loop offers a tool, or has run one, without the wrapper of `journaled_tools`. This stops a batch."""
+
+
+@dataclass(frozen=True)
+class ToolRule:
+    """A wrapped tool's name, and how its calls are handled. It lives as long as the tool's wrapper.
+
+    Attributes:
+        parameters: the schema of the arguments that an approval may change.
+        code: the user's function.
+        key_arguments: as for `AdapterCall`. It is set on the copy of the rule that belongs to one call.
+    """
+
+    name: str
+    policy: ToolPolicy
+    approve: bool
+    parameters: Any = field(default=None, compare=False)
+    code: Any = field(default=None, compare=False)
+    key_arguments: Callable[..., Mapping[str, object]] | None = field(default=None, compare=False)
+
+    def __post_init__(self) -> None:
+        _rules[id(self)] = self
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # Registers the name in a crash laboratory's child.
+        return ToolRule, (self.name, self.policy, self.approve, self.parameters, self.code)
+
+    @property
+    def is_outdated(self) -> bool:
+        """True if the tool's ``def`` has run again since the tool was wrapped."""
+        if not inspect.isfunction(self.code):
+            return False
+        name = self.code.__qualname__
+        current = function_of(self.code.__globals__.get(name))
+        return current is not self.code and getattr(current, "__qualname__", None) == name
+
+
+def _live_rules() -> list[ToolRule]:
+    rules = [reference() for reference in _rules.valuerefs()]  # a copy, because other threads add rules
+    return [rule for rule in rules if rule is not None]
+
+
+def journaled_names() -> set[str]:
+    """Return the names of the tools whose wrappers still exist. Running a tool's ``def`` again drops its wrapper."""
+    return {rule.name for rule in _live_rules()}
+
+
+def function_of(tool: object) -> Callable[..., Any] | None:
+    """Return the function from which a tool of any library was made, without its decorators."""
+    if inspect.isclass(tool):
+        return None
+    attributes = ("func", "coroutine", "real_fn", "forward", "__wrapped__", "_run")
+    for candidate in (tool, *(getattr(tool, name, None) for name in attributes)):
+        if inspect.isfunction(candidate) or inspect.ismethod(candidate):
+            return inspect.unwrap(candidate)
+    return None
+
+
+class OfferedTools:
+    """Checks that the loop in one block calls its tools through their wrappers."""
+
+    def __init__(self, session: AgentSession, ignored: Collection[str], warn: Callable[[str], None]) -> None:
+        self._session = session
+        self._ignored = ignored
+        self._warn = warn
+        self._schemas: dict[str, Any] = {}
+        self._output_schemas: set[str] = set()
+        self._called: set[str] = set()
+
+    def is_journaled(self, name: str) -> bool:
+        return name in journaled_names() and name not in self._ignored
+
+    def check(self, request: WireRequest) -> None:
+        """Raise `UnwrappedTool` if a request offers a tool that may have effects and has no wrapper."""
+        declared = {tool["name"]: tool for tool in request.tools if "name" in tool}
+        self._schemas |= {name: _schema_in(tool) for name, tool in declared.items()}
+        offered = [name for name in request.client_tools if name not in self._ignored]
+        wrapped = journaled_names()
+        unwrapped: list[str] = []
+        for name in offered:
+            if name in wrapped:
+                continue
+            if self._session.pretends(name):
+                unwrapped.append(name)
+            elif _is_output_schema(name, request):
+                self._output_schemas.add(name)
+            elif not _passes_control(declared.get(name, {})):
+                unwrapped.append(name)
+        if unwrapped:
+            raise UnwrappedTool(
+                f"The request was not sent: it offers tools that are not journaled, and would run again in each "
+                f"replay: {unwrapped}. Wrap them before you give them to the agent:\n    {_wrapping_line(unwrapped)}\n"
+                "If they have no effect of their own, as a hand-off, an agent or an output schema has none, write:\n"
+                f"    {self._ignoring_line(unwrapped)}"
+            )
+        if self._session.is_fork:
+            _refuse_outdated(offered)
+
+    def note_call(self, name: str) -> None:
+        """Note that the loop has reached a tool's wrapper."""
+        self._called.add(name)
+
+    def note_bypass(self, call: AdapterCall, request: WireRequest) -> None:
+        """React to a result that the model is about to read, although no wrapper has seen the call.
+
+        Raises:
+            UnwrappedTool: in a batch or a fork, where the tool would run for real again and again.
+        """
+        # A library may acknowledge an output in the history, but it asks the model again only after a real tool.
+        was_no_output = call.name in self._output_schemas and request.messages[-1]["role"] == "tool"
+        if not (self.is_journaled(call.name) or was_no_output):
+            return
+        if base.validation_error(call.input, self._schemas.get(call.name, {})):
+            return  # the library has answered the invalid arguments itself
+        problem = f"The model received a result of {call.name} that did not come from the journaled tool."
+        has_effects = any(rule.name == call.name and not rule.policy.read_only for rule in _live_rules())
+        is_unattended = self._session.is_fork or self._session.is_batch_row
+        if is_unattended and has_effects and call.name not in self._called:
+            raise UnwrappedTool(
+                f"{problem} The unwrapped function has probably run for real, so check its effect.\n"
+                f"Give the agent the result of:\n    {_wrapping_line([call.name])}\n"
+                "If your own code answers some calls instead of the tool, write:\n"
+                f"    {self._ignoring_line([call.name])}"
+            )
+        self._warn(f"{problem} If the loop ran the unwrapped function, a replay will run it again.")
+
+    def _ignoring_line(self, names: list[str]) -> str:
+        option = f"ignore_tools={[*self._ignored, *names]}"
+        if self._session.owns_run:
+            return f"with journaled({self._session.run_id!r}, {option}):"
+        if self._session.is_started_agent:
+            return f"FunctionAgent({self._session.agent}, {option})"
+        return f"async with journaled({option}):"
+
+
+def _refuse_outdated(offered: Collection[str]) -> None:
+    """Refuse wrappers that only an old agent keeps alive. By the first result, many rows would have had effects."""
+    rules = [rule for rule in _live_rules() if rule.name in offered and not rule.policy.read_only]
+    current = {rule.name for rule in _live_rules() if not rule.is_outdated}
+    outdated = sorted({rule.name for rule in rules} - current)
+    if outdated:
+        raise UnwrappedTool(
+            f"The request was not sent: the tools {outdated} were defined again after they were wrapped, so their "
+            f"calls might run for real. Wrap them again:\n    {_wrapping_line(outdated)}"
+        )
+
+
+def _wrapping_line(names: list[str]) -> str:
+    variables = ", ".join(re.sub(r"\W", "_", name) for name in names)
+    return f"[{variables}] = journaled_tools([{variables}])"
+
+
+def _schema_in(tool: Mapping[str, Any]) -> dict[str, Any]:
+    return tool.get("parameters") or tool.get("input_schema") or {}
+
+
+def _passes_control(tool: Mapping[str, Any]) -> bool:
+    """Return True for a library's hand-off, final answer or inner agent. An agent's own requests are checked too."""
+    heading = f"{tool.get('name')}: {tool.get('description')}"
+    if any(re.match(pattern, heading) for pattern in _CONTROL_TOOLS):
+        return True
+    match _schema_in(tool):
+        case {"title": "AgentAsToolInput"}:  # the Agents SDK
+            return True
+        case {"properties": {"additional_args": {"description": str(description)}}}:  # smolagents
+            return description.startswith("Dictionary of extra inputs to pass to the managed agent")
+        case _:
+            return False
+
+
+def _is_output_schema(name: str, request: WireRequest) -> bool:
+    """Return True if a request forces the model to give its answer as a call of this tool."""
+    if function_of(getattr(sys.modules["__main__"], name, None)) is not None:
+        return False  # a loop may also force the call of a real tool
+    match request.body.get("tool_choice"):
+        case {"name": forced} | {"function": {"name": forced}}:
+            return request.client_tools == [forced]
+        case "required" | {"type": "any"}:
+            # LangChain and LlamaIndex name the schema after its class, and put it after the real tools.
+            return name == request.client_tools[-1] and bool(_CLASS_NAME.fullmatch(name))
+        case _:
+            return False

@@ -1,0 +1,160 @@
+"""Tools in a block that lack their wrapper, change their caller's state, or get other arguments from a reviewer."""
+
+import json
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext
+from dataclasses import dataclass
+
+import openai
+import pytest
+from deadlines import DEADLINE
+from library_loops import Setup, openai_loop
+from library_shop import calls
+from processes import wait_until
+from providers.script import Answer
+from providers.server import ModelServer
+from pydantic_evals import Case, Dataset
+
+from agentbook import AgentbookWarning, ConfigError, FunctionAgent, journaled, journaled_tools
+
+NOTE = 'A reviewer changed these arguments before the call: {"cents": 5}'
+CELL = "def post(to: str):\n    mails.append(to)"
+HELLO = {"role": "user", "content": "Hello."}
+
+
+@pytest.fixture
+def server(book):
+    with closing(ModelServer()) as server:
+        server.say(calls(("post", {"to": "ada"})), Answer("Done."))
+        yield server
+
+
+def ask(server, *functions, messages=(HELLO,), **options):
+    tools = [{"type": "function", "function": function} for function in functions]
+    with Setup([], server.url).client(openai.OpenAI) as client:
+        return client.chat.completions.create(model="m", messages=messages, tools=tools, **options).choices[0].message
+
+
+def test_the_refusal_shows_the_lines_to_add(server):
+    with pytest.raises(ConfigError) as refused, journaled("r", ignore_tools=["plan"]):
+        ask(server, {"name": "plan"}, {"name": "transfer_to_savings"})
+    lines = [line.strip() for line in str(refused.value).splitlines()]
+    assert "[transfer_to_savings] = journaled_tools([transfer_to_savings])" in lines
+    assert "with journaled('r', ignore_tools=['plan', 'transfer_to_savings']):" in lines
+
+
+def test_a_forced_tool_is_an_output_schema_unless_the_notebook_has_such_a_function(server, monkeypatch):
+    forced = {"type": "function", "function": {"name": "extract"}}
+    with journaled("r"):
+        ask(server, {"name": "extract"}, tool_choice=forced)
+        ask(server, {"name": "Invoice"}, tool_choice="required")
+    monkeypatch.setattr(sys.modules["__main__"], "extract", lambda: None, raising=False)
+    for name, choice in (("extract", forced), ("erase", "required"), ("Invoice", "auto")):
+        with pytest.raises(ConfigError, match=name), journaled("r"):
+            ask(server, {"name": name}, tool_choice=choice)
+    assert len(server.asked) == 2
+
+
+def stale_notebook(server):
+    """Return the variables and the agent of a notebook whose tool was defined again, while an old wrapper lives."""
+    notebook = {"mails": []}
+    exec(CELL, notebook)
+    notebook["old_tools"] = journaled_tools([notebook["post"]])
+    exec(CELL, notebook)
+
+    def support(question):
+        return openai_loop(question, Setup([notebook["post"]], server.url))
+
+    return notebook, FunctionAgent(support)
+
+
+def test_a_batch_stops_at_the_first_result_that_bypassed_its_wrapper(book, server):
+    notebook, agent = stale_notebook(server)
+    with pytest.warns(AgentbookWarning, match="skipped 2 of 3 rows, because a tool is not journaled"):
+        table = book.map(agent, list("abc"), name="mails", limit=1)
+    assert notebook["mails"] == ["ada"]
+    assert "FunctionAgent(support, ignore_tools=['post'])" in table["error"][0]
+
+
+@pytest.mark.anyio
+@pytest.mark.filterwarnings("ignore:The averages omit")
+async def test_an_evaluation_refuses_a_tool_that_was_defined_again(book, server):
+    notebook, agent = stale_notebook(server)
+    dataset = Dataset(name="mails", cases=[Case(inputs="a")])
+    report = await book.evaluate("stale", dataset, agent, pretend={"post": "sent"})
+    assert notebook["mails"] == []
+    assert "defined again" in report.failures[0].error_message
+
+    [notebook["post"]] = journaled_tools([notebook["post"]])
+    report = await book.evaluate("wrapped", dataset, agent, pretend={"post": "sent"})
+    assert (report.cases[0].output, notebook["mails"]) == ("Done.", [])
+
+
+def test_a_librarys_answer_to_invalid_arguments_does_not_stop_a_batch(book, server):
+    def post(to: str, text: str): ...
+
+    [post] = journaled_tools([post])
+    declared = {"name": post.__name__, "parameters": {"type": "object", "required": ["to", "text"]}}
+
+    def support(_):
+        reply = ask(server, declared)
+        result = {"role": "tool", "tool_call_id": reply.tool_calls[0].id, "content": "text is missing"}
+        return ask(server, declared, messages=[HELLO, reply, result]).content
+
+    assert list(book.map(FunctionAgent(support), ["a"], name="mails")["output"]) == ["Done."]
+
+
+@dataclass
+class Outbox:
+    sent: list[str]
+
+
+def test_a_replay_warns_of_a_lost_change_to_a_tools_context(server):
+    def post(outbox: Outbox, to: str):
+        outbox.sent.append(to)
+
+    def count(outbox: Outbox):
+        return len(outbox.sent)
+
+    post, count = journaled_tools([post, count])
+
+    def cell():
+        with journaled("r"):
+            ask(server, {"name": "post"})
+            post(Outbox([]), "ada")
+            count(Outbox([]))
+
+    cell()
+    with pytest.warns(AgentbookWarning, match="Tool post changed its arguments or its context"):
+        cell()
+
+
+@pytest.mark.parametrize(
+    ("returned", "received"),
+    [
+        ("Done.", f"{NOTE}\nDone."),
+        ({"ok": 1}, {"reviewer_note": NOTE, "ok": 1}),
+        ('{"ok": 1}', json.dumps({"reviewer_note": NOTE, "ok": 1})),
+        (7, 7),
+    ],
+    ids=["text", "dict", "json", "number"],
+)
+def test_an_edited_calls_result_keeps_its_type_and_tells_the_model(book, server, returned, received):
+    def pay(cents: int):
+        return returned
+
+    [pay] = journaled_tools([pay], approve=["pay"])
+    server.say(calls(("pay", {"cents": 9})))
+
+    def cell():
+        with journaled("r", book=book):
+            ask(server, {"name": "pay"})
+            return pay(9)
+
+    warning = pytest.warns(AgentbookWarning, match="not told") if received == returned else nullcontext()
+    with warning, ThreadPoolExecutor() as pool:
+        first = pool.submit(cell)
+        wait_until(book.pending)
+        book.get("r").approve(book.pending()[0].subject, arguments={"cents": 5})
+        assert [first.result(DEADLINE), cell()] == [received, received]
