@@ -7,6 +7,7 @@ intent holds the approved arguments, and is matched by the requested ones. `dura
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
 from typing import Literal, cast
@@ -26,6 +27,11 @@ SUPPLIED = "supplied"
 """The `Call.source` of a call that did not run, because the user supplied its result instead of an approval."""
 
 _LINE = 200
+
+_BLANK = re.compile(
+    r"[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
+)
+"""Fillers and variation selectors. Python counts them as printable, but they have no glyph."""
 
 
 def approval_id(key: str) -> str:
@@ -97,7 +103,7 @@ def approval_prompt(name: str, value: JsonValue, reason: str = "") -> str:
         details += argument_lines(value)
     elif reason and len(reason) <= _LINE:
         question, details = f"{question} ({reason})", []
-    return "\n  ".join(map(_escaped, [question, *details]))
+    return "\n  ".join(map(escape_invisible, [question, *details]))
 
 
 def call_in(prompt: str) -> str:
@@ -140,8 +146,17 @@ def _argument_lines(path: str, value: JsonValue) -> list[str]:
 
 
 def _json(value: JsonValue) -> str:
-    return codec.canonical(value).decode("utf-8", "replace")
+    normalized = json.loads(codec.canonical(value))
+    return escape_invisible(json.dumps(normalized, ensure_ascii=False, separators=(",", ":")))
 
 
-def _escaped(text: str) -> str:
-    return text if text.isprintable() else "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+def is_visible(text: str) -> bool:
+    """Return whether a reader can see every character: no controls, direction marks or unusual spaces."""
+    return text.isprintable() and _BLANK.search(text) is None
+
+
+def escape_invisible(text: str) -> str:
+    """Replace the characters that a reader cannot see with their JSON escapes."""
+    if is_visible(text):
+        return text
+    return "".join(char if is_visible(char) else json.dumps(char)[1:-1] for char in text)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pydantic import JsonValue
 
 from agentbook import codec
-from agentbook.journal.approval_requests import argument_lines, call_text
+from agentbook.journal.approval_requests import argument_lines, call_text, escape_invisible, is_visible
 from agentbook.views.untrusted_text import sentence, visible
 
 LONGEST = 50_000
@@ -39,14 +39,16 @@ class FormField:
 
 def field_of(name: str, value: JsonValue, label: str) -> FormField:
     """Describe a value. A string with invisible characters is edited as JSON, which shows them."""
-    if isinstance(value, str) and value.replace("\n", "").isprintable():
+    if isinstance(value, str) and is_visible(value.replace("\n", "")):
         return FormField(name, label, value, False)
-    text = json.dumps(value, ensure_ascii=False)
-    escapes = not text.isprintable()
     if isinstance(value, list) and len(value) > 1 and isinstance(value[0], dict):  # a table has one line for each row
-        rows = ",\n ".join(json.dumps(row, ensure_ascii=escapes) for row in value)
+        rows = ",\n ".join(_json(row) for row in value)
         return FormField(name, label, f"[{rows}]", True)
-    return FormField(name, label, json.dumps(value, ensure_ascii=escapes), True)
+    return FormField(name, label, _json(value), True)
+
+
+def _json(value: JsonValue) -> str:
+    return escape_invisible(json.dumps(value, ensure_ascii=False))
 
 
 def argument_fields(arguments: JsonValue, schema: JsonValue) -> Iterator[FormField]:
@@ -56,10 +58,10 @@ def argument_fields(arguments: JsonValue, schema: JsonValue) -> Iterator[FormFie
         reference = str(_object(declared).get("$ref")).rpartition("/")[2]
         own = _object(definitions.get(reference)) | _object(declared)
         values = own.get("enum", [True, False] if own.get("type") == "boolean" else None)
-        choices = tuple(json.dumps(each) for each in values) if isinstance(values, list) else ()
+        choices = tuple(map(_json, values)) if isinstance(values, list) else ()
         value = _object(arguments).get(name, own.get("default", "" if own.get("type") == "string" else None))
         field = field_of(name, value, visible(name))
-        text = json.dumps(value) if choices else field.text
+        text = _json(value) if choices else field.text
         hint = " · ".join(sentence(str(own[key]), 300) for key in ("type", "format", "description") if own.get(key))
         if len(text) <= LONGEST:
             yield FormField(name, field.label, text, field.is_json or bool(choices), hint, choices)

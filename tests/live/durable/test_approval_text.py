@@ -43,7 +43,7 @@ def test_no_front_end_shortens_an_approval_or_shows_a_secret(book, repeats):
     ]  # fmt: skip
     for text in shown:
         assert 'to="eve@example.org"' in text
-        assert rf'body="{letter} \u00abredacted: secret\u00bb"' in text
+        assert f'body="{letter} «redacted: secret»"' in text
         assert SECRET not in text
     assert not any("<b>figures" in page for page in pages)
 
@@ -53,6 +53,13 @@ def test_a_long_member_of_a_structure_does_not_hide_other_members():
     assert prompt.split("\n  ") == [
         "May send run with these arguments?", "Why.", 'mails[0].to="eve"', "urgent=true", f'mails[0].body="{"x" * 300}"'
     ]  # fmt: skip
+
+
+def test_ordinary_text_is_readable_and_invisible_characters_are_escaped():
+    arguments = {"größe": ["5 € 日本語 🚀", "€\u2066\xa0\u3164\ufe01\U000e0041\x7f"]}
+    assert approval_prompt("pay", arguments) == (
+        r'May pay(größe=["5 € 日本語 🚀","€\u2066\u00a0\u3164\ufe01\udb40\udc41\u007f"]) run?'
+    )
 
 
 def test_hostile_text_cannot_forge_or_hide_an_argument():
