@@ -50,7 +50,7 @@ _VALUES = ("output", "error", "action", "reason")
 
 
 live_views: dict[str, Callable[..., Any]] = {}
-"""The front end's live display functions for ``run``, ``loaded``, ``book`` and ``batch``. Empty without a notebook."""
+"""The front end's live display functions by subject, such as ``run`` or ``book``. Empty without a notebook."""
 
 
 class Whole(NamedTuple):

@@ -126,7 +126,7 @@ class TypedFork(Options):
 
 
 class TypedOutcome(Options):
-    """The options of ``agentbook resolve`` and ``%resolve``."""
+    """The options of ``agentbook resolve``."""
 
     value: str | None = _option("The call succeeded and returned this JSON or string.")
     error: str | None = _option("The call failed with this message.", "TEXT")
@@ -140,7 +140,7 @@ class TypedOutcome(Options):
 
 
 class TypedApproval(Options):
-    """The options of ``agentbook approve`` and ``%approve``."""
+    """The options of ``agentbook approve``."""
 
     arguments: str | None = _option("The arguments to change, as a JSON object.", "JSON")
     value: str | None = _option("Do not run the call: this is its result, JSON or text.")

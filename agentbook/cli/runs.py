@@ -474,7 +474,7 @@ def deny(run: Run, call: Call, by: Decider = None, reason: Reason = None) -> Non
 
 
 def _answered(run: Run, text: str) -> None:
-    for line in (text, *next_steps(run, "agentbook ")):
+    for line in (text, *next_steps(run)):
         say(line)
 
 

@@ -1,5 +1,5 @@
 # pyright: basic
-"""Tab completion for the magics: agents, runs, questions, halted calls and options.
+"""Tab completion for the magics: agents, runs and options.
 
 Each completion answers a key press, so a slow lookup is abandoned.
 """
@@ -7,7 +7,6 @@ Each completion answers a key press, so a slow lookup is abandoned.
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -21,15 +20,12 @@ from agentbook.book import Book, Run
 from agentbook.book.book import STATUSES, listed
 from agentbook.crashlab import failpoints
 from agentbook.errors import AgentbookError
-from agentbook.history.stored_calls import with_positions
-from agentbook.runs.pending import list_pending
 
 if TYPE_CHECKING:
     from IPython.core.interactiveshell import InteractiveShell
 
 _TIMEOUT_SECONDS = 0.5
 _MAX_RUNS = 200
-_PENDING_KINDS = {"answer": ("question",), "approve": ("approval",), "deny": ("approval",), "resolve": ("halt",)}
 _VALUES: dict[str, tuple[str, ...]] = {
     "--direction": ("TB", "LR", "BT", "RL"),
     "--format": ("mermaid", "graphviz", "dot", "svg"),
@@ -115,12 +111,6 @@ def _words(magic: str, usage: str, arguments: list[str], names: dict[str, Any]) 
     if not arguments:
         handles = [name for name, item in names.items() if isinstance(item, Run) and not name.startswith("_")]
         return [*_runs(), *handles]
-    if len(arguments) == 1 and magic in _PENDING_KINDS:
-        run = named.id if isinstance(named := names.get(arguments[0]), Run) else arguments[0]
-        waiting = _lookup(lambda book: list_pending(book.connection)) or []
-        wanted = [item for item in waiting if item.run == run and item.kind in _PENDING_KINDS[magic]]
-        shown = _lookup(lambda book: with_positions(book.connection, wanted)) or wanted
-        return [shlex.quote(item.position or item.subject) for item in shown]
     return []
 
 
@@ -130,7 +120,7 @@ def _positional(words: list[str]) -> list[str]:
     for word in words:
         if not takes and not word.startswith("-"):
             found.append(word)
-        takes = word in (*_VALUES, "--by", "--reason", "--run", "-o")
+        takes = word in (*_VALUES, "--reason", "--run", "-o")
     return found
 
 

@@ -15,7 +15,7 @@ from agentbook.notebook.loaded_run import LoadedRunWidget
 from agentbook.notebook.magic_lines import await_magics, keep_question_marks
 from agentbook.notebook.magics import MAGICS
 from agentbook.notebook.tool_output import capture, release
-from agentbook.notebook.widgets import RunCard, settle, show_book
+from agentbook.notebook.widgets import RunCard, settle, show_book, show_pending
 
 if TYPE_CHECKING:
     from IPython.core.interactiveshell import ExecutionInfo, ExecutionResult, InteractiveShell
@@ -33,6 +33,7 @@ def load(shell: InteractiveShell) -> None:
     shell.events.register("pre_run_cell", _before_cell)
     shell.events.register("post_run_cell", _after_cell)
     live_views.update(run=lambda handle: RunCard(handle).show(), book=show_book, settle=settle)
+    live_views["pending"] = show_pending
     live_views["loaded"] = lambda loaded: LoadedRunWidget(loaded).show()
     live_views["batch"] = lambda owner, batch: BatchWidget(owner, batch).show()
     capture(shell)

@@ -14,7 +14,7 @@ from IPython.core.error import UsageError
 from agentbook import system
 from agentbook.book.options import Options
 
-_QUESTION = re.compile(r"(\s*(?:\w+\s*=\s*)?)%(steer|followup|answer|deny|cancel|fail|resolve) +(\S.*\?)\s*")
+_QUESTION = re.compile(r"(\s*(?:\w+\s*=\s*)?)%(steer|followup|cancel) +(\S.*\?)\s*")
 
 _WAITING = {"run_cell_magic": ("turn", "followup"), "run_line_magic": ("followup", "resume", "fork")}
 

@@ -448,12 +448,5 @@ def show_book(book: Book) -> None:
     DashboardWidget(book).display(book._repr_mimebundle_())
 
 
-class LivePending(WaitingList):
-    """The result of `book.pending()`, displayed live with buttons for each decision."""
-
-    def __init__(self, book: Book) -> None:
-        super().__init__(book.pending())
-        self._book = book
-
-    def _ipython_display_(self) -> None:
-        DashboardWidget(self._book, pending=True).display(self._repr_mimebundle_())
+def show_pending(book: Book, items: WaitingList) -> None:
+    DashboardWidget(book, pending=True).display(items._repr_mimebundle_())

@@ -142,7 +142,7 @@ asking = asyncio.ensure_future(in_a_cell())
 
 
 def test_all_that_needs_a_person_is_settled_from_pending_by_keyboard(open_cells, gates):
-    page = open_cells(NEEDY, "%pending", "%agentbook")
+    page = open_cells(NEEDY, "book.pending()", "%agentbook")
     page.run_all()
     page.await_all()
     pending, board = (page.page.locator(".ab-dashboard").nth(at) for at in (0, 1))

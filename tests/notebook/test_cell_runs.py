@@ -56,9 +56,8 @@ def test_cell_resumes_after_kernel_is_killed_in_a_step(kernel, ledger, setup_cel
         assert word in timeline
 
     kernel.open_gate("gate")
-    answered = kernel.execute("%resolve order order.main.@hold --did-not-happen\nawait cell(gate='gate')")
+    answered = kernel.execute("book.get('order').resolve('order.main.@hold', happened=False)\nawait cell(gate='gate')")
     assert not answered.errors, answered.errors[0]
-    assert "order.main.@hold is resolved: now run the cell again" in answered.text
     assert answered.result["text/plain"] == "['held', 'paid', 'gate']"
     assert (ledger.count("hold"), ledger.count("pay"), ledger.count("wait")) == (1, 1, 2)
     assert kernel.value("bool(book.get('order').check())") == "True"

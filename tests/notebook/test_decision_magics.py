@@ -1,9 +1,8 @@
-"""The magics that manage runs and settle pending decisions."""
+"""The magics that manage runs, and the list of pending decisions."""
 
 from __future__ import annotations
 
 import ast
-import json
 from itertools import count
 
 import pytest
@@ -16,31 +15,9 @@ from agentbook import Agent, ScriptedModel, ToolCall, ToolError, handler, tool, 
 
 
 @workflow()
-async def polite(run, given=None):
-    """Ask one thing."""
-    return await run.ask("size", prompt="How many, {or} $none?", schema={"type": "object"})
-
-
-@workflow()
 async def post(run, given=None):
     """Ask for a postcode."""
     return await run.ask("post code", prompt="Where to?", schema={"type": "string"})
-
-
-@workflow()
-async def form(run, given=None):
-    """Ask two things."""
-    return [await run.ask(each, f"Which {each}?") for each in ("colour", "day")]
-
-
-@tool(replay="unsafe", approve=True)
-async def wire(cents: int) -> str:
-    """Ask before it runs."""
-    note("tool", "wire", str(cents))
-    return "wired"
-
-
-payer = Agent("payer", model=ScriptedModel([ToolCall("wire", {"cents": 5}), "paid"]), tools=[wire])
 
 
 @tool(replay="unsafe", on_unknown="halt")
@@ -102,42 +79,6 @@ def completer(asking):
     return asking
 
 
-@pytest.mark.parametrize("value", ["""{"n": 2, "why": "it's {so} $5"}""", """'{"n": 2, "why": "so"}'"""])
-def test_an_answer_is_the_rest_of_the_line_as_it_is(asking, name, value):
-    question = start_waiting(asking, "polite", name)
-    value_of(asking.execute(f"%answer --by ann {name} '{question}' {value}"))
-    given = asking.execute("print(json.dumps(await run))").text
-    assert json.loads(given) == json.loads(value.strip("'"))
-    assert asking.value("[each.by for each in run.inputs()]") == "['ann']"
-
-
-def test_answer_shows_the_next_question(asking, name):
-    question = start_waiting(asking, "form", name)
-    assert f"Which day?\n    %answer {name} day VALUE" in asking.execute(f"%answer {name} {question} red").text
-    assert "asks next" not in asking.execute(f"%answer {name} day Monday").text
-
-
-def test_json_like_answer_to_a_string_question_stays_a_string(asking, name):
-    question = start_waiting(asking, "post", name)
-    value_of(asking.execute(f"%answer {name} '{question}' 12345"))
-    assert asking.value("await run") == "'12345'"
-
-
-def test_an_approved_call_runs_and_a_denied_one_does_not(asking, ledger, name):
-    call = start_waiting(asking, "payer", name)
-    value_of(asking.execute(f"%approve {name} {call}"))
-    assert asking.value("await run") == "'paid'"
-    runs = ledger.count("wire")
-    call = start_waiting(asking, "payer", f"{name}-no")
-    value_of(asking.execute(f"%deny {name}-no {call} --reason 'too {{much}}' --by ann"))
-    assert asking.value("await run") == "'paid'"
-    assert ledger.count("wire") == runs == 1
-    assert asking.value("[(each.by, each.content) for each in run.inputs()]") == "[('ann', False)]"
-    call = start_waiting(asking, "payer", f"{name}-less")
-    value_of(asking.execute(f"""%approve {name}-less {call} --arguments '{{"cents": 3}}'"""))
-    assert asking.value("await run, run.calls().find('wire').input") == "('paid', {'cents': 3})"
-
-
 def halted(kernel, run):
     """A run whose holder died in its unsafe call."""
     cell = kernel.execute(
@@ -146,22 +87,18 @@ def halted(kernel, run):
     )
     assert not cell.errors, cell.errors[0]
     kernel.execute("book.register(sender)")
-    cell = kernel.execute(f"%attach {run} -o run")
+    cell = kernel.execute(f"run = book.attach({run!r})")
     assert not cell.errors, cell.errors[0]
     return waits_for(kernel, run)
 
 
 def test_halted_call_is_listed_and_resolving_it_resumes_the_run(asking, ledger, name):
     call = halted(asking, name)
-    assert f"%resolve {name} 1.1 " in asking.execute("%pending -o found").displays[-1]["data"]["text/plain"]
-    assert asking.value("found[0].kind") == "'halt'"
-    for line, said in {
-        f"%resolve {name} {call}": "Specify exactly one outcome",
-        f"%resolve {name}": "the following arguments are required: CALL",
-    }.items():
-        assert said in asking.execute(line).text
-    cell = asking.execute(f"""%resolve {name} {call} --value 'receipt {{7}}' --evidence 'seen in the ledger'""")
-    assert cell.text == f"run {name}: {call} is resolved: it returned 'receipt {{7}}'\n"
+    listed = asking.execute("book.pending()")
+    assert f"book.get({name!r}).resolve(" in listed.displays[-1]["data"]["text/plain"]
+    resolve = {"type": "resolve", "id": "1", "run": name, "subject": call, "outcome": "value", "text": "receipt {7}"}
+    asking.send(listed.widget, resolve)
+    asking.until(lambda: asking.value("run.status") == "'completed'")
     assert asking.value("await run") == "'done'"
     assert ledger.count("send") == 1
     assert "'receipt {7}'" in asking.value("[each.value for each in run.journal() if each.kind == 'resolution']")
@@ -173,7 +110,7 @@ def test_resume_reports_its_outcome_and_optionally_waits(asking, name):
     cell = asking.execute(f"answer = %resume {name} --wait -o taken\n(answer, taken.id)")
     assert "it has ended" in cell.text
     assert value_of(cell) == f"('done', '{name}')"
-    later = "def later():\n    return get_ipython().run_line_magic('attach', '{} --force')\nlater().id"
+    later = "def later():\n    return get_ipython().run_line_magic('resume', '{} --force')\nlater().id"
     cell = asking.execute(later.format(name))
     assert value_of(cell) == f"'{name}'"
 
@@ -195,25 +132,13 @@ def test_runs_are_a_table_and_a_list(asking, name):
     assert "Invalid status 'sleepy'" in asking.execute("%runs --status sleepy").text
 
 
-def test_costs_match_the_run_method(asking, name):
-    asking.open_gate(name)
-    asking.execute(f"%%turn holder --run {name} --wait -o run\n{name}")
-    shown = asking.execute("%costs run -o kept").result
-    assert shown == asking.execute("run.costs()").result
-    assert asking.value("type(kept) is type(run.costs())") == "True"
-
-
-def test_agents_runs_and_questions_complete(completer, name):
-    question = start_waiting(completer, "post", name)
+def test_agents_runs_and_options_complete(completer, name):
+    start_waiting(completer, "post", name)
     assert "holder" in completed(completer, "%%turn ho")
     assert name in completed(completer, "%timeline peop")
-    assert name in completed(completer, "%answer --by ann peop")
-    assert completed(completer, f"%answer {name} ") == [f"'{question}'"]
-    assert f"'{question}'" not in completed(completer, f"%approve {name} ")
     assert completed(completer, "%agentbook d") == ["down"]
     assert "halted" in completed(completer, "%runs --status ")
     assert {"--force", "--wait"} <= set(completed(completer, "%resume --"))
-    assert completed(completer, "%resolve --did") == ["--did-not-happen"]
     completer.execute(f"%cancel {name}")
 
 

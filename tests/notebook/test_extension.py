@@ -3,10 +3,20 @@
 from __future__ import annotations
 
 MAGICS = [
-    "agentbook", "answer", "approve", "attach", "cancel", "chat", "check", "costs", "deny", "followup",
-    "graph", "inputs", "journal", "pending", "prove", "resolve", "resume", "retry", "runs", "steer", "stop",
-    "timeline", "withdraw", "compare",
-]  # fmt: skip
+    "agentbook",
+    "cancel",
+    "chat",
+    "compare",
+    "crash",
+    "followup",
+    "fork",
+    "graph",
+    "journal",
+    "resume",
+    "runs",
+    "steer",
+    "timeline",
+]
 
 
 def there(kernel):

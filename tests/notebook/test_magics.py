@@ -59,17 +59,10 @@ def test_the_text_of_a_cell_is_the_message_as_it_is(kernel, body, wait):
         ("%steer done", "Usage: %steer [RUN] TEXT"),
         ("%followup dome-1 hello", "'dome-1' not found"),
         ("%followup donee hello", "'donee' not found"),
-        ("%withdraw", "the following arguments are required: ID. Usage: %withdraw [RUN] ID"),
-        ("%withdraw done x", "Run done has no input 'x'"),
-        ("%inputs nothing", "'nothing' not found"),
         ("%timeline nothing", "'nothing' not found in this book. List the runs with %runs"),
         ("%graph nothing", "'nothing' not found"),
         ("%graph done --format png", "invalid choice: 'png'"),
         ("%journal nothing", "'nothing' not found"),
-        ("%check nothing", "'nothing' not found"),
-        ("%check nothing --more", "unrecognized arguments: --more"),
-        ("%attach nothing", "'nothing' not found"),
-        ("%attach --forse x", "unrecognized arguments: --forse"),
         ("%agentbook sideways", "`%agentbook` alone shows the dashboard."),
         ("%agentbook connect", "URL: %agentbook connect nats://127.0.0.1:4222"),
         ("%agentbook up nats://127.0.0.1:1", "up takes no URL"),
@@ -137,13 +130,17 @@ def test_agentbook_error_keeps_its_context_and_works_in_a_group(kernel):
 
 def test_help_names_the_python_call_of_a_magic(kernel):
     for magic, call in {
-        "%%turn": ".start(", "%timeline": "run.timeline", "%graph": "run.graph()", "%journal": "run.frame()",
-        "%check": "run.check()", "%chat": "run.chat", "%attach": ".attach(", "%agentbook": "agentbook.open(",
-        "%runs": ".runs(", "%resume": "run.resume()", "%retry": "run.retry()", "%cancel": "run.cancel(",
-        "%fail": "run.fail(", "%stop": "run.stop()", "%fork": "run.fork(",
-        "%pending": ".pending()", "%answer": "run.answer(", "%approve": "run.approve(", "%deny": "run.deny(",
-        "%resolve": "run.resolve(", "%costs": "run.costs()",
-    }.items():  # fmt: skip
+        "%%turn": ".start(",
+        "%timeline": "run.timeline",
+        "%graph": "run.graph()",
+        "%journal": "run.frame()",
+        "%chat": "run.chat",
+        "%agentbook": "agentbook.open(",
+        "%runs": ".runs(",
+        "%resume": "run.resume()",
+        "%cancel": "run.cancel(",
+        "%fork": "run.fork(",
+    }.items():
         assert call in kernel.value(f"get_ipython().find_magic({magic.lstrip('%')!r}, '{kind(magic)}').__doc__")
 
 
@@ -160,7 +157,6 @@ def test_fork_repeats_a_run_with_an_edited_call(done):
 def test_a_magic_takes_the_name_of_a_handle_too(done):
     done.execute("named = book.get('done')")
     assert "done · " in done.execute("%timeline named").displays[1]["data"]["text/plain"]
-    assert "is sound" in value_of(done.execute("%check named"))
 
 
 def test_timeline_shows_a_live_view_with_a_static_one(done):
@@ -192,22 +188,12 @@ def test_journal_is_a_table_of_the_records(done):
     assert not [text for text in shown.values() if "NaN" in text or "NA>" in text]
 
 
-def test_costs_alone_sums_up_all_runs(done):
-    done.execute("%costs -o spent")
-    each = done.value("sum(book.get(info.id).costs().total.requests for info in book.runs(limit=1000))")
-    assert done.value("spent.total.requests") == each != "0"
-
-
-def test_check_reports_a_sound_journal(done):
-    assert value_of(done.execute("report = %check done\nbool(report)")) == "True"
-
-
-def test_attach_to_a_run_that_ended_shows_it(done):
-    cell = done.execute("again = %attach done\nagain.status")
+def test_resume_of_a_run_that_ended_shows_it(done):
+    cell = done.execute("again = %resume done\nagain.status")
     assert value_of(cell) == "'completed'"
 
 
-def test_attach_says_which_cell_is_missing(kernel):
+def test_resume_says_which_cell_is_missing(kernel):
     kernel.execute(
         "import threading\n"
         "from agentbook import crashlab\n"
@@ -216,9 +202,9 @@ def test_attach_says_which_cell_is_missing(kernel):
         "child.wait()\n"
         "elsewhere = [stranger]\ndel stranger"
     )
-    cell = kernel.execute("run = %attach strange\nrun")
+    cell = kernel.execute("run = %resume strange\nrun")
     assert cell.text == "Waiting for a worker for stranger. Run the cell that defines it, then %resume strange\n"
-    assert not kernel.execute("(stranger,) = elsewhere\nrun = %attach strange").text
+    assert not kernel.execute("(stranger,) = elsewhere\nrun = %resume strange").text
     assert value_of(kernel.execute("await run")) == "'done'"
 
 
@@ -277,20 +263,3 @@ def test_steer_and_followup_send_their_text_verbatim(kernel):
     )
     states = "{each.state for each in agentbook.current().get('steered').inputs()}"
     kernel.until(lambda: kernel.value(states) == "{'done'}")
-
-
-def test_inputs_lists_states_and_withdraw_removes_an_unread_one(kernel):
-    begun = kernel.execute(
-        "import agentbook\nfrom agentbook import handler\n"
-        "@handler('deaf')\n"
-        "async def deaf(ctx):\n"
-        "    await ctx.continue_(until_input='follow_up')\n"
-        "book = agentbook.current()\n"
-        "run = book.start(deaf, run_id='deaf')\n"
-        "given = run.steer('never mind', request_id='m1')"
-    )
-    assert not begun.errors, begun.errors[0]
-    assert "<Input m1: steer 'never mind', queued · " in value_of(kernel.execute("%inputs deaf"))
-    assert "withdrawn: will not be read" in value_of(kernel.execute("%withdraw run m1"))
-    assert kernel.value("run.inputs()[0].state") == "'withdrawn'"
-    kernel.execute("run.cancel()")

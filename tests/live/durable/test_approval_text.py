@@ -38,7 +38,7 @@ def test_no_front_end_shortens_an_approval_or_shows_a_secret(book, repeats):
     shown = [
         run.pending(DEADLINE)[0].prompt, str(run.pending(DEADLINE)[0]), str(waiting.value),
         pending["text/plain"], card["text/plain"],
-        *map(html.unescape, pages), "\n".join(next_steps(run, "%")),
+        *map(html.unescape, pages), "\n".join(next_steps(run)),
         "\n".join(book.service.call(waiting_reasons, book, run.id, set()).values()),
     ]  # fmt: skip
     for text in shown:
