@@ -17,7 +17,7 @@ import agentbook
 from agentbook.authoring import BaseAgent
 from agentbook.authoring.runnables import declared_in
 from agentbook.book import Book, Run
-from agentbook.book.book import STATUSES, listed
+from agentbook.book.book import STATUSES, listed, open_books
 from agentbook.crashlab import failpoints
 from agentbook.errors import AgentbookError
 
@@ -130,6 +130,8 @@ def _runs() -> list[str]:
 
 
 def _lookup(query: Callable[[Book], Coroutine[Any, Any, T]]) -> T | None:
+    if not open_books:  # a key press must not start a server
+        return None
     with suppress(AgentbookError, TimeoutError):
         book = agentbook.current()
         future = book.service.submit(query(book))

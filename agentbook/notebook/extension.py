@@ -5,6 +5,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from IPython.core.getipython import get_ipython
+
 from agentbook.book import book, run
 from agentbook.book.export import live_views
 from agentbook.errors import StepMismatch
@@ -32,6 +34,7 @@ def load(shell: InteractiveShell) -> None:
             note_cell(text)
     shell.events.register("pre_run_cell", _before_cell)
     shell.events.register("post_run_cell", _after_cell)
+    shell.events.register("post_run_cell", _define_book)
     live_views.update(run=lambda handle: RunCard(handle).show(), book=show_book, settle=settle)
     live_views["pending"] = show_pending
     live_views["loaded"] = lambda loaded: LoadedRunWidget(loaded).show()
@@ -45,6 +48,7 @@ def unload(shell: InteractiveShell) -> None:
         shell.input_transformers_cleanup.remove(keep_question_marks)
         shell.events.unregister("pre_run_cell", _before_cell)
         shell.events.unregister("post_run_cell", _after_cell)
+        shell.events.unregister("post_run_cell", _define_book)
     for kind, name in [(kind, name) for magics in MAGICS for kind, names in magics.magics.items() for name in names]:
         shell.magics_manager.magics[kind].pop(name, None)
     unregister_completer(shell)
@@ -54,6 +58,18 @@ def unload(shell: InteractiveShell) -> None:
 
 def _before_cell(info: ExecutionInfo) -> None:
     note_cell(info.raw_cell or "")
+
+
+def _define_book(_: object) -> None:
+    """Assign the open book to `book`, which every hint refers to, unless the user has a variable of that name."""
+    shell = get_ipython()
+    if shell is None or not book.open_books:
+        return
+    # IPython lists the variables that the user has not defined in `user_ns_hidden`.
+    ours = shell.user_ns_hidden.get("book")
+    is_stale = ours is not None and ours is shell.user_ns.get("book") and ours not in book.open_books
+    if is_stale or "book" not in shell.user_ns:
+        shell.push({"book": book.current()}, interactive=False)
 
 
 def _after_cell(result: ExecutionResult | None) -> None:

@@ -462,6 +462,8 @@ class BookMagics(AgentbookMagics):
     def agentbook(self, line: str) -> Book | Models | None:
         """Manage the book: ``%agentbook up|down|status|connect URL``. Without arguments, show the live dashboard.
 
+        The first use opens the book in ``.agentbook``, so ``up`` and ``connect`` are needed only for another one.
+
         up [--dir DIR] [--durability disk|process]   agentbook.open(dir=…, durability=…); the same book if one is open
         connect URL                                  agentbook.open(URL)
         record FILE                                  agentbook.record(FILE): records the responses of live models
@@ -505,6 +507,8 @@ class BookMagics(AgentbookMagics):
                     f"The open book has durability {book.settings.durability}. Run `%agentbook down` first."
                 )
             return book
+        if args.action == "down" and not open_books:
+            return echo("No book is open.")
         book = agentbook.current()
         if args.action is None:
             return book
@@ -518,7 +522,7 @@ class BookMagics(AgentbookMagics):
         book.close()
         if book.embedded:
             embedded.down(book.settings)
-        echo("down: the book is closed and its runs are kept. Reopen it with %agentbook up.")
+        echo("down: the book is closed and its runs are kept. The next use opens the default book.")
         return None
 
 

@@ -7,10 +7,12 @@ import inspect
 import re
 from collections.abc import Iterator, Mapping
 from io import StringIO
+from types import ModuleType
 from typing import Any, cast
 
 from IPython import display
 
+from agentbook.book import Book
 from agentbook.errors import UsageError
 from agentbook.models.messages import Image
 from agentbook.models.plain_values import as_text, check_prompt, readable, without_images
@@ -71,7 +73,7 @@ def expand(text: str, namespace: Mapping[str, object]) -> str | list[Part]:
 
 def _is_code(value: object) -> bool:
     """Return whether a value is something like an import, which ``{date}`` or ``{time}`` names only by accident."""
-    return inspect.ismodule(value) or inspect.isclass(value) or inspect.isroutine(value)
+    return isinstance(value, ModuleType | type | Book) or inspect.isroutine(value)
 
 
 def _inserted(name: str, value: object) -> list[Part]:

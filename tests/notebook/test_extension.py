@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+from kernels import Kernel
+
+from agentbook.jetstream import embedded
+from agentbook.settings import Settings
+
 MAGICS = [
     "agentbook",
     "cancel",
@@ -80,3 +86,19 @@ def test_live_view_survives_unloading(kernel):
         kernel.until(lambda: kernel.told(cell.widget))
     finally:
         kernel.execute("%load_ext agentbook")
+
+
+@pytest.mark.slow
+def test_the_first_use_starts_the_server_and_keeps_the_users_variables(tmp_path):
+    kernel = Kernel(tmp_path).start()
+    try:
+        kernel.execute("%load_ext agentbook\nfrom agentbook import Agent, ScriptedModel")
+        kernel.execute("book = 'Emma'\ngreeter = Agent('greeter', model=ScriptedModel(['Hello.']))")
+        kernel.value("get_ipython().complete('', '%timeline ')")
+        assert "not found" in kernel.execute("%%turn nobody\nhi").text
+        assert not (tmp_path / "store").exists()
+        kernel.execute("%%turn greeter -o run\nhi")
+        assert kernel.value("run.wait(), book") == "('Hello.', 'Emma')"
+    finally:
+        kernel.stop()
+        embedded.down(Settings(dir=tmp_path / "store"), force=True)

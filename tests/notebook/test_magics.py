@@ -218,12 +218,11 @@ def test_status_reports_each_component(kernel):
     assert (lines["durability"], lines["engine"], lines["worker"]) == ("process", "healthy", "healthy")
 
 
-def test_down_keeps_the_runs_and_up_opens_them_again(done):
-    assert "%agentbook up" in done.execute("%agentbook down").text
-    for cell in ("%agentbook status", "%agentbook down", "%timeline done", "%%turn greeter\nhi"):
-        assert "No book is open" in usage_error(done.execute(cell))
-    cell = done.execute("book = %agentbook up\nbook.get('done').status")
-    assert value_of(cell) == "'completed'"
+def test_down_keeps_the_runs_and_the_next_use_opens_them_again(done):
+    assert "its runs are kept" in done.execute("%agentbook down").text
+    assert done.execute("del book\n%agentbook down").text == "No book is open.\n"
+    assert not done.execute("%runs").errors
+    assert done.value("book.get('done').status") == "'completed'"
 
 
 def test_up_in_another_folder_is_refused_while_a_book_is_open(done):
