@@ -56,7 +56,9 @@ def test_cell_resumes_after_kernel_is_killed_in_a_step(kernel, ledger, setup_cel
         assert word in timeline
 
     kernel.open_gate("gate")
-    answered = kernel.execute("book.get('order').resolve('order.main.@hold', happened=False)\nawait cell(gate='gate')")
+    answered = kernel.execute(
+        "book.get('order').resolve('order.main.@hold', did_not_happen=True)\nawait cell(gate='gate')"
+    )
     assert not answered.errors, answered.errors[0]
     assert answered.result["text/plain"] == "['held', 'paid', 'gate']"
     assert (ledger.count("hold"), ledger.count("pay"), ledger.count("wait")) == (1, 1, 2)

@@ -96,7 +96,7 @@ def test_halted_call_is_listed_and_resolving_it_resumes_the_run(asking, ledger, 
     call = halted(asking, name)
     listed = asking.execute("book.pending()")
     assert f"book.get({name!r}).resolve(" in listed.displays[-1]["data"]["text/plain"]
-    resolve = {"type": "resolve", "id": "1", "run": name, "subject": call, "outcome": "value", "text": "receipt {7}"}
+    resolve = {"type": "resolve", "id": "1", "run": name, "subject": call, "outcome": "happened", "text": "receipt {7}"}
     asking.send(listed.widget, resolve)
     asking.until(lambda: asking.value("run.status") == "'completed'")
     assert asking.value("await run") == "'done'"
@@ -189,3 +189,9 @@ def test_resume_all_does_not_give_one_customers_agent_to_other_customers_runs(as
 
     assert not asking.execute(f"book.register(support); book.resume_all(agent={name!r})").errors
     assert asking.value(f"book.get('{name}alice').wait(DEADLINE)") == repr("done" if identical else "bob")
+
+
+def test_the_costs_of_a_book_sum_up_its_runs(kernel, name):
+    kernel.execute(f"%%turn greeter --wait\n{name}")
+    requests = kernel.value("sum(book.get(info.id).costs().total.requests for info in book.runs(limit=1000))")
+    assert kernel.value("book.costs().total.requests") == requests != "0"

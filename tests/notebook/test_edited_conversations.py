@@ -5,7 +5,6 @@ from __future__ import annotations
 from itertools import count
 
 import pytest
-from deadlines import DEADLINE
 
 numbers = count()
 
@@ -90,8 +89,8 @@ def test_a_new_approval_holds_a_call_that_is_requested_in_the_card(kernel):
     kernel.send(
         cell.widget, {"part": "chat", "type": "say", "id": "1", "mode": "follow_up", "text": "refund", "request": "r"}
     )
-    kernel.until(lambda: kernel.value("len(run.inputs())") == "1")
-    assert kernel.value(f"[item.kind for item in run.pending({DEADLINE})]") == "['approval']"
+    kernel.until(lambda: kernel.value("bool(run.pending() or len(run.calls()) > 4)") == "True")
+    assert kernel.value("[item.kind for item in run.pending()]") == "['approval']"
     assert marks(kernel) == "['guide has changed: tool refund']"
     execute(kernel, "run.cancel()")
 
