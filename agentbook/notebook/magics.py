@@ -369,10 +369,14 @@ class RunMagics(AgentbookMagics):
             if run.status == "halted":
                 echo(f"This cell has already resumed run {run.id}. To resume it again, add --again.")
             return self._shown(run, args)
+        was_here = run.id in run.book.worker.known.runs
         result = execute(run, operations.resume, dict(options), force=args.force)
         if run.id in run.book.worker.known.runs or run.status != "halted":  # or its notebook has kept the run
             request.record(run.id)
-        if result.value not in ("dispatched", "ended"):  # the card shows that, and `_shown` reports a missing worker
+        # The live holder may be this kernel, which takes a queued task as soon as it has adopted the run.
+        is_adopted = result.value == "viewing" and not was_here and _belongs_here(run)
+        # The card shows these outcomes, and `_shown` reports a missing worker.
+        if not is_adopted and result.value not in ("dispatched", "ended"):
             echo(result.text)
         return self._shown(run, args)
 
@@ -443,6 +447,11 @@ class RunMagics(AgentbookMagics):
         _make_default(run)
         self.assign(run, args.o)
         return shown_until_it_ends(RunCard(run)) if args.wait else run
+
+
+def _belongs_here(run: Run) -> bool:
+    snapshot = run.book.snapshot_of(run.id)
+    return snapshot is not None and snapshot.book == run.book.id and snapshot.driver == "worker"
 
 
 def _report_missing_worker(run: Run) -> None:

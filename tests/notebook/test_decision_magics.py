@@ -97,18 +97,17 @@ def test_halted_call_is_listed_and_resolving_it_resumes_the_run(asking, ledger, 
     listed = asking.execute("book.pending()")
     assert f"book.get({name!r}).resolve(" in listed.displays[-1]["data"]["text/plain"]
     resolve = {"type": "resolve", "id": "1", "run": name, "subject": call, "outcome": "happened", "text": "receipt {7}"}
-    asking.send(listed.widget, resolve)
+    asking.send(listed.dashboard, resolve)
     asking.until(lambda: asking.value("run.status") == "'completed'")
     assert asking.value("await run") == "'done'"
     assert ledger.count("send") == 1
     assert "'receipt {7}'" in asking.value("[each.value for each in run.journal() if each.kind == 'resolution']")
 
 
-def test_resume_reports_its_outcome_and_optionally_waits(asking, name):
+def test_resume_optionally_waits(asking, name):
     asking.open_gate(name)
-    assert value_of(asking.execute(f"%%turn holder --run {name} --wait\n{name}")) == "'done'"
+    assert asking.execute(f"%%turn holder --run {name} --wait\n{name}").answer == "done"
     cell = asking.execute(f"answer = %resume {name} --wait -o taken\n(answer, taken.id)")
-    assert "it has ended" in cell.text
     assert value_of(cell) == f"('done', '{name}')"
     later = "def later():\n    return get_ipython().run_line_magic('resume', '{} --force')\nlater().id"
     cell = asking.execute(later.format(name))

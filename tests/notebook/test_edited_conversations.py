@@ -86,9 +86,7 @@ def test_a_new_message_uses_the_edited_agent_and_marks_the_change_once(kernel, d
 def test_a_new_approval_holds_a_call_that_is_requested_in_the_card(kernel):
     cell = talk(kernel)
     execute(kernel, OURS.replace("approve=False", "approve=True"))
-    kernel.send(
-        cell.widget, {"part": "chat", "type": "say", "id": "1", "mode": "follow_up", "text": "refund", "request": "r"}
-    )
+    kernel.send(cell.chat, {"type": "say", "id": "1", "mode": "follow_up", "text": "refund", "request": "r"})
     kernel.until(lambda: kernel.value("bool(run.pending() or len(run.calls()) > 4)") == "True")
     assert kernel.value("[item.kind for item in run.pending()]") == "['approval']"
     assert marks(kernel) == "['guide has changed: tool refund']"
