@@ -122,8 +122,10 @@ class Kernel:
         """Hand a cell to the kernel, and do not wait for it."""
         request = {
             "code": code, "silent": False, "store_history": True, "user_expressions": {},
-            "allow_stdin": allow_stdin, "stop_on_error": False,
+            "stop_on_error": False,
         }  # fmt: skip
+        if allow_stdin:  # an explicit False would identify a program such as nbclient
+            request["allow_stdin"] = True
         sent = self._session.send(self._shell, "execute_request", request, metadata=metadata)
         return Cell(self, sent["header"]["msg_id"])
 
