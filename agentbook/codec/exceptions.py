@@ -64,6 +64,23 @@ class _RecordedMessage:
         return self._recorded_message
 
 
+class _StandIn:
+    """A mixin for a restored exception whose class was not found. It derives from the nearest importable classes."""
+
+
+def stand_in_advice(error: BaseException) -> str | None:
+    """Return what the user should know if a restored exception lacks its own class, and otherwise None."""
+    if not isinstance(error, _StandIn):
+        return None
+    kind = type(error)
+    bases = " and ".join(base.__name__ for base in _nearest_importable(kind))
+    effect = f"so a replay raises it as {bases}, which `except {kind.__name__}` does not catch"
+    if "<locals>" in kind.__qualname__:
+        advice = "Move it to the top level of its module or cell, under the same name."
+        return f"{kind.__name__} is defined inside a function, {effect}. {advice}"
+    return f"{kind.__name__} cannot be found under its name, {effect}. Catch a base class, or catch it inside the step."
+
+
 class RecordedHeaders(Mapping[str, str]):
     """HTTP headers of a step's exception, with case-insensitive names."""
 
@@ -119,9 +136,7 @@ def error_to_stored(error: BaseException, causes: int = _MAX_CAUSES) -> JsonValu
     kind, text = type(error), _text(error)
     if isinstance(error, _RecordedMessage):
         kind = kind.__bases__[1]
-    stored: Fields = {"class": f"{kind.__module__}:{kind.__qualname__}", "text": encode(text)}
-    if known_class(_top_level(stored["class"])) not in (None, kind):
-        return stored  # a replay would find a different class under this name
+    stored: Fields = {"class": _name_of(kind), "text": encode(text)}
     try:
         parts = _parts(error, _attributes(error))
         if _text(_from_parts(kind, stored | parts)) != text:
@@ -135,6 +150,9 @@ def error_to_stored(error: BaseException, causes: int = _MAX_CAUSES) -> JsonValu
             parts = _parts(error, _attributes(error) | shown)
     except TypeError:  # an extension class that does not accept its own `args`
         return stored
+    if not _is_importable(kind):
+        stored["bases"] = [_name_of(base) for base in _nearest_importable(kind)]
+        stored["shadowed"] = known_class(_top_level(stored["class"])) is not None
     if causes and error.__cause__ is not None:
         with suppress(JournalError):  # a cause that cannot be restored must not halt the replay
             error_from_stored(cause := error_to_stored(error.__cause__, causes - 1))
@@ -145,20 +163,12 @@ def error_to_stored(error: BaseException, causes: int = _MAX_CAUSES) -> JsonValu
 def error_from_stored(stored: JsonValue) -> BaseException:
     """Restore a serialized exception. Raises `JournalError` if its class is missing or cannot be instantiated."""
     fields = cast("Fields", stored)
-    name = _top_level(fields["class"])
-    if name != fields["class"] and known_class(name) is None:
-        raise JournalError(
-            f"Exception class {fields['class']} is defined inside a function, so a replay cannot find it. Move it to "
-            "the top level of its module or cell, under the same name."
-        )
-    cls = cast("type[BaseException]", find_class(name, lambda cls: issubclass(cls, BaseException)))
     if fields.keys() == {"class", "text"}:
-        raise JournalError(
-            f"Exception class {fields['class']} cannot be restored: it is not serializable, or another class has its "
-            "name. Raise a top-level class with a unique name."
-        )
+        raise JournalError(f"Exception class {fields['class']} cannot be restored: it is not serializable.")
     try:
-        error, text = _from_parts(cls, fields), decode(fields["text"])
+        cls = _class_of(fields)
+        error = _from_parts(cls, fields)
+        text = decode(fields["text"])
         if _text(error) != text and "state" in fields:
             names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "_recorded_message": text}
             with suppress(TypeError):  # the class cannot be subclassed, so only its message is lost
@@ -168,8 +178,54 @@ def error_from_stored(stored: JsonValue) -> BaseException:
     except JournalError:
         raise
     except Exception as cause:
-        raise JournalError(f"Cannot restore a recorded {cls.__qualname__}: {cause!r}") from cause
+        raise JournalError(f"Cannot restore a recorded {fields['class']}: {cause!r}") from cause
     return error
+
+
+def _name_of(kind: type) -> str:
+    return f"{kind.__module__}:{kind.__qualname__}"
+
+
+def _is_importable(kind: type) -> bool:
+    return known_class(_top_level(_name_of(kind))) is kind
+
+
+def _nearest_importable(kind: type) -> list[type]:
+    nearest: list[type] = []
+    for base in kind.__mro__:
+        is_covered = any(issubclass(found, base) for found in nearest)
+        if issubclass(base, BaseException) and not is_covered and _is_importable(base):
+            nearest.append(base)
+    return nearest
+
+
+def _find_exception_class(name: JsonValue) -> type[BaseException]:
+    return find_class(_top_level(name), lambda cls: issubclass(cls, BaseException))
+
+
+def _class_of(stored: Fields) -> type[BaseException]:
+    """Return the class of a serialized exception, or a stand-in that derives from its nearest importable classes."""
+    name = str(stored["class"])
+    if "bases" not in stored or not (stored["shadowed"] or known_class(_top_level(name)) is None):
+        return _find_exception_class(name)
+    bases = [_find_exception_class(base) for base in cast("list[JsonValue]", stored["bases"])]
+    # Libraries generate and rename classes. A function, however, defines a new class in each execution.
+    if "<locals>" not in name:
+        namesakes = {
+            cls for cls in _subclasses(bases[0]) if _name_of(cls) == name and _nearest_importable(cls) == bases
+        }
+        if len(namesakes) == 1:
+            return namesakes.pop()
+    module, _, qualname = name.partition(":")
+    names = {"__module__": module, "__qualname__": qualname}
+    return type(qualname.rpartition(".")[2], (*bases, _StandIn), names)
+
+
+def _subclasses(base: type[BaseException]) -> Iterator[type[BaseException]]:
+    for cls in base.__subclasses__():
+        if not issubclass(cls, _StandIn | _RecordedMessage):
+            yield cls
+            yield from _subclasses(cls)
 
 
 def _top_level(name: JsonValue) -> str:

@@ -14,7 +14,7 @@ from agentbook.errors import ReplayMismatch
 from agentbook.history.calls import Call, Event
 from agentbook.history.run_history import History
 from agentbook.ids import CELL_CODE, OTHER_RUN
-from agentbook.journal import replay_by_position
+from agentbook.journal import block_steps, replay_by_position
 from agentbook.journal.fold import NamedStep, PastCall, fold
 from agentbook.journal.records import Commit, Record, Resolution, StepAttempt, StepValue, ToolIntent, ToolResult
 
@@ -91,6 +91,7 @@ class _Recovery:
         self._has_commit = any(isinstance(record, Commit) and record.advancing for record in records)
         self._fold = fold(() if self._has_commit else records)
         self._facts = self._fold.facts
+        self._unused = block_steps.UnusedCalls(records)
         self._newest_at = records[-1].at
         self._last_reply = max((record.seq for record in records if _is_reply(record)), default=0)
         ending, holder = self._fold.closed_by, self._fold.holder
@@ -111,6 +112,8 @@ class _Recovery:
             return _STOPPED
         if latest.kind == "skipped":
             return Prediction("not visited again", "it was skipped")
+        if self._unused.includes(call.step or call.key):
+            return Prediction("not visited again", "unless the block makes this call again")
         if call.kind in ("question", "sleep"):
             has_elapsed = call.kind == "sleep" and str(latest.value) <= self._newest_at
             return _REPLAYED if latest.is_outcome or has_elapsed else Prediction("continues", "it keeps waiting")
@@ -174,6 +177,8 @@ class _Recovery:
             return self._again(None, "safe")
         if step.has_effect and self._facts.is_removed(name):
             return Prediction("not visited again", "the code no longer calls it")
+        if block_steps.is_failed_request(self._facts, name):
+            return self._failed_request_of_block(name)
         role = step.first_record.role
         by_adapter = role is not None and role.form is not None
         outcome = self._facts.replayed_outcome(name, self._tried, self._last_reply if by_adapter else 0)
@@ -191,6 +196,13 @@ class _Recovery:
         if by_adapter and self._facts.unsafe_failure(name) is not None:
             return Prediction("from the journal", "the model is told of its error")
         return self._again(step.marker, "it did not happen" if step.resolution else "its error is retried")
+
+    def _failed_request_of_block(self, name: str) -> Prediction:
+        if block_steps.replays_failure(self._facts, name):
+            return _REPLAYED
+        if block_steps.reply_after(self._facts, name) is not None:
+            return Prediction("not visited again", "a later try has the reply")
+        return self._again(None, "it has no reply")
 
     def _compensation(self, step: NamedStep) -> str:
         if step.value is None or not self._facts.is_rolling_back(step.sagas):

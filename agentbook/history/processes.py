@@ -6,12 +6,14 @@ records something, has replayed what its turn had recorded before.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
 from agentbook.history.calls import Call, Event, Origin
 from agentbook.ids import CELL_CODE
+from agentbook.journal.block_steps import UnusedCalls
 from agentbook.journal.records import (
     Claim,
     Commit,
@@ -79,6 +81,7 @@ class _Holding:
     stopped: bool = False
     worked: bool = False
     decided: bool = False
+    until: float = math.inf  # the sequence of the next claim
 
     @property
     def has_replayed(self) -> bool:
@@ -91,12 +94,14 @@ class ProcessLog:
 
     Attributes:
         parent: the log of the parent run, whose numbers a sub-agent uses.
+        unused: the calls that an edited `journaled` block no longer makes.
     """
 
     def __init__(self) -> None:
         self.processes: list[Process] = []
         self.handovers: list[Handover] = []
         self.parent: ProcessLog | None = None
+        self.unused = UnusedCalls()
         self._by_identity: dict[str, Process] = {}
         self._holdings: dict[str, _Holding] = {}
         self._newest: _Holding | None = None
@@ -114,6 +119,7 @@ class ProcessLog:
             if not event.hidden:
                 self._claim(record)
             return
+        self.unused.add(record)
         if isinstance(record, StepRuling) and record.ruling == "removed":
             self._removed[record.was or record.name] = record.seq
         if isinstance(record, StepAttempt | Question | Observed | StepRuling):
@@ -146,6 +152,7 @@ class ProcessLog:
         process = self._process(claim)
         before = self._newest
         if before is not None:
+            before.until = claim.seq
             if before.ended is None:
                 before.ended = before.process.ended = "abandoned" if claim.attempt > before.claim.attempt else "lost"
             if before.process is not process:
@@ -233,7 +240,7 @@ class ProcessLog:
         seq = holding.claim.seq
         if before.kind in ("skipped", "did_not_happen") or before.seq < self._removed.get(call.step or "", 0) < seq:
             return None
-        if _is_inside_finished_tool(call, seq):
+        if _is_inside_finished_tool(call, seq) or self.unused.includes(call.step or call.key, holding.until):
             return None
         if before.kind in ("unknown", "interrupted"):
             return "outcome unknown"

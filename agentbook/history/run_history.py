@@ -244,7 +244,9 @@ class History:
     def _call(self, kind: CallKind, record: Record, key: str, *identity: object) -> Call:
         identity = (kind, key, *identity)
         if (call := self._by_identity.get(identity)) is None:
-            call = Call(kind, record.run, key, _requests=self._requests, _origins_of=self._log.origins)
+            call = Call(
+                kind, record.run, key, _requests=self._requests, _unused=self._log.unused, _origins_of=self._log.origins
+            )
             self._by_identity[identity] = call
         return call
 

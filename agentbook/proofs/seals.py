@@ -33,6 +33,7 @@ from agentbook.history.run_history import History, call_tree
 from agentbook.ids import AGENT_STEP, SEAL_OBJECT, root_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import read_book_id
+from agentbook.journal.block_steps import answers_in
 from agentbook.journal.check import CheckReport, Violation
 from agentbook.journal.payloads import filled, store_value
 from agentbook.journal.reader import read_journal
@@ -136,7 +137,11 @@ def _digest(record: Record) -> str:
 
 
 class _Statements:
-    """The provable statements about a run and its sub-agents, keyed by call. The key None holds the run's outcome."""
+    """The provable statements about a run and its sub-agents.
+
+    Attributes:
+        texts: by call, or by the name of a block's answer. The key None holds the run's outcome.
+    """
 
     def __init__(self, run: RunSnapshot, journals: Journals, output: JsonValue) -> None:
         self._histories = {name: History(records) for name, records in journals.items()}
@@ -144,7 +149,13 @@ class _Statements:
         undos = (record for record in records if isinstance(record, SagaCompensated))
         compensated = {undo.of for undo in undos if not (undo.error or undo.skipped)}
         calls = call_tree(self._histories[run.run], self._histories.get)
-        self.texts: dict[Call | None, bytes] = {call: statements.of_call(call, run, compensated) for call in calls}
+        self.texts: dict[Call | str | None, bytes] = {}
+        for call in calls:
+            self.texts[call] = statements.of_call(call, run, compensated)
+        self._latest_answer: str | None = None
+        for answer in answers_in(journals[run.run]):
+            self.texts[answer.name] = statements.of_answer(answer, run)
+            self._latest_answer = answer.name if run.finished and not run.ended else None
         if run.ended:
             self.texts[None] = statements.of_end(run, output)
 
@@ -161,16 +172,19 @@ class _Statements:
     def find(self, run: str, call: Call | int | str | None) -> bytes:
         if isinstance(call, Call):  # not by its position, which depends on the run that listed it
             for own, text in self.texts.items():
-                if own and (own.run, own.key, own.seqs[0]) == (call.run, call.key, call.seqs[0]):
+                if isinstance(own, Call) and (own.run, own.key, own.seqs[0]) == (call.run, call.key, call.seqs[0]):
                     return text
             raise UsageError(f"{call!r} belongs to run {call.run}, not to run {run}.")
         if run not in self._histories:
             raise UsageError(f"Run {run} is not a sub-agent of run {root_of(run)}.")
+        answer = self._latest_answer if call is None else call
+        if run == root_of(run) and isinstance(answer, str) and answer in self.texts:
+            return self.texts[answer]
         if call is not None:
             calls = views.call_list.CallList(run, call_tree(self._histories[run], self._histories.get))
             return self.texts[calls.find(call)]
         # The end of a sub-agent is the outcome of the call that started it.
-        parent = next((each for each in reversed(self.texts) if each and each.child == run), None)
+        parent = next((own for own in reversed(self.texts) if isinstance(own, Call) and own.child == run), None)
         if parent not in self.texts:
             raise UsageError(f"Cannot prove the end of run {run}: it has not ended. Name one of its calls instead.")
         return self.texts[parent]
@@ -320,7 +334,7 @@ async def prove(connection: Connection, run: str, call: Call | int | str | None,
 
 
 async def seal_ended(connection: Connection, run: str) -> None:
-    """Seal an ended run if this process has a signing key. This is idempotent, and raises only server errors."""
+    """Seal an ended run or a finished block, if this process has a signing key. Raises only server errors."""
     try:
         keyring = Keyring.load(connection.settings)
         if keyring.signer is None or root_of(run) != run:

@@ -1,4 +1,4 @@
-"""The statements that a seal makes about a run: one for each call, and one for the run's end. Pure.
+"""The statements that a seal makes about a run: one for each call and answer, and one for the run's end. Pure.
 
 A proof discloses a statement and never a record, because records mention other calls: a group holds its neighbours'
 values, and a commit holds the conversation. Add a field here only if it describes this call alone.
@@ -14,7 +14,7 @@ from pydantic import JsonValue
 from agentbook import codec
 from agentbook.history.calls import Call
 from agentbook.journal.approval_requests import key_of_approval, verdict
-from agentbook.journal.records import Answer, ErrorInfo, InputPlaced, Question
+from agentbook.journal.records import Answer, ErrorInfo, InputPlaced, Question, StepValue
 from agentbook.proofs.verification import FORMAT, MAX_BYTES
 from agentbook.runs.snapshots import RunSnapshot
 
@@ -56,6 +56,19 @@ def of_end(run: RunSnapshot, output: JsonValue) -> bytes:
         "ended": run.final.at, "input": codec.plain(run.input), "output": output, "error": _error(run.final.error),
         "reason": run.final.reason,
     }  # fmt: skip
+    return _encode(run, fields)
+
+
+def of_answer(answer: StepValue, run: RunSnapshot) -> bytes:
+    """Encode the facts that a proof states about one answer of a `journaled` block, which may give others later."""
+    fields: Fields = {
+        "run": run.run,
+        "kind": "answer",
+        "name": answer.name,
+        "status": "completed",
+        "ended": answer.at,
+        "output": codec.plain(answer.value),
+    }
     return _encode(run, fields)
 
 

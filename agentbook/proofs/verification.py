@@ -31,7 +31,7 @@ Arguments = Sequence[object] | Mapping[str, object]
 
 
 class Statement(BaseModel):
-    """The leaf that a proof discloses: one call, or the end of a run. See docs/concepts/proofs.md for the fields."""
+    """The leaf that a proof discloses: a call, an answer or a run's end. See docs/concepts/proofs.md for the fields."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, defer_build=codec.DEFER_BUILD)
 
@@ -39,7 +39,7 @@ class Statement(BaseModel):
     format: Literal["agentbook-statement/1"]
     run: str
     run_status: str
-    kind: Literal["model", "tool", "step", "question", "approval", "sleep", "input", "end"]
+    kind: Literal["model", "tool", "step", "question", "approval", "sleep", "input", "answer", "end"]
     name: str
     position: str | None = None
     key: str | None = None

@@ -13,7 +13,7 @@ from reasons import raises_reason
 import agentbook
 from agentbook import Agent, AgentbookWarning, ScriptedModel, ToolCall, tool
 from agentbook.durable.step_functions import call
-from agentbook.errors import JournalError, OperationRejected, ResumeHalt, RunHalted
+from agentbook.errors import OperationRejected, ResumeHalt, RunHalted
 from agentbook.journal.error_outcomes import classify
 
 pytestmark = [pytest.mark.anyio]
@@ -109,7 +109,7 @@ def test_a_response_body_is_redacted_before_it_is_truncated(book):
 
 
 async def test_a_local_exception_class_is_reported_when_recorded_and_found_once_it_is_moved(runs, monkeypatch):
-    class Rejected(Exception):
+    class Rejected(LookupError):
         pass
 
     run = await runs.holder("pauses")
@@ -117,7 +117,8 @@ async def test_a_local_exception_class_is_reported_when_recorded_and_found_once_
         assert type(await outcome(run.step("pay", runs.does("pay", Rejected("no"))))) is Rejected
     await run.step("invoice", runs.does("invoice"))
     run = await runs.holder("pauses")
-    assert isinstance(await outcome(run.step("pay", runs.does("pay"))), JournalError)
+    with pytest.warns(AgentbookWarning, match="raises it as LookupError"):
+        assert isinstance(await outcome(run.step("pay", runs.does("pay"))), LookupError)
     moved = type("Rejected", (Exception,), {})
     monkeypatch.setattr(sys.modules[__name__], "Rejected", moved, raising=False)
     run = await runs.holder("pauses")

@@ -597,3 +597,21 @@ def test_extension_exception_round_trips():
         to_json(object())
     again = error_from_stored(error_to_stored(raised.value))
     assert (type(again), str(again)) == (raised.type, str(raised.value))
+
+
+def test_an_error_whose_class_is_not_importable_keeps_its_nearest_importable_classes():
+    generated = type("Throttled", (ConnectionError, ValueError), {"__module__": "json"})
+    stored = error_to_stored(generated("slow down"))
+    assert type(error_from_stored(stored)) is generated
+    generated.__qualname__ = "AsInAnotherProcess"
+    for _ in ("inner step", "outer step"):
+        error = error_from_stored(stored)
+        assert isinstance(error, ConnectionError)
+        assert isinstance(error, ValueError)
+        assert repr(error) == "Throttled('slow down')"
+        stored = error_to_stored(error)
+
+
+def test_an_error_is_not_restored_as_another_class_that_has_its_name():
+    renamed = type("KeyError", (KeyError, ArithmeticError), {"__module__": "builtins"})
+    assert type(error_from_stored(error_to_stored(renamed("x")))) is renamed

@@ -1,0 +1,273 @@
+"""`EarlierExecutions`: the part of a session that an adapter needs if its loop may be edited between executions."""
+
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
+
+from agentbook import codec
+from agentbook.adapters import as_steps, repetitions
+from agentbook.adapters.base import AgentSession
+from agentbook.adapters.calls import AdapterCall
+from agentbook.book.run_blocks import CellRun
+from agentbook.durable import gate
+from agentbook.durable.provenance import provenance_of
+from agentbook.durable.step_roles import WithRole
+from agentbook.errors import StepMismatch
+from agentbook.experiments.forks import ForkInterceptor
+from agentbook.journal import block_steps
+from agentbook.journal.approval_requests import approval_id
+from agentbook.journal.records import ADAPTER, Role
+from agentbook.worker.cell_run import HeldCell
+
+_SAME = "/same"
+"""The suffix of the step that names the earlier call whose outcome a call has received."""
+
+_NAMES_PER_RECORD = 50
+"""Keeps a record small enough to be stored inline, where views can read it."""
+
+
+class UnmatchedCall(NamedTuple):
+    """A recorded unsafe call that this execution has not made.
+
+    Attributes:
+        arguments: the `AgentSession.fingerprint` of its arguments; two if a reviewer has changed them.
+        effect_key: its ``once=`` key, if it has one and has returned.
+    """
+
+    tool: str
+    arguments: set[str]
+    effect_key: str | None
+
+
+class EarlierExecutions:
+    """What a session's journal holds from all versions of its loop, and how much of that this execution has used.
+
+    Call `read` after `AgentSession.begin`. Steps are named as within the session.
+
+    Attributes:
+        unmatched: by step, the unsafe calls that a new call may repeat.
+        is_partial: set it if the loop has resumed from its own checkpoint. What it leaves out is then not unused.
+    """
+
+    def __init__(self, session: AgentSession) -> None:
+        self.unmatched: dict[str, UnmatchedCall] = {}
+        self.is_partial = False
+        self._session = session
+        self._done_keys: set[str | None] = set()
+        self._prompts: dict[str, str] = {}  # steps by fingerprint
+        self._visited: set[str] = set()
+        self._unvisited: set[str] = set()
+        self._unused: set[str] = set()  # according to the journal
+        self._reports = 0
+        self._reporting = asyncio.Lock()
+
+    async def read(self) -> None:
+        """Load the recorded calls. In a run of its own, the adapter then answers for the unmatched ones."""
+        await self._session._on_run_loop(self._read)
+
+    async def _read(self) -> None:
+        session = self._session
+        self._unvisited = set(self._recorded_calls())
+        unused = block_steps.UnusedCalls(session._facts.records())
+        self._unused = set(filter(unused.includes, self._unvisited))
+        reports = (name.removeprefix(block_steps.UNUSED) for name, _ in session.values(block_steps.UNUSED))
+        self._reports = max(map(int, reports), default=0)
+        for name in list(session._run._execution.unmatched):
+            self._read_unmatched(name)
+        self._done_keys = {call.effect_key for call in self.unmatched.values()}
+        for name, prompt in [*session.values(as_steps.OWN), *session.values(block_steps.EDITED_PROMPT)]:
+            if name == as_steps.OWN or name.startswith(block_steps.EDITED_PROMPT):
+                self._prompts[session.fingerprint(prompt)] = name
+
+    def _recorded_calls(self) -> Iterator[str]:
+        session = self._session
+        for name, step in session._facts.steps.items():
+            if not self._is_own(name.removesuffix("/denied")):
+                continue
+            role = step.first_record.role
+            if role is not None and role.kind != "internal":
+                yield name
+        approvals = approval_id(session._key(""))
+        for question in session._facts.questions:
+            if question.startswith(approvals) and self._is_own(question.removeprefix(approvals)):
+                yield question
+
+    def _is_own(self, name: str) -> bool:
+        """Return True for a step of this session, and False for one of a nested agent, which has its own rules."""
+        return self._session._owns(name) and "/" not in name.removeprefix(self._session._scope)
+
+    def _read_unmatched(self, name: str) -> None:
+        session = self._session
+        step = session._facts.steps[name]
+        intent = step.marker
+        if intent is None or intent.role is None or intent.role.form is None or not self._is_own(name):
+            return
+        arguments = {codec.digest(intent.input)}
+        approval = session._facts.questions.get(approval_id(session._key(name)))
+        if approval is not None:
+            arguments.add(codec.digest(approval.input))
+        effect_key = intent.once.key if intent.once and step.value else None
+        self.unmatched[name.removeprefix(session._scope)] = UnmatchedCall(intent.role.name, arguments, effect_key)
+        if not session.shares_run:  # the adapter asks for an approval where the gate would halt
+            session._run._execution.unmatched.match(name)
+
+    def describe(self, step: str) -> str:
+        """Describe an unmatched call for the user."""
+        return repetitions.describe(self._session._facts, self._session._scope + step)
+
+    def mismatch(self, step: str, instead: str) -> StepMismatch:
+        """Return the error for a loop that calls `instead`, although `step` is unmatched."""
+        return gate.mismatch_of_tool(self._session.run_id, self._session._scope + step, self.describe(step), instead)
+
+    def requests(self) -> dict[int, Any]:
+        """Return what `record_request` has stored, by turn."""
+        stored = self._session.values(block_steps.SENT)
+        by_suffix = {name.removeprefix(block_steps.SENT): description for name, description in stored}
+        return {int(turn): description for turn, description in by_suffix.items() if turn.isdigit()}
+
+    async def record_request(self, turn: int, description: object) -> None:
+        """Store what identifies a turn's request, before it is sent."""
+        await self._session.record(f"{block_steps.SENT}{turn}", description)
+
+    def turns_in_original(self, model: str, sent: Callable[[], object]) -> list[int]:
+        """In a fork of a run of its own, return the turns in which the original made this request."""
+        fork = self._session._journal.fork
+        if not (self._session.owns_run and isinstance(fork, ForkInterceptor)):
+            return []
+        work = WithRole(bool, Role(kind="model", name=model, form=ADAPTER), sent=sent)
+        role = work.with_request(work.request_parts((), {})).role
+        steps = map(as_steps.TURN_STEP.search, fork.places_of(role.request or ""))
+        return [int(step["turn"]) for step in steps if step]
+
+    async def visit_prompt(self, prompt: str, *, may_record: bool) -> None:
+        """Note a request's prompt. With `may_record`, store an edited one, so that views show it."""
+        session = self._session
+        if not (session.owns_run and prompt):
+            return
+        fingerprint = session.fingerprint(prompt)
+        if fingerprint in self._prompts:
+            self._visit(self._prompts[fingerprint])
+        elif may_record and not session._run._checks.ended:
+            name = f"{session._scope}{block_steps.EDITED_PROMPT}{fingerprint[:8]}"
+            await session._run_step(name, WithRole(partial(asyncio.sleep, 0, prompt), Role(kind="prompt")))
+
+    async def visit_request(self, turn: int) -> bool:
+        """Pass over the failed tries of a request that are not replayed. Return True if the next try will be sent."""
+        return await self._session._on_run_loop(self._visit_request, f"model-{self._session.place(turn)}")
+
+    async def _visit_request(self, request: str) -> bool:
+        session = self._session
+        facts = session._facts
+        name = session._peek(request)
+        while block_steps.is_failed_request(facts, name) and not block_steps.replays_failure(facts, name):
+            is_last = session._numbered(request, session._names[request] + 2) not in facts.steps
+            if is_last and await session._is_new_try(name, session._replied_seq):
+                self._visit(name.removeprefix(session._scope))  # it is retried like any other step
+                return True
+            self.unmatched.pop(name.removeprefix(session._scope), None)
+            session._run._execution.unmatched.match(name)
+            session._take(request)
+            name = session._peek(request)
+        self._visit(name.removeprefix(session._scope))
+        return name not in facts.steps
+
+    def visit_call(self, call: AdapterCall, code: object) -> None:
+        """Note that the loop makes a call. In a run of its own, pass over a read-only tool's outcomes of other code."""
+        session = self._session
+        step = session.name_of(call)
+        if call.policy.read_only and session.owns_run:
+            while self._is_of_other_code(session._peek(step), code):
+                session._take(step)
+        self._visit(session._peek(step).removeprefix(session._scope))
+
+    def _is_of_other_code(self, name: str, code: object) -> bool:
+        step = self._session._facts.steps.get(name)
+        outcome = step and (step.value or step.error)
+        if outcome is None or code is None:
+            return False
+        provenance = provenance_of(code)
+        return bool(provenance and provenance.changes(outcome.made_by))
+
+    def _visit(self, step: str) -> None:
+        self.unmatched.pop(step, None)
+        self._visited.add(step)
+        name = self._session._scope + step
+        self._unvisited -= {name, f"{name}/denied", approval_id(self._session._key(name))}
+
+    def awaits_answer(self, call: AdapterCall) -> bool:
+        """Return True if an earlier execution has asked for a call's approval, and this one has not reached it."""
+        return self._session.was_asked(call) and self._session.name_of(call) not in self._visited
+
+    def reused_step(self, call: AdapterCall) -> str | None:
+        """Return the earlier step whose outcome this call has received before."""
+        session = self._session
+        link = session._facts.steps.get(session._scope + session.name_of(call) + _SAME)
+        return str(link.value.value) if link and link.value else None
+
+    def can_reuse(self, call: AdapterCall, step: str) -> bool:
+        """Return True if `step` has started, and no call of this execution has received its outcome."""
+        return step not in self._visited and self._session.started_step(replace(call, step=step)) is not None
+
+    async def reuse(self, call: AdapterCall, step: str) -> AdapterCall:
+        """Return a call that receives the outcome of an earlier step, in this execution and in later ones."""
+        self._visit(step)
+        await self._session.record(self._session.name_of(call) + _SAME, step)
+        return replace(call, step=step)
+
+    def done_key(self, call: AdapterCall) -> str | None:
+        """Return a call's effect key if an earlier execution has done that effect. The key then guards the call."""
+        if not any(self._done_keys):
+            return None
+        try:
+            effect = as_steps.effect(call, None)
+        except Exception:  # noqa: BLE001 - user code. `AgentSession.tool` reports the error to the model
+            return None
+        return effect.key if effect and effect.key in self._done_keys else None
+
+    async def match_by_key(self, call: AdapterCall) -> None:
+        """Count the earlier calls that have this call's effect key as matched, whatever their arguments."""
+        key = self.done_key(call) if self.unmatched else None
+        for step, earlier in list(self.unmatched.items()):
+            if key is not None and earlier.effect_key == key:
+                self.unmatched.pop(step, None)
+                await self._session.skip(step)
+
+    def is_unused(self, turn: int) -> bool:
+        """Return True if a turn's reply belongs to another version than the one that ran last."""
+        reply = self._session._replies.get(turn)
+        return reply is not None and reply.name in self._unused
+
+    async def report_unused(self, *, has_diverged: bool) -> None:
+        """Record which calls the loop no longer makes, if that has changed. A plain replay writes nothing.
+
+        Args:
+            has_diverged: the loop ends, or sends a new request. Until then, it may yet reach any recorded call.
+        """
+        async with self._reporting:
+            unused = self._unused & self._unvisited
+            if has_diverged and not self.is_partial:
+                unused = set(self._unvisited)
+            changed = sorted(unused ^ self._unused)
+            for start in range(0, len(changed), _NAMES_PER_RECORD):
+                changes = {name: name in unused for name in changed[start : start + _NAMES_PER_RECORD]}
+                self._reports += 1
+                await self._session.record(f"{block_steps.UNUSED}{self._reports}", changes)
+            self._unused = unused
+
+    async def finish(self, answer: object) -> None:
+        """Like `AgentSession.complete`, but the session's own run does not end, so that it can be entered again."""
+        session = self._session
+        await session.check_replayed()
+        cell = session._host._cell if isinstance(session._host, CellRun) else None
+        if not (session.owns_run and isinstance(cell, HeldCell)):
+            return
+        answers = [session.fingerprint(recorded) for _, recorded in session.values(block_steps.ANSWER)]
+        if answers[-1:] != [session.fingerprint(answer)]:
+            await session.record(f"{block_steps.ANSWER}{len(answers) + 1}", answer)
+        cell.finished = True
