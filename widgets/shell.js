@@ -1,6 +1,7 @@
 // The wrapper of every view. It hides the static copy that a saved notebook shows, and reports a lost kernel.
 
 import { make } from "./dom.js";
+import { closeStalePrompts, copyToPrompt } from "./prompts.js";
 
 const LOOK_AT_KERNEL = 1000; // milliseconds
 
@@ -38,6 +39,7 @@ function keepFromNotebook(event) {
 class Shell {
   constructor(View, model, el) {
     this.model = model;
+    this.el = el;
     this.listeners = new Set();
     // Use our own class, because each front end wraps outputs in different elements.
     this.hiding = make("style", {}, `.agentbook-of-${model.get?.("key")} { display: none; }`);
@@ -48,7 +50,10 @@ class Shell {
     model.on("comm_live_update", this.restarted);
     // No event reports a kernel that was shut down or replaced, but some front ends allow polling it.
     const kernel = model.widget_manager?.kernel;
-    const look = () => (kernel.isDisposed || kernel.status === "dead") && this.lose("The kernel was shut down.");
+    const look = () => {
+      if (kernel.isDisposed || kernel.status === "dead") this.lose("The kernel was shut down.");
+      else closeStalePrompts(kernel, el);
+    };
     if (kernel) this.looking = window.setInterval(look, LOOK_AT_KERNEL);
     reconnect(model);
     this.stopSaving = keepSaved(model);
@@ -68,7 +73,7 @@ class Shell {
 
   send(message) {
     try {
-      if (!this.gone) return this.model.send(message);
+      if (!this.gone) return this.model.send(copyToPrompt(this.model, this.el, message));
     } catch (error) {
       queueMicrotask(() => this.lose(`The kernel cannot be reached (${error.message}).`));
     }

@@ -16,6 +16,7 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from contextvars import copy_context
 from typing import Any
+from weakref import WeakValueDictionary
 
 from agentbook import system
 from agentbook.book.loop_thread import process_kind
@@ -26,6 +27,9 @@ _keyboard = threading.Lock()
 
 _withdrawn: set[str] = set()
 """The ids of a kernel's unanswered input requests. The protocol cannot remove their boxes."""
+
+widgets: WeakValueDictionary[str, Any] = WeakValueDictionary()
+"""The live widgets by key. During a prompt, their messages also arrive as input replies (widgets/prompts.js)."""
 
 
 @asynccontextmanager
@@ -123,5 +127,11 @@ class KernelCell:
         raise EOFError
 
     def _receive(self) -> Any:
-        _, message = self._kernel.session.recv(self._kernel.stdin_socket)  # does not block
-        return message
+        """Return the next typed reply, or None if there is none yet. Pass on the messages of widgets."""
+        while True:
+            _, reply = self._kernel.session.recv(self._kernel.stdin_socket)  # does not block
+            if reply is None or "widget" not in reply["content"]:
+                return reply
+            widget = widgets.get(reply["content"]["widget"])
+            if widget is not None:
+                widget.receive(reply["content"]["message"])

@@ -12,7 +12,7 @@ from agentbook.book import operations
 from agentbook.book.base import BookBase
 from agentbook.book.front_end import KernelCell, Terminal, one_prompt_at_a_time
 from agentbook.book.outcome import summary
-from agentbook.book.typed_answers import TypedText, current_user
+from agentbook.book.typed_answers import TypedText
 from agentbook.book.waiting_reasons import for_this_book
 from agentbook.errors import OperationRejected
 from agentbook.history.stored_calls import with_positions
@@ -43,7 +43,7 @@ async def ask_user(book: BookBase, run: str, question: str, front_end: Terminal 
         notify(log, f"{asked} Run: {command}")
         return
     async with one_prompt_at_a_time():
-        _show(front_end, f"{asked}\nAnswer below, or in a terminal: {command}")
+        _show(front_end, f"{asked}\nAnswer below, or run: {command}")
         with suppress(EOFError):
             await _prompt(book, item, front_end)
 
@@ -78,14 +78,14 @@ async def _submit(book: BookBase, item: Waiting, line: str) -> bool:
     if not line:
         return False
     if item.kind == "question":
-        await operations.answer(book, item.run, item.subject, TypedText(line), by=current_user())
+        await operations.answer(book, item.run, item.subject, TypedText(line))
         return True
     if line.lower() in ("y", "yes"):
-        await operations.decide(book, item.run, item.subject, True, by=current_user())
+        await operations.decide(book, item.run, item.subject, True)
         return True
     denial = _DENIAL.fullmatch(line)
     if denial is not None:
-        await operations.decide(book, item.run, item.subject, False, by=current_user(), reason=denial["reason"])
+        await operations.decide(book, item.run, item.subject, False, reason=denial["reason"])
     return denial is not None
 
 

@@ -21,7 +21,7 @@ import traitlets
 from IPython.display import display
 
 from agentbook import system
-from agentbook.book import Book, Run
+from agentbook.book import Book, Run, front_end
 from agentbook.book.base import BookBase
 from agentbook.book.book import WaitingList
 from agentbook.book.export import LoadedRun
@@ -86,7 +86,9 @@ class LiveWidget(anywidget.AnyWidget):
             self._service = handle.service if isinstance(handle, Book) else handle.book.service
         self._cell = copy_context()
         self._saved: dict[str, object] = {}
-        self.on_msg(self._on_message)
+        self._copies: dict[object, object] = {}
+        self.on_msg(lambda _, message, __: self.receive(message))
+        front_end.widgets[key] = self
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, object]:
         shown = super()._repr_mimebundle_()
@@ -114,6 +116,12 @@ class LiveWidget(anywidget.AnyWidget):
         inside = f"<style>{_IN_JUPYTERLAB}</style>{saved['text/html']}"
         classes = f"{_SAVED} agentbook-of-{self.key} agentbook-save-{number}"
         return {**saved, "text/html": f'<div class="{classes}">{inside}</div>'}
+
+    def receive(self, message: dict[str, object]) -> None:
+        """Handle a front-end message, unless its copy has already arrived on the other channel."""
+        token = message.pop("copy", None)
+        if token is None or self._copies.setdefault(token, message) is message:
+            self._on_message(self, message, None)
 
     def _on_message(self, _: object, message: dict[str, object], __: object) -> None:
         # The kernel may call this on any thread.

@@ -35,7 +35,7 @@ def latest_try(entries: tuple[Entry, ...], history: History) -> tuple[Entry, ...
     for entry in entries[: len(entries) - len(new)]:
         event = history.event_at(entry.seq)
         call = event and event.call
-        if call is None:
+        if call is None or call.kind == "question":  # it would read as if it had been asked again
             continue
         place = latest.replayed.get(_step_of(call))
         if place is not None:
@@ -62,7 +62,7 @@ def _read(events: list[Event]) -> _Try | None:
 
 
 def _step_of(call: Call) -> str:
-    """Return the name of a call's step. An approval and a denial belong to the step of their tool call."""
+    """Return the name of a call's step. A denial belongs to the step of its tool call."""
     return call.key.partition(".@")[2].partition("/")[0]
 
 

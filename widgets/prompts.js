@@ -1,0 +1,32 @@
+// JupyterLab's input boxes in which a busy cell asks for an approval (agentbook/book/front_end.py).
+
+const boxesIn = (node) => [...(node?.querySelectorAll(".jp-Stdin:not([hidden])") ?? [])];
+const isOurs = (box) => box.querySelector(".jp-Stdin-prompt")?.textContent.startsWith("agentbook: ");
+
+function isOpen(box) {
+  const cell = box.closest(".jp-Cell");
+  const isRunning = cell.querySelector(".jp-InputPrompt")?.textContent.includes("*");
+  return isRunning && boxesIn(cell).at(-1) === box;
+}
+
+// A widget's messages wait until the cell ends, but our prompt reads the input channel meanwhile. So send a copy there.
+// Return the message for the usual channel, with a token by which the kernel handles only one of the two.
+export function copyToPrompt(model, el, message) {
+  const kernel = model.widget_manager?.kernel;
+  const boxes = boxesIn(el.closest(".jp-Notebook"));
+  if (!kernel || !boxes.filter(isOurs).some(isOpen)) return message;
+  const marked = { ...message, copy: `${Date.now()} ${Math.random()}` };
+  kernel.sendInputReply({ status: "ok", value: "", widget: model.get("key"), message: marked }, {});
+  return marked;
+}
+
+// A kernel cannot withdraw a prompt that was answered elsewhere, and JupyterLab runs no cell while one is pending.
+export function closeStalePrompts(kernel, el) {
+  const boxes = boxesIn(el.closest(".jp-Notebook"));
+  const stale = boxes.filter((box) => isOurs(box) && !isOpen(box));
+  for (const box of stale) {
+    box.hidden = true;
+    box.parentElement.style.display = "none";
+  }
+  if (stale.length && !boxes.some(isOpen)) kernel.removeInputGuard?.();
+}
