@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from agentbook.durable.parallel import TasksFailed
     from agentbook.durable.reconcilers import did_not_happen, happened, unknown
     from agentbook.durable.step_functions import Task
-    from agentbook.durable.step_roles import model_step, tool_step
     from agentbook.durable.tool_call_types import ToolCall
     from agentbook.durable.workflow_context import WorkflowContext
     from agentbook.experiments.compare import compare
@@ -63,7 +62,7 @@ __all__ = [
     "MemoryWaker", "ModelReply", "ModelRequest", "ProviderModel", "RecordedModel", "RetryPolicy", "Run",
     "ScriptedModel", "SettableClock", "Settings", "Task", "TaskContext", "TasksFailed", "Tool", "ToolCall", "Waker",
     "WorkflowContext", "compare", "current", "did_not_happen", "handler", "happened", "journaled", "journaled_tools",
-    "load", "mcp_tools", "model_step", "record", "sub_agent", "tool", "tool_step", "unknown", "verify", "workflow",
+    "load", "mcp_tools", "record", "sub_agent", "tool", "unknown", "verify", "workflow",
 ]  # fmt: skip
 __all__ += errors.__all__
 # Public, but left out of a star import: `open` would hide the builtin. `Durable` and `PydanticAgent` need Pydantic AI.
@@ -79,7 +78,6 @@ _NAMES = {
     "agentbook.durable.workflow_context": ["WorkflowContext"],
     "agentbook.durable.step_functions": ["Task"],
     "agentbook.durable.parallel": ["TasksFailed"],
-    "agentbook.durable.step_roles": ["model_step", "tool_step"],
     "agentbook.experiments.compare": ["compare"],
     "agentbook.history.calls": ["Call"],
     "agentbook.mcp": ["mcp_tools"],

@@ -9,14 +9,12 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, Generic, ParamSpec, Protocol, TypeVar
 
 from pydantic import JsonValue
-from pydantic_core import to_jsonable_python
 
 from agentbook import codec, tracing
 from agentbook.durable.gate import Use
-from agentbook.errors import ConfigError
 from agentbook.journal.model_requests import RequestPart, digest_of, parts_of
 from agentbook.journal.records import Replay, Role
 from agentbook.usage import amounts
@@ -80,14 +78,7 @@ class WithRole(Generic[P, T_co]):
         return WithRole(self.function, self.role, self.input, sent=self.sent)
 
     def ended(self, value: object, error: BaseException | None, ms: float) -> Role:
-        fields: Mapping[str, object] = {}
-        try:
-            fields = self.read(value) if error is None else {}
-        except Exception:
-            # Not raised, because the reply is already paid for and would be lost.
-            log.exception(
-                "A reply of %s is recorded without its cost. Fix the `usage` function of its step.", self.role.name
-            )
+        fields: Mapping[str, object] = self.read(value) if error is None else {}
         return self.role.model_copy(update={"ms": ms, **fields})
 
 
@@ -103,71 +94,11 @@ def step_span(
     return tracing.tool_span(role.name, role.call_id or name, more, redact) if role.kind == "tool" else tracing.NO_SPAN
 
 
-def model_step(
-    fn: Callable[P, T], model: str, *, usage: Callable[[Any], object] | None = None,
-    request: Callable[..., object] | None = None,
-) -> Callable[P, T]:  # fmt: skip
-    """Mark the function of a safe step as a model request, for costs, budgets, views and traces.
-
-    The chat shows the function's value if it is a string or has a `text` field.
-
-    Args:
-        fn: The step's function.
-        model: The name of the model, preferably as ``provider:name``.
-        usage: Takes the function's value, and returns a dictionary or an object with any of ``input_tokens``,
-            ``output_tokens`` and ``cost``. By default the value's own `usage` is read.
-        request: Takes the step's arguments, and returns what the function sends, for `Call.request`: the keyword
-            arguments of a client library, a list of messages, a prompt, or a `ModelRequest`. By default, keyword
-            arguments that include ``model`` or ``messages`` are the request. Other arguments are not recorded.
-
-    Raises:
-        ConfigError: `model` is not a non-empty string.
-
-    Example:
-        >>> async def draft(run, ask, prompt):
-        ...     return await run.step("draft", model_step(ask, "openai:gpt-5"), prompt, replay="safe")
-    """
-
-    def read(value: object) -> dict[str, object]:
-        figures = to_jsonable_python(
-            (usage or _own_usage)(value), fallback=lambda item: getattr(item, "__dict__", None)
-        )
-        return {"usage": amounts(cast("dict[str, JsonValue]", figures))} if isinstance(figures, dict) else {}
-
-    return WithRole(fn, Role(kind="model", name=_checked("model", model)), read=read, sent=request or _own_request)
+def model_step(function: Callable[P, T], model: str, sent: Callable[..., object] | None = None) -> Callable[P, T]:
+    """Mark the function of a safe step as a model request. It returns a dumped `ModelReply`. See `WithRole.sent`."""
+    return WithRole(function, Role(kind="model", name=model), read=_usage_of, sent=sent)
 
 
-def tool_step(fn: Callable[P, T], tool: str, input: object = None) -> Callable[P, T]:  # noqa: A002 - the record's word
-    """Mark the function of a step as a tool that a model has called, for views and traces.
-
-    Args:
-        fn: The step's function.
-        tool: The name of the tool.
-        input: The model's arguments. They are recorded and shown, but not passed to `fn`.
-
-    Raises:
-        ConfigError: `tool` is not a non-empty string.
-        ValueNotJournalable: `input` cannot be serialized.
-
-    Example:
-        >>> async def execute(run, refund, call):
-        ...     return await run.step(call.id, tool_step(refund, "refund", call.input), **call.input)
-    """
-    encoded = {} if input is None else codec.encode(input, f"the input of {tool}")
-    return WithRole(fn, Role(kind="tool", name=_checked("tool", tool)), encoded)
-
-
-def _own_request(*_: object, **kwargs: object) -> object:
-    return kwargs if kwargs.keys() & {"model", "messages"} else None
-
-
-def _own_usage(value: Any) -> object:
-    return cast("dict[str, object]", value).get("usage") if isinstance(value, dict) else getattr(value, "usage", None)
-
-
-def _checked(what: str, name: object) -> str:
-    if not isinstance(name, str) or not name:
-        raise ConfigError(
-            f'Invalid {what} name {name!r:.80}: expected a non-empty string, as in {what}_step(function, "name").'
-        )
-    return name
+def _usage_of(reply: Mapping[str, Any]) -> dict[str, object]:
+    usage = reply.get("usage")
+    return {} if usage is None else {"usage": amounts(usage)}

@@ -197,7 +197,7 @@ class Sampling:
 
     async def _draw(self, run: WorkflowContext, variants: range, digest: str) -> list[list[Any]]:
         self._slots = run._journal.slots  # pyright: ignore[reportPrivateUsage] - hidden from users
-        step = model_step(self._ask, self.model.name, request=self._sent)
+        step = model_step(self._ask, self.model.name, sent=self._sent)
         # The variants alternate, so that a model which drifts over time affects all of them alike.
         tasks = [Task(f"sample-{v}.{i + 1}", step, v, digest, replay="safe") for i in range(self.n) for v in variants]
         replies = await run.parallel(*tasks, limit=_IN_FLIGHT) if tasks else []

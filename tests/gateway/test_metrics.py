@@ -18,9 +18,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
 
 import agentbook
-from agentbook import Agent, ModelReply, ScriptedModel, model_step, tool, workflow
+from agentbook import Agent, ModelReply, ScriptedModel, tool, workflow
 from agentbook.book.metrics import METRICS, MetricsReader
 from agentbook.cli.app import app
+from agentbook.durable.step_roles import model_step
 from agentbook.errors import JournalUnavailable, OutcomeUnknown
 from agentbook.gateway.server import Server
 
@@ -115,12 +116,12 @@ def test_a_task_ages_only_without_a_holder_and_its_takeover_is_counted(new_book)
 
 def test_model_labels_are_bounded_and_neither_a_fork_nor_a_sleep_counts(book):
     async def ask(_):
-        return "reply"
+        return {"usage": {"cost": 1}}
 
     @workflow("compares")
     async def compares(run, _):
         for number in range(53):
-            request = model_step(ask, f"model-{number}", usage=lambda _: {"cost": 1})
+            request = model_step(ask, f"model-{number}")
             await run.step(f"ask-{number}", request, number, replay="safe")
         await run.sleep("long", 600)
 

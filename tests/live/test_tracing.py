@@ -22,12 +22,11 @@ from agentbook import (
     ScriptedModel,
     ToolCall,
     handler,
-    model_step,
     tool,
-    tool_step,
     tracing,
     workflow,
 )
+from agentbook.adapters.base import AdapterCall, AdapterReply, AdapterResult, AgentSession
 from agentbook.jetstream.streams import HISTORY
 from agentbook.runs.events import decode
 
@@ -71,10 +70,18 @@ def read():
 
 
 def test_steps_with_a_role_have_the_spans_of_an_agents_calls(book, spans):
+    async def reply():
+        return AdapterReply(usage={"prompt_tokens": 7})
+
+    async def pay():
+        return AdapterResult("paid")
+
     @workflow()
     async def own(run, _):
-        await run.step("ask", model_step(lambda: {"usage": {"prompt_tokens": 7}}, "openai:gpt-5"), replay="safe")
-        await run.step("c1", tool_step(lambda: "paid", "pay"))
+        async with AgentSession.open("clerk") as session:
+            await session.begin("Pay.")
+            await session.model(1, "openai:gpt-5", reply)
+            await session.tool(AdapterCall("pay", {}, 1, 1), pay)
 
     book.start(own, None).wait()
     found = {span.name: span.attributes for span in spans()}

@@ -1,4 +1,4 @@
-"""`AgentSession` without any agent library, and `model_step` with the official clients of providers."""
+"""`AgentSession` without any agent library, and steps that call the official clients of providers."""
 
 import asyncio
 import threading
@@ -11,7 +11,7 @@ from deadlines import DEADLINE
 from processes import wait_until
 from providers import script
 
-from agentbook import OutcomeUnknown, ResumeHalt, StepMismatch, UsageError, model_step
+from agentbook import OutcomeUnknown, ResumeHalt, StepMismatch, UsageError
 from agentbook.adapters.base import AdapterCall, AdapterReply, AdapterResult, AgentSession, ToolPolicy
 
 pytestmark = [pytest.mark.anyio]
@@ -111,12 +111,11 @@ def message():
 
 
 @pytest.mark.parametrize("ask", [chat_completion, response, message])
-async def test_model_step_stores_what_an_official_client_returns(book, provider, ask):
+async def test_a_step_stores_what_an_official_client_returns(book, provider, ask):
     provider.say(script.Answer("Hello."), script.Answer("Hello."))
     replies = []
     for _ in range(2):
         async with book.run("r") as run:
-            replies.append(await run.step("ask", model_step(ask, "m"), replay="safe"))
+            replies.append(await run.step("ask", ask, replay="safe"))
     assert (len(provider.asked), type(replies[1]), replies[0]) == (1, type(ask()), replies[1])
     assert "Hello." in replies[1].model_dump_json()
-    assert book.get("r").costs().total.input > 0

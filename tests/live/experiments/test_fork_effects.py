@@ -26,10 +26,8 @@ from agentbook import (
     ToolCall,
     ToolError,
     handler,
-    model_step,
     sub_agent,
     tool,
-    tool_step,
     workflow,
 )
 from agentbook.errors import AgentbookError, RunWaiting
@@ -146,19 +144,6 @@ async def step_inside_a_read(run, book):
         return await run.step("inner", pay, replay="safe")
 
     await run.step("read", read, read_only=True)
-
-
-@program("'inner' inside step 'ask'")
-async def step_inside_a_model_step(run, book):
-    async def ask():
-        return await run.step("inner", pay, replay="safe")
-
-    await run.step("ask", model_step(ask, "a:model"), replay="safe")
-
-
-@program("pay(cents=2)")
-async def tool_step_with_a_known_name(run, book):
-    await run.step("pay", tool_step(pay, "pay", {"cents": 2}))
 
 
 @program("pay()")
@@ -339,6 +324,7 @@ def test_no_program_causes_a_real_effect(name, of_nothing, book, ledger):
 
 @pytest.mark.slow
 @pytest.mark.anyio
+@pytest.mark.filterwarnings("ignore:The averages omit")
 async def test_no_program_causes_a_real_effect_in_an_evaluation(book, ledger):
     @workflow("program")
     async def code(run, name):

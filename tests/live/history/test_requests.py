@@ -14,7 +14,7 @@ from pydantic_ai.capabilities import ProcessHistory
 from tiers import times
 
 import agentbook
-from agentbook import Agent, Image, ModelRequest, ProviderModel, ScriptedModel, ToolCall, handler, model_step, tool
+from agentbook import Agent, Image, ModelRequest, ProviderModel, ScriptedModel, ToolCall, handler, tool
 from agentbook.jetstream.streams import MEMO
 from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.models import AssistantMessage, ToolMessage, UserMessage
@@ -241,18 +241,17 @@ CHAT = {
 }  # fmt: skip
 
 
-def test_a_step_records_a_clients_arguments_without_credentials(book):
-    async def create(**kwargs):
+def test_a_handler_records_a_clients_arguments_without_credentials(book):
+    async def create():
         return "Done."
 
-    @agentbook.workflow("asks")
-    async def asks(run, _):
+    @handler("asks")
+    async def asks(ctx):
         arguments = {**CHAT, "api_key": "hidden-1", "extra_query": {"token": "hidden-2"}}
-        await run.step("chat", model_step(create, "gpt"), **arguments, replay="safe")
-        await run.step(
-            "prompt", model_step(create, "gpt", request=lambda topic: f"About {topic}"), topic="cats", replay="safe"
-        )
-        await run.step("unknown", model_step(create, "gpt"), customer="hidden-3", replay="safe")
+        journal = await ctx.journal()
+        for sent in (arguments, "About cats", None):
+            await journal.model(create, name="gpt", sent=sent)
+        await ctx.complete()
 
     run = book.start(asks)
     run.wait()

@@ -3,7 +3,8 @@
 import pytest
 from deadlines import DEADLINE
 
-from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, model_step, sub_agent, tool
+from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, sub_agent, tool
+from agentbook.durable.step_roles import model_step
 from agentbook.errors import LimitReached
 from agentbook.models import ToolRequest
 
@@ -96,7 +97,7 @@ def test_a_step_that_asks_a_model_spends_the_budget_of_the_runs_above_it(book):
 
     def ask(number):
         asked.append(number)
-        return reply(text="short")
+        return reply(text="short").model_dump()
 
     @tool(replay="safe")
     async def shorten(call: ToolCall) -> None:
