@@ -27,9 +27,6 @@ CELL_REQUEST = "cell:"
 CELL_RECEIPTS = "$cells"
 """The folder of the object store that records which run each notebook cell has addressed. It outlives those runs."""
 
-TRY_STEP = "try#"
-"""The prefix of the steps that list what a try of a `journaled` block has replayed."""
-
 AGENT_STEP = "agent"
 """The ``{step}`` in the subjects, keys and URLs of an agent's run."""
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from functools import partial
 from typing import Any, NamedTuple
 
 from agentbook import codec
@@ -21,15 +20,12 @@ from agentbook.durable.step_roles import WithRole
 from agentbook.errors import StepMismatch
 from agentbook.experiments.forks import ForkInterceptor
 from agentbook.journal import block_steps
-from agentbook.journal.approval_requests import approval_id
+from agentbook.journal.approval_requests import approval_id, key_of_approval
 from agentbook.journal.records import ADAPTER, Role
 from agentbook.worker.cell_run import HeldCell
 
 _SAME = "/same"
 """The suffix of the step that names the earlier call whose outcome a call has received."""
-
-_NAMES_PER_RECORD = 50
-"""Keeps a record small enough to be stored inline, where views can read it."""
 
 
 class UnmatchedCall(NamedTuple):
@@ -52,20 +48,23 @@ class EarlierExecutions:
 
     Attributes:
         unmatched: by step, the unsafe calls that a new call may repeat.
-        is_partial: set it if the loop has resumed from its own checkpoint. What it leaves out is then not unused.
+        is_partial: set it if the loop has resumed from its own checkpoint. It then continues the latest try.
+        prompt: set it to the user's message, which views show for a new try.
     """
 
     def __init__(self, session: AgentSession) -> None:
         self.unmatched: dict[str, UnmatchedCall] = {}
         self.is_partial = False
+        self.prompt = ""
         self._session = session
         self._done_keys: set[str | None] = set()
-        self._prompts: dict[str, str] = {}  # steps by fingerprint
         self._visited: set[str] = set()
         self._unvisited: set[str] = set()
-        self._unused: set[str] = set()  # according to the journal
-        self._reports = 0
-        self._reporting = asyncio.Lock()
+        self._unused: set[str] = set()  # by the previous try
+        self._replayed: list[str] = []  # since the last record of this try
+        self._try_records = 0
+        self._has_try_record = False
+        self._writing = asyncio.Lock()
 
     async def read(self) -> None:
         """Load the recorded calls. In a run of its own, the adapter then answers for the unmatched ones."""
@@ -73,30 +72,28 @@ class EarlierExecutions:
 
     async def _read(self) -> None:
         session = self._session
-        self._unvisited = set(self._recorded_calls())
-        unused = block_steps.UnusedCalls(session._facts.records())
-        self._unused = set(filter(unused.includes, self._unvisited))
-        reports = (name.removeprefix(block_steps.UNUSED) for name, _ in session.values(block_steps.UNUSED))
-        self._reports = max(map(int, reports), default=0)
+        tries = block_steps.Tries(session._facts.records())
+        for name, seq in dict(self._recorded_calls()).items():
+            step = name.removeprefix(session._scope)
+            self._unvisited.add(step)
+            if tries.is_unused(name, seq):
+                self._unused.add(step)
+        numbers = (name.removeprefix(block_steps.TRY) for name, _ in session.values(block_steps.TRY))
+        self._try_records = max(map(int, numbers), default=0)
         for name in list(session._run._execution.unmatched):
             self._read_unmatched(name)
         self._done_keys = {call.effect_key for call in self.unmatched.values()}
-        for name, prompt in [*session.values(as_steps.OWN), *session.values(block_steps.EDITED_PROMPT)]:
-            if name == as_steps.OWN or name.startswith(block_steps.EDITED_PROMPT):
-                self._prompts[session.fingerprint(prompt)] = name
 
-    def _recorded_calls(self) -> Iterator[str]:
-        session = self._session
-        for name, step in session._facts.steps.items():
-            if not self._is_own(name.removesuffix("/denied")):
-                continue
-            role = step.first_record.role
-            if role is not None and role.kind != "internal":
-                yield name
-        approvals = approval_id(session._key(""))
-        for question in session._facts.questions:
-            if question.startswith(approvals) and self._is_own(question.removeprefix(approvals)):
-                yield question
+    def _recorded_calls(self) -> Iterator[tuple[str, int]]:
+        """Yield the step and the sequence of each record of the session's requests, calls and approvals."""
+        facts = self._session._facts
+        for id_, question in facts.questions.items():
+            if key_of_approval(id_) and self._is_own(block_steps.step_of(id_)):
+                yield block_steps.step_of(id_), question.seq
+        for name, step in facts.steps.items():
+            record = step.marker or step.value or step.error
+            if record and record.role and record.role.form and self._is_own(block_steps.step_of(name)):
+                yield block_steps.step_of(name), record.seq
 
     def _is_own(self, name: str) -> bool:
         """Return True for a step of this session, and False for one of a nested agent, which has its own rules."""
@@ -145,18 +142,6 @@ class EarlierExecutions:
         steps = map(as_steps.TURN_STEP.search, fork.places_of(role.request or ""))
         return [int(step["turn"]) for step in steps if step]
 
-    async def visit_prompt(self, prompt: str, *, may_record: bool) -> None:
-        """Note a request's prompt. With `may_record`, store an edited one, so that views show it."""
-        session = self._session
-        if not (session.owns_run and prompt):
-            return
-        fingerprint = session.fingerprint(prompt)
-        if fingerprint in self._prompts:
-            self._visit(self._prompts[fingerprint])
-        elif may_record and not session._run._checks.ended:
-            name = f"{session._scope}{block_steps.EDITED_PROMPT}{fingerprint[:8]}"
-            await session._run_step(name, WithRole(partial(asyncio.sleep, 0, prompt), Role(kind="prompt")))
-
     async def visit_request(self, turn: int) -> bool:
         """Pass over the failed tries of a request that are not replayed. Return True if the next try will be sent."""
         return await self._session._on_run_loop(self._visit_request, f"model-{self._session.place(turn)}")
@@ -177,14 +162,16 @@ class EarlierExecutions:
         self._visit(name.removeprefix(session._scope))
         return name not in facts.steps
 
-    def visit_call(self, call: AdapterCall, code: object) -> None:
-        """Note that the loop makes a call. In a run of its own, pass over a read-only tool's outcomes of other code."""
+    def visit_call(self, call: AdapterCall, code: object) -> bool:
+        """Note that the loop makes a call. Return True if outcomes of a read-only tool's old code were passed over."""
         session = self._session
         step = session.name_of(call)
-        if call.policy.read_only and session.owns_run:
-            while self._is_of_other_code(session._peek(step), code):
-                session._take(step)
+        is_edited = False
+        while call.policy.read_only and session.owns_run and self._is_of_other_code(session._peek(step), code):
+            session._take(step)
+            is_edited = True
         self._visit(session._peek(step).removeprefix(session._scope))
+        return is_edited
 
     def _is_of_other_code(self, name: str, code: object) -> bool:
         step = self._session._facts.steps.get(name)
@@ -196,9 +183,11 @@ class EarlierExecutions:
 
     def _visit(self, step: str) -> None:
         self.unmatched.pop(step, None)
+        # A new call before the try's first record is listed too, or it would pass for one of an earlier try.
+        if step in self._unvisited or not (self._has_try_record or step in self._visited):
+            self._replayed.append(step)
         self._visited.add(step)
-        name = self._session._scope + step
-        self._unvisited -= {name, f"{name}/denied", approval_id(self._session._key(name))}
+        self._unvisited.discard(step)
 
     def awaits_answer(self, call: AdapterCall) -> bool:
         """Return True if an earlier execution has asked for a call's approval, and this one has not reached it."""
@@ -241,24 +230,36 @@ class EarlierExecutions:
     def is_unused(self, turn: int) -> bool:
         """Return True if a turn's reply belongs to another version than the one that ran last."""
         reply = self._session._replies.get(turn)
-        return reply is not None and reply.name in self._unused
+        return reply is not None and reply.name.removeprefix(self._session._scope) in self._unused
 
-    async def report_unused(self, *, has_diverged: bool) -> None:
-        """Record which calls the loop no longer makes, if that has changed. A plain replay writes nothing.
+    async def record_try(self, *, has_diverged: bool) -> None:
+        """Record which calls an edited loop has replayed, before a new call and at its end. See `block_steps.Tries`.
 
         Args:
-            has_diverged: the loop ends, or sends a new request. Until then, it may yet reach any recorded call.
+            has_diverged: False if the loop only makes the next call of a reply, as it also does after a crash.
         """
-        async with self._reporting:
-            unused = self._unused & self._unvisited
-            if has_diverged and not self.is_partial:
-                unused = set(self._unvisited)
-            changed = sorted(unused ^ self._unused)
-            for start in range(0, len(changed), _NAMES_PER_RECORD):
-                changes = {name: name in unused for name in changed[start : start + _NAMES_PER_RECORD]}
-                self._reports += 1
-                await self._session.record(f"{block_steps.UNUSED}{self._reports}", changes)
-            self._unused = unused
+        async with self._writing:
+            value: dict[str, object] = {"replayed": self._replayed}
+            if self._starts_try(has_diverged=has_diverged):
+                value["prompt"] = self.prompt
+            elif not self._extends_try():
+                return
+            self._replayed = []
+            self._has_try_record = True
+            self._try_records += 1
+            await self._session.record(f"{block_steps.TRY}{self._try_records}", value)
+
+    def _starts_try(self, *, has_diverged: bool) -> bool:
+        if self._has_try_record or self.is_partial or not self._visited:
+            return False
+        if self._try_records and self._session.owns_run:
+            return True  # its card shows what each execution has replayed
+        return has_diverged and self._unvisited != self._unused
+
+    def _extends_try(self) -> bool:
+        if self._has_try_record:
+            return bool(self._replayed)
+        return not self._unused.isdisjoint(self._replayed)
 
     async def finish(self, answer: object) -> None:
         """Like `AgentSession.complete`, but the session's own run does not end, so that it can be entered again."""

@@ -12,7 +12,6 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.history.model_requests import Request, RequestLog
-from agentbook.journal.block_steps import UnusedCalls
 from agentbook.journal.records import ErrorInfo, InputPlaced, Record, Replay, Resolution, WithRequest
 from agentbook.usage import amounts
 
@@ -178,7 +177,6 @@ class Call:
     children: list[Call] = field(default_factory=list["Call"])
     events: list[Event] = field(default_factory=list[Event])
     _requests: RequestLog = field(default_factory=RequestLog)
-    _unused: UnusedCalls | None = None
     _origins_of: Callable[[Call], dict[int, Origin]] | None = None
 
     def __repr__(self) -> str:
@@ -201,11 +199,6 @@ class Call:
             return "resolved"
         origins = self.origins
         return origins.popitem()[1] if origins else "ran"
-
-    @property
-    def is_unused(self) -> bool:
-        """True if an earlier execution of a `journaled` block has made the call, and the latest one has not."""
-        return self._unused is not None and self._unused.includes(self.step or self.key)
 
     @property
     def is_named(self) -> bool:

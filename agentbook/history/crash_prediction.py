@@ -12,6 +12,7 @@ from typing import Literal, NamedTuple
 
 from agentbook.errors import ReplayMismatch
 from agentbook.history.calls import Call, Event
+from agentbook.history.processes import is_of_earlier_try
 from agentbook.history.run_history import History
 from agentbook.ids import CELL_CODE, OTHER_RUN
 from agentbook.journal import block_steps, replay_by_position
@@ -91,7 +92,7 @@ class _Recovery:
         self._has_commit = any(isinstance(record, Commit) and record.advancing for record in records)
         self._fold = fold(() if self._has_commit else records)
         self._facts = self._fold.facts
-        self._unused = block_steps.UnusedCalls(records)
+        self._tries = block_steps.Tries(records)
         self._newest_at = records[-1].at
         self._last_reply = max((record.seq for record in records if _is_reply(record)), default=0)
         ending, holder = self._fold.closed_by, self._fold.holder
@@ -112,7 +113,7 @@ class _Recovery:
             return _STOPPED
         if latest.kind == "skipped":
             return Prediction("not visited again", "it was skipped")
-        if self._unused.includes(call.step or call.key):
+        if is_of_earlier_try(self._tries, call, latest):
             return Prediction("not visited again", "unless the block makes this call again")
         if call.kind in ("question", "sleep"):
             has_elapsed = call.kind == "sleep" and str(latest.value) <= self._newest_at

@@ -21,7 +21,6 @@ from typing import NamedTuple
 from agentbook.history.calls import Call, Event
 from agentbook.ids import call_position, step_key
 from agentbook.journal.approval_requests import key_of_approval
-from agentbook.journal.block_steps import EDITED_PROMPT
 from agentbook.journal.records import (
     FailedRequest,
     InputPlaced,
@@ -106,7 +105,7 @@ class Positions:
             return _in_turn(record.iteration + 1, record.position, record.attempt)
         if isinstance(record, InputPlaced):
             return self._of_input(record)
-        if call.kind == "input" and (call.step in self._own_scopes or (call.step or "").startswith(EDITED_PROMPT)):
+        if call.kind == "input" and call.step in self._own_scopes:
             return _in_turn(len(self._own_turns) + 1, event.name)
         approved = key_of_approval(call.key) if call.kind == "question" else None
         if approved is not None:

@@ -13,7 +13,8 @@ from typing import Literal
 
 from agentbook.history.calls import Call, Event, Origin
 from agentbook.ids import CELL_CODE
-from agentbook.journal.block_steps import UnusedCalls
+from agentbook.journal.approval_requests import key_of_approval
+from agentbook.journal.block_steps import Tries
 from agentbook.journal.records import (
     Claim,
     Commit,
@@ -94,14 +95,14 @@ class ProcessLog:
 
     Attributes:
         parent: the log of the parent run, whose numbers a sub-agent uses.
-        unused: the calls that an edited `journaled` block no longer makes.
+        tries: the executions of the run's edited `journaled` blocks.
     """
 
     def __init__(self) -> None:
         self.processes: list[Process] = []
         self.handovers: list[Handover] = []
         self.parent: ProcessLog | None = None
-        self.unused = UnusedCalls()
+        self.tries = Tries()
         self._by_identity: dict[str, Process] = {}
         self._holdings: dict[str, _Holding] = {}
         self._newest: _Holding | None = None
@@ -119,7 +120,7 @@ class ProcessLog:
             if not event.hidden:
                 self._claim(record)
             return
-        self.unused.add(record)
+        self.tries.add(record)
         if isinstance(record, StepRuling) and record.ruling == "removed":
             self._removed[record.was or record.name] = record.seq
         if isinstance(record, StepAttempt | Question | Observed | StepRuling):
@@ -240,7 +241,7 @@ class ProcessLog:
         seq = holding.claim.seq
         if before.kind in ("skipped", "did_not_happen") or before.seq < self._removed.get(call.step or "", 0) < seq:
             return None
-        if _is_inside_finished_tool(call, seq) or self.unused.includes(call.step or call.key, holding.until):
+        if _is_inside_finished_tool(call, seq) or is_of_earlier_try(self.tries, call, before, holding.until):
             return None
         if before.kind in ("unknown", "interrupted"):
             return "outcome unknown"
@@ -268,6 +269,12 @@ class ProcessLog:
         if isinstance(intent, StepAttempt) and intent.saga:
             return False
         return claim.code == CELL_CODE or claim.attempt > error.attempt
+
+
+def is_of_earlier_try(tries: Tries, call: Call, latest: Event, before: float = math.inf) -> bool:
+    """Return True if an edited block has not reached a call, whose last event so far is `latest`."""
+    is_of_loop = call.kind in ("model", "tool") or key_of_approval(call.key) is not None
+    return is_of_loop and tries.is_unused(call.step or call.key, latest.seq, before)
 
 
 def _why_not_executed(call: Call, event: Event) -> Origin | None:

@@ -19,7 +19,7 @@ from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind
 from agentbook.history.model_requests import RequestLog
 from agentbook.history.positions import Positions
 from agentbook.history.processes import Handover, Process, ProcessLog
-from agentbook.ids import TRY_STEP, call_key, step_key
+from agentbook.ids import call_key, step_key
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import (
     FENCING,
@@ -71,7 +71,7 @@ class History:
         endings: the commit or pause that ended each claim.
         changed_code: the claims whose code differs from that of the previous claim.
         agents: the sequence and the agent's name of each step that names its agent.
-        tries: the events of the `TRY_STEP` steps.
+        tries: the executions of its edited `journaled` blocks.
     """
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
@@ -82,8 +82,8 @@ class History:
         self.endings: dict[str, Commit | Pause] = {}
         self.changed_code: set[str] = set()
         self.agents: list[tuple[int, str]] = []
-        self.tries: list[Event] = []
         self._log = ProcessLog()
+        self.tries = self._log.tries
         self.processes = self._log.processes
         self.handovers = self._log.handovers
         self._positions = Positions()
@@ -157,6 +157,7 @@ class History:
         self._requests.add(record)
         for event, filled in zip(self.events_at(record.seq), ungrouped(record), strict=True):
             event.record = filled
+            self.tries.add(filled)
             self._read_outcome(event)
 
     def events_at(self, seq: int | None) -> list[Event]:
@@ -244,9 +245,7 @@ class History:
     def _call(self, kind: CallKind, record: Record, key: str, *identity: object) -> Call:
         identity = (kind, key, *identity)
         if (call := self._by_identity.get(identity)) is None:
-            call = Call(
-                kind, record.run, key, _requests=self._requests, _unused=self._log.unused, _origins_of=self._log.origins
-            )
+            call = Call(kind, record.run, key, _requests=self._requests, _origins_of=self._log.origins)
             self._by_identity[identity] = call
         return call
 
@@ -329,8 +328,6 @@ class History:
         call = self._call(kind, record, key)
         is_internal = kind == "step" and role is not None and role.kind != "tool"
         event.hidden = is_internal and not call.order and not isinstance(record, StepError)
-        if event.hidden and record.name.startswith(TRY_STEP):
-            self.tries.append(event)
         call.step, call.call_id = record.name, role and role.call_id
         if isinstance(record, StepAttempt):
             event.replay, call.child, call.source = record.replay, record.child, record.source

@@ -10,22 +10,21 @@ import math
 import re
 from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any, cast
 
-from agentbook import codec
+from agentbook.journal.approval_requests import key_of_approval
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import Record, StepValue
 
 SENT = "sent-"
 """The prefix of the step that identifies a turn's request."""
 
-EDITED_PROMPT = "prompt#"
-"""The prefix of the steps that hold the prompts of a block's later versions."""
-
 ANSWER = "answer#"
 """The prefix of the steps that hold a block's answers, numbered from 1."""
 
-UNUSED = "unused#"
-"""The prefix of the steps that say which calls a block no longer makes, or makes again."""
+TRY = "try#"
+"""The prefix of the steps that list what a try has replayed. The first one of each try also holds its prompt."""
 
 _REQUEST = re.compile(r"(?P<first_try>(?P<scope>(.*/)?)model-(?P<turn>\d+)(r\d+)?)(·\d+)?")
 _LEFT_BY_CALLER = "RequestLeft"
@@ -41,32 +40,64 @@ def _is_note(record: StepValue, prefix: str) -> bool:
     return is_internal and record.name.rpartition("/")[2].startswith(prefix)
 
 
-class UnusedCalls:
-    """The recorded steps and questions that an edited block no longer reaches, at any point of its journal.
+@dataclass(slots=True)
+class Try:
+    """A try that starts at record `seq`. `replayed` has, by step, the record and the rank at which it was replayed."""
 
-    A replay writes nothing, so a reader could not tell otherwise which version of the block has run.
-    """
+    seq: int
+    prompt: str
+    replayed: dict[str, tuple[int, int]] = field(default_factory=dict[str, tuple[int, int]])
+
+
+class Tries:
+    """The executions of a run's edited blocks. A replay writes nothing else that would show which version has run."""
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
-        self._changes: defaultdict[str, list[tuple[int, bool]]] = defaultdict(list)
+        self._records: defaultdict[str, dict[int, StepValue]] = defaultdict(dict)
+        self._tries: dict[str, list[Try]] = {}
         for record in records:
             self.add(record)
 
     def add(self, record: Record) -> None:
-        if not (isinstance(record, StepValue) and _is_note(record, UNUSED)):
-            return
-        changes = codec.plain(record.value)
-        if not isinstance(changes, dict):
-            return
-        for name, is_unused in changes.items():
-            self._changes[name].append((record.seq, is_unused is True))
+        """Read the next record, or an earlier one whose large value has been loaded since."""
+        if isinstance(record, StepValue) and _is_note(record, TRY):
+            scope = record.name.rpartition("/")[0]
+            self._records[scope][record.seq] = record
+            self._tries.pop(scope, None)
 
-    def includes(self, name: str, before: float = math.inf) -> bool:
-        """Return True if a step or question was unused before this sequence; by default, if it is now."""
-        for seq, is_unused in reversed(self._changes.get(name, [])):
-            if seq < before:
-                return is_unused
-        return False
+    def latest(self, scope: str = "", before: float = math.inf) -> Try | None:
+        """Return the latest try of the block whose steps are below `scope`; None if the block has only continued."""
+        if scope not in self._tries:
+            self._tries[scope] = _read_tries(self._records[scope].values())
+        return next((found for found in reversed(self._tries[scope]) if found.seq < before), None)
+
+    def is_unused(self, name: str, recorded_at: int, before: float = math.inf) -> bool:
+        """Return True if the latest try before a sequence has not reached a request, tool call or approval."""
+        scope, _, step = step_of(name).rpartition("/")
+        latest = self.latest(scope, before)
+        return latest is not None and recorded_at < latest.seq and step not in latest.replayed
+
+
+def _read_tries(records: Iterable[StepValue]) -> list[Try]:
+    tries: list[Try] = []
+    for record in records:
+        value = cast("dict[str, Any]", record.value)
+        if "replayed" not in value:  # a large value that has not been loaded
+            tries.clear()
+        elif "prompt" in value:
+            tries.append(Try(record.seq, value["prompt"]))
+        if tries:
+            for rank, step in enumerate(value["replayed"]):
+                tries[-1].replayed[step] = record.seq, rank
+    return tries
+
+
+def step_of(name: str) -> str:
+    """Return the step of the tool call that an approval or a denial belongs to. Return any other name as it is."""
+    approved = key_of_approval(name)
+    if approved is not None:
+        return approved.partition(".@")[2]
+    return name.removesuffix("/denied")
 
 
 def is_failed_request(facts: Facts, name: str) -> bool:

@@ -1,13 +1,13 @@
-"""Reduces the chat of an edited `journaled` block to its latest try, by the records of `adapters/tries.py`."""
+"""Reduces the chat of an edited `journaled` block to its latest try, by the records of `journal/block_steps.py`."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from operator import attrgetter
-from typing import Any, cast
 
-from agentbook.history.calls import Call, Event
+from agentbook.history.calls import Call
 from agentbook.history.run_history import History
+from agentbook.journal.block_steps import Try
 from agentbook.views import words
 from agentbook.views.chat_types import YOU, Entry
 from agentbook.views.values import written
@@ -15,18 +15,9 @@ from agentbook.views.values import written
 _REPLAYED = "from the journal"
 
 
-@dataclass(slots=True)
-class _Try:
-    """A try that starts at record `seq`. `replayed` has, by step, the record and the rank at which it was replayed."""
-
-    seq: int
-    prompt: str
-    replayed: dict[str, tuple[int, int]] = field(default_factory=dict[str, tuple[int, int]])
-
-
 def latest_try(entries: tuple[Entry, ...], history: History) -> tuple[Entry, ...]:
     """Return the entries of the latest try, after the unsafe calls of earlier tries, whose effects remain."""
-    latest = _read(history.tries)
+    latest = history.tries.latest()
     if latest is None:
         return entries
     effects: list[Entry] = []
@@ -47,26 +38,12 @@ def latest_try(entries: tuple[Entry, ...], history: History) -> tuple[Entry, ...
     return (*effects, *_opening(latest), *own)
 
 
-def _read(events: list[Event]) -> _Try | None:
-    latest = None
-    for event in events:
-        value = cast("dict[str, Any]", event.value)
-        if "replayed" not in value:  # a large value that has not been loaded
-            latest = None
-        elif "prompt" in value:
-            latest = _Try(event.seq, value["prompt"])
-        if latest is not None:
-            for rank, step in enumerate(value["replayed"]):
-                latest.replayed[step.partition("/")[0]] = event.seq, rank
-    return latest
-
-
 def _step_of(call: Call) -> str:
     """Return the name of a call's step. A denial belongs to the step of its tool call."""
     return call.key.partition(".@")[2].partition("/")[0]
 
 
-def _as_replayed(entry: Entry, call: Call, seq: int, latest: _Try) -> Entry:
+def _as_replayed(entry: Entry, call: Call, seq: int, latest: Try) -> Entry:
     moved = replace(entry, seq=seq)
     if entry.panel is None or call.status != "completed" or call.seqs[-1] > latest.seq:
         return moved
@@ -80,7 +57,7 @@ def _as_earlier(entry: Entry, call: Call) -> Entry:
     return replace(entry, note=words.joined(entry.note, "in an earlier try"))
 
 
-def _opening(latest: _Try) -> list[Entry]:
+def _opening(latest: Try) -> list[Entry]:
     seq = latest.seq
     line = Entry(f"{seq}.try", seq, "handover", "", "", "Latest try. The timeline has the calls of all tries.")
     if not latest.prompt:

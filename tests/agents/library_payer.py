@@ -1,4 +1,4 @@
-"""A loop of `library_loops.py` that pays: ``python library_payer.py LOOP[+stream] RUN``."""
+"""A loop of `library_loops.py` that pays: ``python library_payer.py LOOP[+stream][+once] RUN``."""
 
 import os
 import sys
@@ -26,8 +26,10 @@ def wire(order: int) -> str:
     return pay(order)
 
 
-name, _, stream = sys.argv[1].partition("+")
+name, *options = sys.argv[1].split("+")
+stream = "stream" in options
+once = dict.fromkeys(("pay", "wire"), sys.argv[2] + ":{order}") if "once" in options else None
 # Each tool is called in many turns, also after one of its calls was interrupted.
-tools = journaled_tools(map(LOOPS[name].as_tool, (pay, wire)), on_unknown="tell_model")
+tools = journaled_tools(map(LOOPS[name].as_tool, (pay, wire)), on_unknown="tell_model", once=once)
 with journaled(sys.argv[2]):
-    print(LOOPS[name](str(LEDGER), Setup(tools, os.environ["ANTHROPIC_BASE_URL"], stream=bool(stream), thread="t")))
+    print(LOOPS[name](str(LEDGER), Setup(tools, os.environ["ANTHROPIC_BASE_URL"], stream=stream, thread="t")))

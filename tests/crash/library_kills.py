@@ -1,4 +1,7 @@
-"""The loops of `library_loops.py`, with and without streaming, killed at random: ``make soak NAME=library-kills``."""
+"""The loops of `library_loops.py`, killed at random, with and without streaming and effect keys.
+
+Run with `make soak NAME=library-kills`.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from crash import pydantic_ai_kills
 from library_loops import LOOPS, SLOW_IMPORTS
 from processes import ROOT, environment
 
-WAYS = [f"{name}{stream}" for stream in ("", "+stream") for name in LOOPS]
+WAYS = [f"{name}{options}" for options in ("", "+stream+once", "+stream", "+once") for name in LOOPS]
 
 
 class Trial(pydantic_ai_kills.Trial):

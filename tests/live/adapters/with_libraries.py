@@ -34,7 +34,6 @@ from pydantic import BaseModel
 from agentbook import (
     AgentbookWarning,
     ConfigError,
-    OperationRejected,
     journaled,
     journaled_tools,
     workflow,
@@ -53,15 +52,16 @@ def patient(shop, monkeypatch):
     monkeypatch.setattr(matching, "CATCH_UP_SECONDS", NEVER)
 
 
-def test_a_checkpointer_that_is_given_its_input_again_has_a_grown_history(shop):
-    graph, config = graph_of(shop.setup("langgraph"), InMemorySaver()), {"thread_id": "t", "max_concurrency": 1}
-    with shop.crashing():
-        graph.invoke({"messages": "Refund me."}, config)
-    with pytest.raises(OperationRejected), journaled("r"):
-        graph.invoke({"messages": "Refund me."}, config)
-    with journaled("r", on_change="replay"):
-        assert graph.invoke({"messages": "Refund me."}, config)["messages"][-1].text == FINAL
-    assert (shop.effects, shop.provider.replies()) == (ONCE, [0, 1, 2])
+def test_an_edited_graph_resumes_from_its_checkpoint_without_repeating_a_call(shop):
+    with shop.crashing("mail"):
+        LOOPS["langgraph"]("Refund me.", shop.setup("langgraph"))
+    shop.provider.say(calls(MAIL), calls(("lookup", {"customer": "ada"})), Answer(FINAL))
+    graph = graph_of(shop.setup("langgraph"), InMemorySaver())
+    with pytest.warns(AgentbookWarning, match="not repeated"), shop.crashing("lookup"):
+        graph.invoke({"messages": "Write to me."}, {"thread_id": "t"})
+    with journaled("r"):
+        assert graph.invoke(None, {"thread_id": "t"})["messages"][-1].text == FINAL
+    assert shop.effects.count("mail") == 1
 
 
 @pytest.mark.parametrize("interrupting", [["refund"], ["mail", "refund"]])
@@ -119,7 +119,7 @@ def test_a_tool_that_returns_a_command_is_replayed(shop):
     assert (shop.effects, shop.provider.replies()) == (ONCE, [0, 1, 2])
 
 
-def test_the_agents_sdk_resumes_with_a_hand_off_a_guardrail_and_a_grown_session(shop, patient):
+def test_the_agents_sdk_resumes_with_a_hand_off_a_guardrail_and_a_restored_session(shop, patient):
     def respond(_, body):
         if body["instructions"] == "Judge.":
             return Answer("Fine.")
@@ -133,9 +133,9 @@ def test_the_agents_sdk_resumes_with_a_hand_off_a_guardrail_and_a_grown_session(
         )
         return agents.GuardrailFunctionOutput(None, False)
 
-    async def work(**options):
+    async def work():
         nonlocal client
-        async with Setup([], provider.url).client(openai.AsyncOpenAI) as client, journaled("r", **options):
+        async with Setup([], provider.url).client(openai.AsyncOpenAI) as client, journaled("r"):
             model = agents.OpenAIResponsesModel("gpt-5", client)
             clerk = agents.Agent(
                 "clerk", "Clerk.", instructions="Help.", model=model, tools=shop.setup("agents-sdk").tools
@@ -151,7 +151,8 @@ def test_the_agents_sdk_resumes_with_a_hand_off_a_guardrail_and_a_grown_session(
         shop.errors["refund"] = Crash()
         with pytest.raises(Crash):
             asyncio.run(work())
-        assert asyncio.run(work(on_change="replay")) == FINAL
+        asyncio.run(session.clear_session())
+        assert asyncio.run(work()) == FINAL
     finally:
         provider.close()
         session.close()
@@ -179,15 +180,16 @@ def test_a_task_before_an_interrupt_in_a_subgraph_runs_once(shop, as_function):
 
 
 def test_placeholders_for_interrupted_calls_do_not_make_the_model_repeat_them(shop):
-    graph = graph_of(shop.setup("langgraph"), InMemorySaver())
+    graph = graph_of(shop.setup("langgraph", policy={"on_unknown": "refuse"}), InMemorySaver())
     config = {"configurable": {"thread_id": "t"}, "max_concurrency": 1}
     with shop.crashing():
         graph.invoke({"messages": "Refund me."}, config)
     dangling = graph.get_state(config).values["messages"][-1].tool_calls
     repaired = {"messages": [*(ToolMessage("Cancelled.", tool_call_id=call["id"]) for call in dangling), "Refund me."]}
-    with journaled("r", on_change="replay"):
+    shop.provider.say(*[calls(MAIL, REFUND)] * 3, Answer(FINAL))
+    with journaled("r"):
         graph.invoke(repaired, config)
-    assert (shop.effects, "Cancelled." in shop.told(), "mail done" in shop.told()) == (ONCE, False, True)
+    assert (shop.effects, "denied" in shop.told()) == (ONCE, True)
 
 
 def test_a_session_that_fails_after_a_tool_does_not_repeat_the_tool(shop):
@@ -201,7 +203,7 @@ def test_a_session_that_fails_after_a_tool_does_not_repeat_the_tool(shop):
             await super().add_items(items)
 
     async def work():
-        async with setup.client(openai.AsyncOpenAI) as client, journaled("r", on_change="replay"):
+        async with setup.client(openai.AsyncOpenAI) as client, journaled("r"):
             agent = agents.Agent("clerk", model=agents.OpenAIResponsesModel("gpt-5", client), tools=setup.tools)
             config = agents.RunConfig(tracing_disabled=True)
             return (await agents.Runner.run(agent, "Refund me.", session=session, run_config=config)).final_output
@@ -210,6 +212,7 @@ def test_a_session_that_fails_after_a_tool_does_not_repeat_the_tool(shop):
     with closing(session):
         with pytest.raises(OSError, match="disk"):
             asyncio.run(work())
+        asyncio.run(session.clear_session())
         assert (asyncio.run(work()), "refund done" in str(asyncio.run(session.get_items()))) == (FINAL, True)
     assert (sorted(shop.effects), shop.provider.replies()) == (ONCE, [0, 1, 2])
 
