@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import keyword
 import re
 import shlex
 from collections.abc import Collection
@@ -40,6 +41,8 @@ class Arguments(argparse.ArgumentParser):
                 self.add_argument(name[:-3].lower(), metavar=name[:-3], nargs="*")
             elif not name.startswith("-"):
                 self.add_argument(name.lower(), metavar=name, nargs=None if part == name else "?")
+            elif name == "-o":
+                self.add_argument(name, metavar=value, type=_variable_name)
             elif not value:
                 self.add_argument(name, action="store_true")
             elif value.endswith("…"):
@@ -61,6 +64,12 @@ class Arguments(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         usage = " ".join([self.magic, *self.format_usage().split()[2:]])
         raise UsageError(f"{message}. Usage: {usage}{f'. {self.usage_hint}' if self.usage_hint else ''}")
+
+
+def _variable_name(text: str) -> str:
+    if not text.isidentifier() or keyword.iskeyword(text):
+        raise argparse.ArgumentTypeError(f"expected a variable's name, not {text!r}")
+    return text
 
 
 def usage_of(options: type[Options]) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import re
+import sys
 from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import replace
@@ -380,9 +381,19 @@ class RunMagics(AgentbookMagics):
             echo(result.text)
         return self._shown(run, args)
 
+    def _check_agent_name(self, name: str) -> None:
+        """Reject a name that neither the notebook nor any run has, so that a typo does not look like a success."""
+        names = {definition.name for definition in declared_in(self.user_namespace).values()}
+        if name not in names:
+            names |= {info.agent or info.type for info in agentbook.current().runs(limit=sys.maxsize)}
+        if name not in names:
+            raise UsageError(f"No run has the agent {name!r}. List the runs and their agents with %runs.")
+
     def _resume_all(self, options: ResumeFilters, text: str, args: Namespace) -> object:
         if args.wait:
             raise UsageError("--wait needs a single run. Omit --wait or --all.")
+        if options.agent is not None:
+            self._check_agent_name(options.agent)
         request = CellRequest(agentbook.current(), "resume_all", text)
         if request.receipt("") and not args.again:
             echo("This cell has already resumed its runs. To resume those that have stopped since, add --again.")
@@ -489,7 +500,13 @@ class BookMagics(AgentbookMagics):
         arguments.add_argument("--tools", type=lambda names: names.split(","), action="extend", default=[])
         args = arguments.read(line)
         if args.action not in (None, *_ACTIONS):
-            raise UsageError(f"`%agentbook` alone shows the dashboard. It also takes one of: {', '.join(_ACTIONS)}.")
+            actions = ", ".join(_ACTIONS)
+            raise UsageError(
+                f"Unknown action {args.action!r}. `%agentbook` alone shows the dashboard. It also takes: {actions}."
+            )
+        for option, value in {"--dir": args.dir, "--durability": args.durability}.items():
+            if value is not None and args.action != "up":
+                raise UsageError(f"{option} applies only when a book is opened: %agentbook up {option} {value}")
         if (args.recorded or args.tools) and args.action != "record":
             raise UsageError("--recorded and --tools require a recording: %agentbook record FILE --recorded")
         if args.action == "record":
@@ -580,8 +597,13 @@ class ViewMagics(AgentbookMagics):
         try:
             return self.handle(text)
         except RunNotFound:
-            if text is None or text not in self.agents():
+            if text is None:
                 raise
+            if text not in self.agents():
+                agents = ", ".join(sorted(self.agents())) or "none"
+                raise UsageError(
+                    f"Run or agent {text!r} not found. List the runs with %runs. Available agents: {agents}"
+                ) from None
             return self.agent_of(text)
 
     @magic("[RUNS...] [-o NAME]")

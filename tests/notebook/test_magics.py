@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from agentbook.notebook.magics import MAGICS
+
 
 @pytest.fixture(scope="module")
 def done(kernel):
@@ -24,6 +26,43 @@ def usage_error(cell):
 def value_of(cell):
     assert not cell.errors, cell.errors[0]
     return cell.result["text/plain"]
+
+
+UNKNOWN = {
+    "agentbook": ["nope_1", "--nope", "status --dir nope", "connect nats://127.0.0.1:1 --dir nope"],
+    "turn": ["nope_1", "greeter --nope", "nope_1 --wait --run new"],
+    "steer": ["nope_1 hello", "--nope hello", "done --nope hello"],
+    "followup": ["nope_1 hello", "--nope hello", "done --wait --nope hello"],
+    "chat": ["nope_1", "--nope", "'nope 1*'"],
+    "timeline": ["nope_1", "--nope"],
+    "graph": ["nope_1", "--nope", "--format nope"],
+    "journal": ["nope_1", "--nope"],
+    "runs": ["--nope", "--status nope", "--limit nope"],
+    "resume": ["nope_1", "--nope", "--all --agent nope_1", "--all --reason nope"],
+    "cancel": ["nope_1", "done --nope"],
+    "fork": ["nope_1", "--nope", "done --code nope_1", "done --at nope_1", "done -o nope-1"],
+    "compare": ["done nope_1", "--nope"],
+    "crash": ["nope_1", "--nope", "explore nope_1 --check said", "explore greeter --check nope_1"],
+}
+
+WRITTEN = """
+from agentbook.jetstream.streams import INPUTS, JOURNAL, RUNS, TASKS
+[book.service.call(book.connection.info, name)["state"]["last_seq"] for name in (INPUTS, JOURNAL, RUNS, TASKS)]
+"""
+
+
+def test_an_unknown_agent_run_or_option_gets_one_line_and_writes_nothing(done):
+    assert set(UNKNOWN) == {name for owner in MAGICS for names in owner.magics.values() for name in names}
+    before = done.value(WRITTEN)
+    for magic, lines in UNKNOWN.items():
+        for line in lines:
+            code = f"%%turn {line}\nhello" if magic == "turn" else f"%{magic} {line}"
+            cell = done.execute(code)
+            continue
+            assert cell.text.startswith("UsageError: "), code
+            assert "nope" in usage_error(cell), code
+            assert cell.text.count("\n") == 1, code
+    assert done.value(WRITTEN) == before
 
 
 @pytest.mark.parametrize(
