@@ -36,6 +36,13 @@ async def ask_user(book: BookBase, run: str, question: str, front_end: Terminal 
     Run this on the service loop, and cancel it when the wait ends.
     """
     be_patient()
+    try:
+        await _ask(book, run, question, front_end)
+    except Exception:  # nobody awaits this task, and the wait continues
+        log.exception("Cannot prompt for run %s, which is waiting. See `agentbook pending`.", run)
+
+
+async def _ask(book: BookBase, run: str, question: str, front_end: Terminal | KernelCell) -> None:
     item = await _once_open(book, run, key_of_approval(question) or question)
     asked = f"run {run} needs your input: {summary(item, _LONGEST_QUESTION)}"
     command = for_this_book(book, item.command)

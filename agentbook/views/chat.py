@@ -22,6 +22,7 @@ from agentbook.history.previews import Listener, Preview
 from agentbook.history.processes import Handover
 from agentbook.history.run_history import History, outcome_in
 from agentbook.journal.approval_requests import key_of_approval
+from agentbook.journal.block_steps import SENT
 from agentbook.journal.error_locations import place_in_user_code
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import (
@@ -93,7 +94,8 @@ def chat_of(
     """Return the chat of a transcript, given the timeline of the same history."""
     entries = latest_try(transcript.entries(timeline, facts), timeline.history)
     history = timeline.history
-    facts = replace(facts, listens=True) if history.agents else facts
+    if history.agents and not _is_block(history):
+        facts = replace(facts, listens=True)
     explained = bool(entries) and _is_error(entries[-1])
     last = history.events[-1].at if history.events else ""
     frame = frame_of(timeline, asks=[ask.kind for ask in asks], explained=explained, last=last)
@@ -105,6 +107,12 @@ def chat_of(
         frame = replace(frame, lead="This is an experiment.", news=news, original=facts.fork.of)
     entries = _asked_once(_failed_once(entries, asks), asks)
     return Chat(timeline.head, entries, tuple(inputs), tuple(asks), _box(facts, asks), frame)
+
+
+def _is_block(history: History) -> bool:
+    """Return True for the run of a `journaled` block, whose loop cannot read messages."""
+    before_first_reply = takewhile(lambda event: event.of != "model", history.events)
+    return any(event.hidden and event.name.startswith(SENT) for event in before_first_reply)
 
 
 def _is_error(entry: Entry) -> bool:
