@@ -36,6 +36,7 @@ from pydantic_ai.external_events import ExternalEventError, wait_for_external_ev
 from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.messages import ModelResponse, PartStartEvent, TextPart, ToolCallPart
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+from pydantic_ai.models.test import TestModel
 from pydantic_ai.toolsets import AbstractToolset
 from reasons import raises_reason
 
@@ -630,6 +631,36 @@ async def test_an_answer_in_a_block_is_not_given_to_other_deps(book, deps):
     assert shop.paid == [5]
     await ask(2, name="shop-2")
     assert shop.paid == [5, 5]
+
+
+@pytest.mark.parametrize("output_type", [str, Receipt])
+@pytest.mark.parametrize("is_passed", [True, False])
+@pytest.mark.parametrize("run_id", [None, "order"])
+@changes_its_code
+async def test_one_models_answer_is_not_returned_for_another(book, run_id, is_passed, output_type):
+    async def ask(name, **options):
+        model = TestModel(model_name=name)
+        agent = Agent(None if is_passed else model, name="candidate", output_type=output_type)
+        async with nullcontext() if run_id else book.run("day"):
+            result = await agent.run(
+                "go", model=model if is_passed else None, capabilities=[Durable(run_id, **options)]
+            )
+        return result.response.model_name
+
+    assert await ask("small") == await ask("small")
+    with raises_reason(OperationRejected, "run_conflict", match="from test:small.*for test:large"):
+        await ask("large")
+    assert await ask("large", check_deps=False) == "small"
+
+
+@changes_its_code
+async def test_another_model_continues_a_run_that_has_no_answer(book):
+    shop = Shop("pay")
+    with pytest.raises(UsageLimitExceeded):
+        await shop.run(usage_limits=UsageLimits(request_limit=1))
+    for _ in range(2):
+        assert await shop.run(model=FunctionModel(shop.reply, model_name="other")) == "go, paid"
+    assert (shop.paid, shop.asked) == ([5], [0, 1])
 
 
 async def test_histories_differ_by_what_their_tools_returned(book):
