@@ -25,6 +25,9 @@ _TOTAL_TOKENS = "total_tokens"
 # Subtotals of the input and output tokens, kept if the provider reports them.
 _DETAILS = ("cache_read_tokens", "cache_write_tokens", "output_reasoning_tokens")
 
+AUXILIARY = "auxiliary"
+"""Marks the usage of a request that is no model call, such as embeddings. Only what it reports is counted."""
+
 
 def usage_of(response: ModelResponse) -> dict[str, JsonValue]:
     """Return a response's token counts, and its cost in US dollars if known."""
@@ -110,8 +113,14 @@ class Spent(BaseModel, frozen=True):
         )  # fmt: skip
 
 
+def is_auxiliary(usage: Mapping[str, JsonValue] | None) -> bool:
+    return usage is not None and usage.get(AUXILIARY) is True
+
+
 def spent_by(usage: Mapping[str, JsonValue] | None) -> Spent:
     read = read_usage(usage)
+    if is_auxiliary(usage):
+        return Spent(tokens=read.tokens or 0, cost=read.cost or 0)
     return Spent(
         model_calls=1, tokens=read.tokens or 0, cost=read.cost or 0, tokens_untold=int(read.tokens is None),
         cost_untold=int(read.cost is None),

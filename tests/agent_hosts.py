@@ -35,7 +35,8 @@ from agentbook import (
     tool,
 )
 from agentbook.adapters import base
-from agentbook.adapters.any_library.wire import FORMATS, WireRequest
+from agentbook.adapters.any_library.formats import format_at
+from agentbook.adapters.any_library.wire import WireRequest
 
 TOKENS = 10
 
@@ -207,7 +208,7 @@ _models = {}
 @cache
 def _server(_pid):
     def respond(path, body):
-        request = WireRequest(next(each for each in FORMATS if path.endswith(each.path)), body)
+        request = WireRequest(format_at(path.partition("?")[0]), body)
         inputs, entries = {}, []
         for message in request.messages:
             if message["role"] == "user":

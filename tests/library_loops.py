@@ -25,7 +25,13 @@ from providers.server import KEY
 
 WITH_LIBRARIES = bool(os.environ.get("AGENTBOOK_LIBRARIES"))
 
-SLOW_IMPORTS = ("agentbook.adapters.any_library.block", "openai.resources", "anthropic.resources")
+SLOW_IMPORTS = (
+    "agentbook.adapters.any_library.block",
+    "openai.resources",
+    "anthropic.resources",
+    "aiohttp",
+    "requests",
+)
 SLOW_IMPORTS += ("langchain.agents", "langchain_anthropic", "langchain_openai") if WITH_LIBRARIES else ()
 """What a fork server should import once, instead of each process that it starts."""
 

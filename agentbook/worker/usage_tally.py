@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 from pydantic import JsonValue
 
@@ -35,18 +37,18 @@ class Tally:
         self._in_flight = 0
 
     @contextmanager
-    def request(self) -> Generator[None]:
+    def request(self, *, is_model_call: bool = True) -> Generator[None]:
         """Reserve one model call. Raises `HaltSignal` if the budget of this run or an ancestor is exhausted."""
         tree = list(self._tree())
         for tally in reversed(tree):
-            tally._check()
+            tally._check(is_model_call=is_model_call)
         for tally in tree:
-            tally._in_flight += 1
+            tally._in_flight += is_model_call
         try:
             yield
         finally:
             for tally in tree:
-                tally._in_flight -= 1
+                tally._in_flight -= is_model_call
 
     def add(self, usage: dict[str, JsonValue] | None) -> None:
         """Add a reply's usage to the parent runs. This run's own journal already has it."""
@@ -59,11 +61,12 @@ class Tally:
         if self._above is not None:
             yield from self._above._tree()
 
-    def _check(self) -> None:
+    def _check(self, *, is_model_call: bool) -> None:
         if self.budget is None:
             return
         in_flight = Spent(model_calls=self._in_flight)
-        over = self.budget.exceeded(self.run, self._fold.spent + self.below + in_flight)
+        budget = self.budget if is_model_call else replace(self.budget, max_model_calls=math.inf)
+        over = budget.exceeded(self.run, self._fold.spent + self.below + in_flight)
         if over is not None:
             raise HaltSignal(self.run, over[1], over=over[0])
 

@@ -12,7 +12,7 @@ from providers import ollama
 from providers.script import Answer
 from providers.wire import FORMATS, Json, Malformed, called, counted, pieces, signature
 
-_PATH = re.compile(r"/v1beta/models/([^:]+):(generateContent|streamGenerateContent)")
+_PATH = re.compile(r"/v1(?:beta)?/models/([^:]+):(generateContent|streamGenerateContent)")
 _STATUS = {401: "UNAUTHENTICATED", 404: "NOT_FOUND", 429: "RESOURCE_EXHAUSTED", 500: "INTERNAL"}
 
 

@@ -13,6 +13,7 @@ from typing import Any, TypeVar, cast
 
 from agentbook import ConfigError, JournalError, OperationRejected, RunHalted, Signal, UsageError, ValueNotJournalable
 from agentbook.adapters.any_library.matching import LoopJournal, ToolRule
+from agentbook.adapters.any_library.resources import ProviderResources
 from agentbook.adapters.base import AnswerStopped, CallerStep, RequestLimitReached
 
 T = TypeVar("T")
@@ -41,6 +42,7 @@ class OpenBlock:
 
     def __init__(self, journal: LoopJournal) -> None:
         self.journal, self._pid = journal, os.getpid()
+        self.resources = ProviderResources(journal)
         self.refusal: BaseException | None = None
         self.is_closed = self.is_abandoned = self.in_generator = False
         self._waiting: set[CallerStep[Any]] = set()
@@ -107,3 +109,11 @@ current_block: ContextVar[OpenBlock | None] = ContextVar("current_block", defaul
 
 current_tool: ContextVar[tuple[ToolRule, str] | None] = ContextVar("current_tool", default=None)
 """The journaled tool around the current code, and the idempotency key of its call."""
+
+
+def block_for_request() -> OpenBlock | None:
+    """Return the block that journals the HTTP requests of the current code."""
+    block = current_block.get()
+    if block is None or block.is_closed:
+        return None
+    return block

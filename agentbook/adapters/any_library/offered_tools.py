@@ -207,7 +207,7 @@ def _is_output_schema(name: str, request: WireRequest) -> bool:
     """Return True if a request forces the model to give its answer as a call of this tool."""
     if function_of(getattr(sys.modules["__main__"], name, None)) is not None:
         return False  # a loop may also force the call of a real tool
-    match request.body.get("tool_choice"):
+    match request.format.tool_choice(request.body):
         case {"name": forced} | {"function": {"name": forced}}:
             return request.client_tools == [forced]
         case "required" | {"type": "any"}:

@@ -1,0 +1,252 @@
+"""Send one HTTP request through a block's journal, whichever library makes it."""
+
+# pyright: basic
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from agentbook.adapters.any_library.context import OpenBlock, current_block
+from agentbook.adapters.any_library.formats import UNREADABLE
+from agentbook.adapters.any_library.matching import Outgoing, RequestFailed, RequestLeft
+from agentbook.adapters.any_library.offered_tools import journaled_names
+from agentbook.adapters.any_library.routes import HttpRequest, read_request
+from agentbook.adapters.any_library.streams import EventReader, with_joined_secrets
+from agentbook.adapters.any_library.wire import HttpResponse
+
+
+class HttpCall(ABC):
+    """One request in the types of its library. For an async library, `send` and `read` return awaitables.
+
+    Attributes:
+        send: sends the request, and returns the library's response, which the methods receive as `live`.
+    """
+
+    def __init__(self, request: Any, send: Callable[[], Any]) -> None:
+        self.request = request
+        self.send = send
+
+    def head(self, live: Any) -> HttpResponse:
+        """Return a response's status and headers."""
+        return HttpResponse(live.status_code, live.headers)
+
+    @abstractmethod
+    def is_unread(self, live: Any) -> bool:
+        """Return True if the library has left it to the caller to read the body."""
+
+    @abstractmethod
+    def read(self, live: Any) -> Any:
+        """Return the whole body, and leave it readable for the caller."""
+
+    @abstractmethod
+    def relayed(self, live: Any, relay: StreamRelay) -> Any:
+        """Return a response whose body passes through `relay`."""
+
+    @abstractmethod
+    def replayed(self, recorded: HttpResponse) -> Any:
+        """Return a recorded response in the library's type."""
+
+    @abstractmethod
+    def error(self, name: str, message: str) -> Exception:
+        """Return the library's error of this class name, or else its error for a broken response."""
+
+
+def send(block: OpenBlock, http: HttpRequest, call: HttpCall) -> Any:
+    """Return the recorded response to a request, or send the request."""
+    exchange = _exchange_for(block, http, call)
+    if exchange is None:
+        return call.send()
+    live = None
+    failure = None
+    while block.advance(exchange.step, failure):
+        try:
+            with _outside_of_block():
+                live = call.send()
+            relay = exchange.relay_for(live)
+            if relay is not None:
+                return call.relayed(live, relay)
+            failure = exchange.settle(live, call.read(live))
+        except BaseException as error:  # noqa: BLE001 - raised once it is recorded
+            live = error
+            failure = _failure(error)
+    return exchange.outcome(live)
+
+
+async def async_send(block: OpenBlock, http: HttpRequest, call: HttpCall) -> Any:
+    """Like `send`, for async libraries."""
+    exchange = _exchange_for(block, http, call)
+    if exchange is None:
+        return await call.send()
+    live = None
+    failure = None
+    while await block.async_advance(exchange.step, failure):
+        try:
+            with _outside_of_block():
+                live = await call.send()
+            relay = exchange.relay_for(live)
+            if relay is not None:
+                return call.relayed(live, relay)
+            failure = exchange.settle(live, await call.read(live))
+        except BaseException as error:  # noqa: BLE001 - raised once it is recorded
+            live = error
+            failure = _failure(error)
+    return exchange.outcome(live)
+
+
+def _exchange_for(block: OpenBlock, http: HttpRequest, call: HttpCall) -> Exchange | None:
+    """Return the exchange for a request to a provider. Report any other request that may have an effect."""
+    block.journal.session.redact(http.secrets)
+    found = read_request(http, block.resources.uploaded_parts(http))
+    if found is not None:
+        request, identity = found
+        return Exchange(block, http.method, Outgoing(request, identity), call)
+    if http.may_have_effect:
+        block.journal.warn(
+            f"A {http.method} request to {http.host} is not journaled, and each execution of the block will send it "
+            "again. If it has an effect or a price, make it inside a journaled tool."
+        )
+    return None
+
+
+@contextmanager
+def _outside_of_block() -> Generator[None]:
+    """Keep a second hook from taking the request, as it would where httpx uses aiohttp as its transport."""
+    token = current_block.set(None)
+    try:
+        yield
+    finally:
+        current_block.reset(token)
+
+
+def _failure(error: BaseException, *, was_left: bool = False) -> RequestFailed:
+    kind = RequestLeft if was_left or not isinstance(error, Exception) else RequestFailed
+    failure = kind(f"{type(error).__name__}: {error}")
+    failure.__context__ = error  # decides whether the outcome of a request with remote effects is unknown
+    return failure
+
+
+class Exchange:
+    """One request to a provider, and its step."""
+
+    def __init__(self, block: OpenBlock, method: str, outgoing: Outgoing, call: HttpCall) -> None:
+        self.block = block
+        self.outgoing = outgoing
+        self.call = call
+        self.step = block.step(block.resources.request, method, outgoing)
+
+    def relay_for(self, live: Any) -> StreamRelay | None:
+        """Return a relay if a response is a stream that its caller reads as it arrives."""
+        head = self.call.head(live)
+        if head.status != 200 or not self.call.is_unread(live):
+            return None
+        reader = self.outgoing.request.reader_for(head, journaled_names())
+        return reader and StreamRelay(self, head, reader)
+
+    def settle(self, live: Any, content: bytes) -> RequestFailed | None:
+        """Make a complete response the step's result, or return the reason why it is not a reply."""
+        response = self.call.head(live)._replace(content=content)
+        if 200 <= response.status < 300:
+            with suppress(*UNREADABLE):
+                reader = self.outgoing.request.reader_for(response, set())
+                if reader is not None:
+                    reader.feed(content)
+                self.accept(response, reader)
+                return None
+        text = with_joined_secrets(content.decode(errors="replace"), self.block.journal.session.redacted)
+        return RequestFailed(f"HTTP {response.status}: {text}", response.status, text)
+
+    def accept(self, response: HttpResponse, reader: EventReader | None) -> None:
+        """Make a successful response the step's result. Raises one of `UNREADABLE`."""
+        events = reader.finished() if reader else None
+        self.step.result = self.outgoing.request.reply(response, events, self.block.journal.session.redacted)
+
+    def outcome(self, live: Any) -> Any:
+        """Return the live response or raise the live error, if there is one. Otherwise use the recorded one."""
+        if isinstance(live, BaseException):
+            raise live
+        if live is not None:
+            return live
+        recorded = self.step.result
+        if not isinstance(recorded, RequestFailed):
+            return self.call.replayed(self.outgoing.request.response(recorded.payload))
+        if recorded.status is None:
+            name, _, message = str(recorded).partition(": ")
+            raise self.call.error(name, message)
+        headers = {"content-type": "application/json", "retry-after-ms": "1"}  # a client need not wait again
+        return self.call.replayed(HttpResponse(recorded.status, headers, recorded.body.encode()))
+
+
+class StreamRelay:
+    """Passes a stream on as it arrives, but a journaled tool's call and the end only after the reply is recorded."""
+
+    def __init__(self, exchange: Exchange, head: HttpResponse, reader: EventReader) -> None:
+        self._exchange = exchange
+        self._block = exchange.block
+        self._head = head
+        self._reader = reader
+        self._is_settled = False
+
+    def relay(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        try:
+            for chunk in chunks:
+                yield self._feed(chunk)
+                if self._reader.is_complete:
+                    break
+            self._settle()
+        except Exception as error:
+            self.abandon(error)
+            raise
+        self._block.advance(self._exchange.step)
+        yield self._reader.held
+        yield from chunks  # a connection is reused only if its response was read to the end
+
+    async def async_relay(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        try:
+            async for chunk in chunks:
+                yield self._feed(chunk)
+                if self._reader.is_complete:
+                    break
+            self._settle()
+        except Exception as error:
+            await self.async_abandon(error)
+            raise
+        await self._block.async_advance(self._exchange.step)
+        yield self._reader.held
+        async for chunk in chunks:
+            yield chunk
+
+    def abandon(self, error: Exception | None = None) -> None:
+        """Record that the stream has failed, or that its caller has closed it. Does nothing after its end."""
+        failure = self._failure(error)
+        if failure is not None:
+            self._block.advance(self._exchange.step, failure)
+
+    async def async_abandon(self, error: Exception | None = None) -> None:
+        failure = self._failure(error)
+        if failure is not None:
+            await self._block.async_advance(self._exchange.step, failure)
+
+    def _feed(self, chunk: bytes) -> bytes:
+        released, text = self._reader.feed(chunk)
+        if text and not self._block.is_closed:
+            self._exchange.outgoing.stream(text)
+        return released
+
+    def _settle(self) -> None:
+        response = self._head._replace(content=bytes(self._reader.received))
+        try:
+            self._exchange.accept(response, self._reader)
+        except UNREADABLE as error:  # the caller must not act on a reply that no replay has
+            raise self._exchange.call.error("", f"Incomplete reply: {error}") from error
+        self._is_settled = True
+
+    def _failure(self, error: Exception | None) -> RequestFailed | None:
+        if self._is_settled or self._block.is_closed:
+            return None
+        self._is_settled = True
+        if error is None:
+            return _failure(ConnectionError("the caller closed the stream before its end"), was_left=True)
+        return _failure(error)

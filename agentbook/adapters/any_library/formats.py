@@ -1,0 +1,580 @@
+"""The conversation formats of model providers: OpenAI's two, Anthropic's, Gemini's and Ollama's two. Pure.
+
+A format reads a request and a reply into the library-neutral form that views use. A streamed reply is stored as its
+events. Where each token is an event, the pieces of a text are joined, because they would take 50 times the space.
+"""
+
+# pyright: basic
+
+from __future__ import annotations
+
+import json
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from pydantic.alias_generators import to_snake
+
+Json = dict[str, Any]
+
+EVENT_STREAM = "text/event-stream"
+JSON_LINES = "application/x-ndjson"
+
+UNREADABLE = (AttributeError, LookupError, StopIteration, TypeError, ValueError)
+"""What reading a body raises if the body does not follow its format."""
+
+
+class WireFormat(ABC):
+    """How one API writes requests and replies.
+
+    Attributes:
+        path: a pattern for the end of its URL's path.
+        history: the request's field that holds the messages.
+        instructions: the request's fields that hold the instructions, unless they are a message.
+        stream_type: the media type of a streamed reply.
+        is_priced: False if the price list's entry for a model's name would be that of another provider.
+    """
+
+    path: str
+    history = "messages"
+    instructions: tuple[str, ...] = ()
+    stream_type = EVENT_STREAM
+    is_priced = True
+
+    def items(self, body: Json) -> list[Json]:
+        """Return the history of a request."""
+        return body[self.history]
+
+    def instruction_text(self, value: Any) -> str:
+        return text_of(value)
+
+    def declarations(self, body: Json) -> list[Json]:
+        """Return one entry for each tool of a request. Any tool but a function has a ``type``."""
+        return body.get("tools") or []
+
+    def tool_choice(self, body: Json) -> Any:
+        """Return which call a request demands, as OpenAI or Anthropic write it."""
+        return body.get("tool_choice")
+
+    def comparable(self, body: Json) -> Json:
+        """Return a request's body without the differences that a replay itself can cause."""
+        return body
+
+    @abstractmethod
+    def messages(self, item: Json) -> Iterator[Json]:
+        """Convert an item of a request's history to neutral messages."""
+
+    @abstractmethod
+    def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
+        """Return a complete reply as a neutral message, and its token counts."""
+
+    @abstractmethod
+    def text_piece(self, event: Json) -> str:
+        """Return the part of the answer's text that a stream event carries."""
+
+    @abstractmethod
+    def started_calls(self, event: Json) -> list[str | None]:
+        """Return the name of the tool of each call that a stream event starts."""
+
+    @abstractmethod
+    def is_final(self, event: Json) -> bool:
+        """Return True if a client may take this event for the end of the reply."""
+
+    def is_last(self, event: Json) -> bool:
+        """Return True if no event can follow this one."""
+        return False
+
+    def join(self, events: list[Json]) -> list[Json]:
+        """Return the equivalent events that are stored."""
+        return events
+
+    @abstractmethod
+    def assemble(self, events: list[Json]) -> Json:
+        """Return the reply that joined events amount to, as far as `read` needs it."""
+
+    def as_stream(self, events: list[Json]) -> str:
+        return "".join(f"event: {event['type']}\ndata: {json.dumps(event)}\n\n" for event in events)
+
+
+class ChatCompletionsFormat(WireFormat):
+    path = "/chat/completions"
+
+    def messages(self, item: Json) -> Iterator[Json]:
+        if item["role"] == "tool":
+            yield _result(item.get("tool_call_id"), item.get("content"), item.get("name"))
+        elif item["role"] == "assistant":
+            calls = []
+            for call in item.get("tool_calls") or ():
+                tool = call.get("function") or call["custom"]
+                calls.append(_call(call.get("id"), tool["name"], tool.get("arguments", tool.get("input"))))
+            yield _assistant(item.get("content") or item.get("refusal"), calls)
+        else:
+            yield _user(item.get("content"))
+
+    def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
+        usage = reply.get("usage") or {}
+        cached = (usage.get("prompt_tokens_details") or {}).get("cached_tokens")
+        message = next(self.messages({**reply["choices"][0]["message"], "role": "assistant"}))
+        return message, _tokens(usage.get("prompt_tokens"), usage.get("completion_tokens"), cached)
+
+    def text_piece(self, event: Json) -> str:
+        return "".join(text_of(delta.get("content")) for delta in self._deltas(event))
+
+    def started_calls(self, event: Json) -> list[str | None]:
+        calls = (call for delta in self._deltas(event) for call in delta.get("tool_calls") or ())
+        return [(call.get("function") or call.get("custom") or {}).get("name") for call in calls]
+
+    def _deltas(self, event: Json) -> list[Json]:
+        return [choice.get("delta") or {} for choice in event.get("choices") or ()]
+
+    def is_final(self, event: Json) -> bool:
+        return any(choice.get("finish_reason") for choice in event.get("choices") or ())
+
+    def join(self, events: list[Json]) -> list[Json]:
+        whole: Json = {}
+        for event in events:
+            _accumulate(whole, event, is_delta=False)
+        usage = whole.pop("usage", None)
+        if not usage:
+            return [whole]
+        return [whole, {**whole, "choices": [], "usage": usage}]
+
+    def assemble(self, events: list[Json]) -> Json:
+        return {**events[-1], "choices": [{"message": choice["delta"]} for choice in events[0]["choices"]]}
+
+    def as_stream(self, events: list[Json]) -> str:
+        return "".join(f"data: {data}\n\n" for data in (*map(json.dumps, events), "[DONE]"))
+
+
+def _accumulate(whole: Json, chunk: Json, *, is_delta: bool) -> None:
+    """Add a chunk of a reply to the earlier ones. Within a delta, strings are pieces of one text."""
+    for name, value in chunk.items():
+        before = whole.get(name)
+        if before is None:
+            whole[name] = value
+        elif isinstance(value, dict):
+            _accumulate(before, value, is_delta=is_delta or name == "delta")
+        elif isinstance(value, list):
+            for item in value:
+                _accumulate_item(before, item, is_delta=is_delta)
+        elif is_delta and isinstance(value, str) and name not in ("role", "id", "type", "name", "format"):
+            whole[name] = before + value
+        else:
+            whole[name] = value or before
+
+
+def _accumulate_item(items: list[Any], item: Any, *, is_delta: bool) -> None:
+    if isinstance(item, dict) and item.get("index") is not None:
+        for known in items:
+            if known.get("index") == item["index"]:
+                _accumulate(known, item, is_delta=is_delta)
+                return
+    items.append(item)
+
+
+class ResponsesFormat(WireFormat):
+    path = "/responses"
+    history = "input"
+    instructions = ("instructions",)
+
+    def items(self, body: Json) -> list[Json]:
+        history = body.get("input", [])
+        return [_user(history)] if isinstance(history, str) else history
+
+    def messages(self, item: Json) -> Iterator[Json]:
+        kind = item.get("type") or "message"
+        if kind.endswith("_call_output"):
+            yield _result(item.get("call_id"), item.get("output"))
+        elif kind in ("function_call", "custom_tool_call"):
+            yield _assistant(None, [_call(item["call_id"], item["name"], item.get("arguments", item.get("input")))])
+        elif item.get("role") == "user":
+            yield _user(item["content"])
+        else:
+            yield _assistant(item.get("content") if kind == "message" else None, [])
+
+    def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
+        if reply.get("error"):
+            raise ValueError(reply["error"])
+        usage = reply.get("usage") or {}
+        cached = (usage.get("input_tokens_details") or {}).get("cached_tokens")
+        messages = [message for item in reply["output"] for message in self.messages(item)]
+        own = [message for message in messages if message["role"] == "assistant"]
+        [message] = merged([_assistant(None, []), *own])
+        return message, _tokens(usage.get("input_tokens"), usage.get("output_tokens"), cached)
+
+    def text_piece(self, event: Json) -> str:
+        return event["delta"] if event.get("type") == "response.output_text.delta" else ""
+
+    def started_calls(self, event: Json) -> list[str | None]:
+        return [event["item"].get("name")] if event.get("item") else []
+
+    def is_final(self, event: Json) -> bool:
+        return event.get("type") in ("response.completed", "response.incomplete")
+
+    def is_last(self, event: Json) -> bool:
+        return self.is_final(event)
+
+    def join(self, events: list[Json]) -> list[Json]:
+        joined = []
+        first = {}
+        for event in events:
+            if isinstance(event.get("delta"), str) and not event["type"].endswith("audio.delta"):
+                place = tuple(event.get(name) for name in ("type", "output_index", "content_index", "summary_index"))
+                if place in first:
+                    first[place]["delta"] += event["delta"]
+                    continue
+                first[place] = event
+            joined.append(event)
+        return joined
+
+    def assemble(self, events: list[Json]) -> Json:
+        return next(event["response"] for event in events if self.is_final(event))
+
+
+class MessagesFormat(WireFormat):
+    path = r"/messages|/anthropic/models/[^/]+:(streamR|r)awPredict|/model/[^/]*anthropic[^/]*/invoke"
+    instructions = ("system",)
+
+    def messages(self, item: Json) -> Iterator[Json]:
+        content = item["content"]
+        blocks = [{"type": "text", "text": content}] if isinstance(content, str) else content
+        if item["role"] == "assistant":
+            uses = [block for block in blocks if block["type"] == "tool_use"]
+            yield _assistant(blocks, [_call(use["id"], use["name"], use["input"]) for use in uses])
+            return
+        others = []
+        for block in blocks:
+            if "tool_use_id" in block:
+                yield _result(block["tool_use_id"], block.get("content"))
+            else:
+                others.append(block)
+        if others:
+            yield _user(others)
+
+    def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
+        usage = reply.get("usage") or {}
+        read = usage.get("cache_read_input_tokens") or 0
+        written = usage.get("cache_creation_input_tokens") or 0
+        sent = usage["input_tokens"] + read + written if "input_tokens" in usage else None
+        message = next(self.messages({"role": "assistant", "content": reply["content"]}))
+        return message, _tokens(sent, usage.get("output_tokens"), read, written)
+
+    def text_piece(self, event: Json) -> str:
+        return self._delta(event).get("text", "")
+
+    def _delta(self, event: Json) -> Json:
+        return event["delta"] if event.get("type") == "content_block_delta" else {}
+
+    def started_calls(self, event: Json) -> list[str | None]:
+        return [event["content_block"].get("name")] if event.get("content_block") else []
+
+    def is_final(self, event: Json) -> bool:
+        return event.get("type") in ("message_delta", "message_stop")
+
+    def is_last(self, event: Json) -> bool:
+        return event.get("type") == "message_stop"
+
+    def join(self, events: list[Json]) -> list[Json]:
+        joined = []
+        first = {}
+        for event in events:
+            delta = self._delta(event)
+            field = next((name for name in ("text", "thinking", "partial_json") if name in delta), None)
+            place = event.get("index"), field
+            if field and place in first:
+                first[place][field] += delta[field]
+            elif event["type"] != "ping":
+                first[place] = delta
+                joined.append(event)
+        return joined
+
+    def assemble(self, events: list[Json]) -> Json:
+        reply = dict(events[0]["message"])
+        blocks = {}
+        for event in events:
+            delta = self._delta(event)
+            if event["type"] == "content_block_start":
+                blocks[event["index"]] = dict(event["content_block"])
+            elif delta.get("partial_json"):
+                blocks[event["index"]]["input"] = delta["partial_json"]
+            elif delta.get("text"):
+                blocks[event["index"]]["text"] += delta["text"]
+            elif event["type"] == "message_delta":
+                counted = {name: count for name, count in (event.get("usage") or {}).items() if count is not None}
+                reply["usage"] = {**(reply.get("usage") or {}), **counted}
+        return {**reply, "content": list(blocks.values())}
+
+
+class GeminiFormat(WireFormat):
+    """Its events are not joined: Google's client copies each one into the next request, as a message of its own.
+
+    The ids of calls are not read, because they are optional, and clients drop them.
+    """
+
+    path = ":(streamG|g)enerateContent"
+    history = "contents"
+    instructions = ("systemInstruction", "system_instruction")
+
+    def items(self, body: Json) -> list[Json]:
+        return _as_list(body["contents"])
+
+    def instruction_text(self, value: Any) -> str:
+        return text_of(_as_list(value.get("parts")))
+
+    def declarations(self, body: Json) -> list[Json]:
+        declared = []
+        for tool in _as_list(body.get("tools")):
+            for kind, value in _snake_case(tool).items():
+                if kind == "function_declarations":
+                    declared += map(self._function, _as_list(value))
+                else:
+                    declared.append({"type": kind.removesuffix("_servers")})
+        return declared
+
+    def _function(self, declaration: Json) -> Json:
+        fields = _snake_case(declaration)
+        schema = fields.get("parameters_json_schema") or _json_schema(fields.get("parameters"))
+        return {"name": fields["name"], "description": fields.get("description"), "parameters": schema}
+
+    def tool_choice(self, body: Json) -> Any:
+        config = _snake_case(body)
+        for name in ("tool_config", "function_calling_config"):
+            config = _snake_case(config.get(name) or {})
+        if str(config.get("mode")).upper() != "ANY":
+            return None
+        names = config.get("allowed_function_names") or ()
+        return {"name": names[0]} if len(names) == 1 else "required"
+
+    def comparable(self, body: Json) -> Json:
+        """Join the model's pieces of text, so that a secret which spans them is redacted as it is in a replay."""
+        contents = []
+        for item in self.items(body):
+            contents += self.messages(item) if item.get("role") == "model" else [{"role": "user", **item}]
+        media = [part for item in self.items(body) for part in self._parts(item) if "inline_data" in part]
+        return {**body, "contents": [merged(contents), media]}
+
+    def _parts(self, item: Json) -> list[Json]:
+        return [_snake_case(part) for part in _as_list(item.get("parts"))]
+
+    def messages(self, item: Json) -> Iterator[Json]:
+        parts = self._parts(item)
+        if item.get("role") == "model":
+            functions = [part["function_call"] for part in parts if part.get("function_call")]
+            calls = [_call(None, call["name"], call.get("args")) for call in functions if call.get("name")]
+            yield _assistant([part for part in parts if not part.get("thought")], calls)
+            return
+        others = []
+        for part in parts:
+            result = part.get("function_response")
+            if result:
+                yield _result(None, result.get("response"), result.get("name"))
+            else:
+                others.append(part)
+        if others:
+            yield _user(others)
+
+    def _content(self, reply: Json) -> Json:
+        """Return the content of the first candidate. A reply that was blocked has none."""
+        for candidate in reply.get("candidates") or ():
+            if not candidate.get("index"):
+                return candidate.get("content") or {}
+        return {}
+
+    def _message(self, reply: Json) -> Json:
+        return next(self.messages({**self._content(reply), "role": "model"}))
+
+    def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
+        if reply.get("error"):
+            raise ValueError(reply["error"])
+        usage = reply.get("usageMetadata") or {}
+        if "promptTokenCount" not in usage:
+            return self._message(reply), {}
+        sent = usage["promptTokenCount"] + usage.get("toolUsePromptTokenCount", 0)
+        received = usage.get("candidatesTokenCount", 0) + usage.get("thoughtsTokenCount", 0)
+        return self._message(reply), _tokens(sent, received, usage.get("cachedContentTokenCount"))
+
+    def text_piece(self, event: Json) -> str:
+        return self._message(event)["text"] or ""
+
+    def started_calls(self, event: Json) -> list[str | None]:
+        return [call["name"] for call in self._message(event)["tool_calls"]]
+
+    def is_final(self, event: Json) -> bool:
+        is_blocked = "blockReason" in event.get("promptFeedback", {})
+        return is_blocked or any(candidate.get("finishReason") for candidate in event.get("candidates") or ())
+
+    def assemble(self, events: list[Json]) -> Json:
+        reply = {}
+        parts = []
+        for event in events:
+            reply |= event
+            parts += self._parts(self._content(event))
+        return {**reply, "candidates": [{"content": {"parts": parts}}]}
+
+    def as_stream(self, events: list[Json]) -> str:
+        return "".join(f"data: {json.dumps(event)}\r\n\r\n" for event in events)
+
+
+def _snake_case(fields: Json) -> Json:
+    """Unify the names of fields, which Google's APIs accept in both spellings."""
+    return {to_snake(name): value for name, value in fields.items()}
+
+
+def _json_schema(schema: Any) -> Any:
+    """Convert a schema of Google's, whose types are in upper case."""
+    if isinstance(schema, list):
+        return [_json_schema(item) for item in schema]
+    if not isinstance(schema, dict):
+        return schema
+    converted = {name: _json_schema(value) for name, value in schema.items()}
+    if isinstance(schema.get("type"), str):
+        converted["type"] = schema["type"].lower()
+    return converted
+
+
+def _as_list(value: Any) -> list[Any]:
+    """Return a repeated field, for which Google's APIs also accept a single object."""
+    return [value] if isinstance(value, dict) else value or []
+
+
+class OllamaChatFormat(WireFormat):
+    """The ids of calls are not read, because only newer servers send them, and Ollama's client drops them."""
+
+    path = "/api/chat"
+    stream_type = JSON_LINES
+    is_priced = False
+
+    def messages(self, item: Json) -> Iterator[Json]:
+        if item["role"] == "tool":
+            yield _result(None, item.get("content"), item.get("tool_name") or item.get("name"))
+        elif item["role"] == "assistant":
+            functions = [call["function"] for call in item.get("tool_calls") or ()]
+            calls = [_call(None, call["name"], call.get("arguments")) for call in functions]
+            yield _assistant(item.get("content"), calls)
+        else:
+            images = [{"type": "image", "data": image} for image in item.get("images") or ()]
+            yield _user([{"type": "text", "text": item.get("content")}, *images])
+
+    def _message(self, reply: Json) -> Json:
+        message = reply.get("message") or {"content": reply.get("response")}
+        return next(self.messages({**message, "role": "assistant"}))
+
+    def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
+        if reply.get("error"):
+            raise ValueError(reply["error"])
+        return self._message(reply), _tokens(reply.get("prompt_eval_count"), reply.get("eval_count"))
+
+    def text_piece(self, event: Json) -> str:
+        return self._message(event)["text"] or ""
+
+    def started_calls(self, event: Json) -> list[str | None]:
+        return [call["name"] for call in self._message(event)["tool_calls"]]
+
+    def is_final(self, event: Json) -> bool:
+        return bool(event.get("done"))
+
+    def is_last(self, event: Json) -> bool:
+        return self.is_final(event)
+
+    def join(self, events: list[Json]) -> list[Json]:
+        """Join only pieces of the same text: loops expect an event to hold thinking, content or calls."""
+        joined = events[:1]
+        for event in events[1:]:
+            field = self._only_text(event)
+            if field and field == self._only_text(joined[-1]):
+                self._texts(joined[-1])[field] += self._texts(event)[field]
+            else:
+                joined.append(event)
+        return joined
+
+    def _texts(self, event: Json) -> Json:
+        return event.get("message", event)
+
+    def _only_text(self, event: Json) -> str | None:
+        if self.is_final(event) or self.started_calls(event) or event.get("logprobs"):
+            return None
+        fields = [name for name in ("thinking", "content", "response") if self._texts(event).get(name)]
+        return fields[0] if len(fields) == 1 else None
+
+    def assemble(self, events: list[Json]) -> Json:
+        text = "".join(map(self.text_piece, events))
+        calls = [call for event in events for call in self._texts(event).get("tool_calls") or ()]
+        return {**events[-1], "message": {"content": text, "tool_calls": calls}}
+
+    def as_stream(self, events: list[Json]) -> str:
+        return "".join(f"{json.dumps(event)}\n" for event in events)
+
+
+class OllamaGenerateFormat(OllamaChatFormat):
+    path = "/api/generate"
+    history = "prompt"
+    instructions = ("system",)
+
+    def items(self, body: Json) -> list[Json]:
+        return [_user(body["prompt"])]
+
+
+_FORMATS = (
+    ChatCompletionsFormat(),
+    ResponsesFormat(),
+    MessagesFormat(),
+    GeminiFormat(),
+    OllamaChatFormat(),
+    OllamaGenerateFormat(),
+)
+
+
+def format_at(path: str) -> WireFormat | None:
+    """Return the format of the API at a URL's path."""
+    return next((format_ for format_ in _FORMATS if re.search(f"({format_.path})$", path)), None)
+
+
+def text_of(content: Any) -> str:
+    if isinstance(content, list):
+        return "".join(part.get("text") or "" for part in content if isinstance(part, dict))
+    return content if isinstance(content, str) else ""
+
+
+def merged(messages: list[Json]) -> list[Json]:
+    """Merge consecutive messages of the model, into which the Responses API and Gemini's streams split a reply."""
+    result: list[Json] = []
+    for message in messages:
+        if result and result[-1]["role"] == message["role"] == "assistant":
+            last = result.pop()
+            text = (last["text"] or "") + (message["text"] or "")
+            message = _assistant(text, last["tool_calls"] + message["tool_calls"])
+        result.append(message)
+    return result
+
+
+def _content(content: Any) -> Any:
+    """Return text parts as one string, and other content as it is."""
+    is_text = isinstance(content, list) and all(isinstance(part, dict) and "text" in part for part in content)
+    return text_of(content) if is_text else content
+
+
+def _call(id_: str | None, name: str, arguments: Any) -> Json:
+    if isinstance(arguments, str):
+        with suppress(ValueError):
+            arguments = json.loads(arguments or "{}")
+    return {"id": id_ or "", "name": name, "input": {} if arguments is None else arguments}
+
+
+def _user(content: Any) -> Json:
+    return {"role": "user", "content": _content(content)}
+
+
+def _assistant(content: Any, calls: list[Json]) -> Json:
+    return {"role": "assistant", "text": text_of(content) or None, "tool_calls": calls}
+
+
+def _result(call_id: str | None, content: Any, name: str | None = None) -> Json:
+    return {"role": "tool", "call_id": call_id or "", "output": _content(content), "name": name or "tool"}
+
+
+def _tokens(sent: int | None, received: int | None, read: int | None = 0, written: int | None = 0) -> dict[str, int]:
+    counts = {"input_tokens": sent, "output_tokens": received}
+    counts |= {"cache_read_tokens": read or None, "cache_write_tokens": written or None}
+    return {name: count for name, count in counts.items() if count is not None}

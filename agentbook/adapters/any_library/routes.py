@@ -1,0 +1,221 @@
+"""Which HTTP requests are journaled, what identifies them, and where they carry credentials. Pure.
+
+The patterns list what to journal, not what to exempt: an unknown route may return a credential, or have an effect.
+"""
+
+# pyright: basic
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from agentbook.adapters.any_library.formats import UNREADABLE, Json, format_at
+from agentbook.adapters.any_library.wire import OpaqueRequest, WireRequest, json_object
+from agentbook.adapters.base import digest
+
+# Bedrock's streams are left out: a secret in their binary frames could not be redacted.
+_GENERATION = re.compile(
+    r"(/(completions|v2/chat|v1\w*/interactions|responses/compact|images/(generations|edits|variations)"
+    r"|audio/(speech|transcriptions|translations)|model/.+/(converse|invoke))"
+    r"|:((stream)?(generateContent|rawPredict)|predict|predictLongRunning))$",
+    re.IGNORECASE,
+)
+_AUXILIARY = re.compile(
+    r"(/(embeddings|embed|rerank|moderations|count_tokens)|:(embedContent|batchEmbedContents|countTokens)"
+    r"|embed[^/]*(:predict|/invoke))$"
+)
+_RESOURCE = re.compile(
+    r"[/:](files|uploads|batches|conversations|responses|vector_stores|videos"
+    r"|cachedContents|fileSearchStores|interactions|operations|batchGenerateContent)(?=[/:]|$)"
+)
+_PROVIDER_CLIENT = re.compile(r"(OpenAI|Anthropic|Agents)\w*/Python |google-genai-sdk/")
+_MODEL_IN_PATH = re.compile(r"/(?:models|tunedModels|endpoints|deployments)/([^/:]+)|/model/(.+)/")
+_OLLAMA_SETUP = re.compile(r"/api/(show|pull|chat|generate)$")
+
+_CREDENTIAL = re.compile(
+    r"(.*[-_])?(api[-_]?key|authorization|password|secret|(access|auth\w*|refresh|security)[-_]?token"
+    r"|(subscription|virtual)-key|auth)",
+    re.IGNORECASE,
+)
+_PROVIDER_CREDENTIAL = re.compile(r"key|token|code|sig|signature", re.IGNORECASE)
+"""Names that are credentials in a request to a provider, but may be ordinary data for another service."""
+
+_KEY = re.compile(r"\S{16,}|(?=.*\d)(?=.*[A-Za-z])\S{8,}")
+"""Anything else is a placeholder for a local server, such as "ollama", whose redaction would damage replies."""
+
+
+class HttpRequest:
+    """A request of any HTTP library, with its credentials set apart.
+
+    Args:
+        content: None if the body is a stream that has not been read.
+
+    Attributes:
+        body: the JSON object in `content`; empty if there is none.
+        secrets: the credentials by name. They must be redacted, because an error may quote them.
+    """
+
+    def __init__(self, method: str, url: str, headers: Mapping[str, str], content: bytes | None) -> None:
+        parts = urlsplit(url)
+        self.method = method
+        self.host = parts.hostname
+        self.path = unquote(parts.path)
+        self.headers = {name.lower(): value for name, value in headers.items() if isinstance(value, str)}
+        self.content = content
+        self.secrets: dict[str, str] = {}
+        self.is_from_provider_client = _is_provider_client(self.headers)
+        self.is_listed = needs_content(self.path, self.headers)
+        self._note_secret("password", unquote(parts.password or ""))
+        query = parse_qsl(parts.query, keep_blank_values=True)
+        self.upload_id = dict(query).get("upload_id")
+        self.query = []
+        for name, value in query:
+            if _CREDENTIAL.fullmatch(name) or (self.is_listed and _PROVIDER_CREDENTIAL.fullmatch(name)):
+                self._note_secret(name, value)
+            elif name != "upload_id":
+                self.query.append([name, value])
+        self.body = json_object(content or b"")
+        if self.is_listed:  # a book keeps its secrets for good, and a web server passes on a token for each user
+            self._remove_credentials()
+
+    def _remove_credentials(self) -> None:
+        self.headers = self._without_credentials(self.headers)
+        self.body = self._without_credentials(self.body)
+        for name in self.body.keys() & {"tools", "mcp_servers"}:
+            self.body[name] = self._without_server_credentials(self.body[name])
+
+    def _note_secret(self, name: str, value: object) -> None:
+        key = re.sub(r"^\w+ ", "", value) if isinstance(value, str) else ""  # without a scheme, such as "Bearer"
+        if not _KEY.fullmatch(key):
+            return
+        if name in self.secrets:
+            name = f"{name} {len(self.secrets)}"
+        self.secrets[name] = key
+
+    def _without_credentials(self, fields: Json) -> Json:
+        kept = {}
+        for name, value in fields.items():
+            if _CREDENTIAL.fullmatch(name) and isinstance(value, str):
+                self._note_secret(name, value)
+            else:
+                kept[name] = value
+        return kept
+
+    def _without_server_credentials(self, value: Any) -> Any:
+        """Remove the tokens of MCP servers from declarations of tools. A schema's properties are not strings."""
+        if isinstance(value, list):
+            return [self._without_server_credentials(item) for item in value]
+        if not isinstance(value, dict):
+            return value
+        kept = self._without_credentials(value)
+        return {name: self._without_server_credentials(item) for name, item in kept.items()}
+
+    @property
+    def content_digest(self) -> str:
+        """A digest of the body, without the random boundary of a form."""
+        boundary = self.headers.get("content-type", "").partition("boundary=")[2].strip('"')
+        content = (self.content or b"").replace(boundary.encode(), b"")
+        return hashlib.sha256(content).hexdigest()
+
+    @property
+    def is_unfinished_upload(self) -> bool:
+        """True for all but the last request of an upload to Google. Their replies hold a URL that works only once."""
+        return "finalize" not in self.headers.get("x-goog-upload-command", "finalize")
+
+    @property
+    def may_have_effect(self) -> bool:
+        """True if the user should be told that this request is not journaled."""
+        if self.method in ("GET", "HEAD", "OPTIONS") or self.is_unfinished_upload:
+            return False
+        if "jsonrpc" in self.body or "mcp-session-id" in self.headers:  # an MCP session's calls are journaled as tools
+            return False
+        return not self.is_ollama_setup
+
+    @property
+    def is_ollama_setup(self) -> bool:
+        """True if Ollama is only asked to describe, download, load or unload a model."""
+        has_input = any(self.body.get(name) for name in ("messages", "prompt", "images"))
+        has_model = "model" in self.body or "name" in self.body
+        return bool(_OLLAMA_SETUP.search(self.path)) and has_model and not has_input
+
+    @property
+    def model(self) -> str:
+        """The model that the request names; empty if there is none."""
+        if isinstance(self.body.get("model"), str):
+            return self.body["model"]
+        in_path = _MODEL_IN_PATH.search(self.path)
+        if in_path:
+            return in_path[1] or in_path[2]
+        in_form = re.search(rb'; name="model"\r\n(?:.+\r\n)*?\r\n(.{1,200})\r\n', self.content or b"")
+        return in_form[1].decode(errors="replace") if in_form else ""
+
+
+def needs_content(path: str, headers: Mapping[str, str]) -> bool:
+    """Return True if a request may be journaled. The body of any other, such as a large upload, is left unread."""
+    if format_at(path) or _GENERATION.search(path) or _AUXILIARY.search(path):
+        return True
+    return bool(_RESOURCE.search(path)) and _is_provider_client(headers)
+
+
+def _is_provider_client(headers: Mapping[str, str]) -> bool:
+    if any(name in headers for name in ("anthropic-version", "x-goog-api-key", "x-goog-upload-command")):
+        return True
+    return bool(_PROVIDER_CLIENT.search(headers.get("user-agent", "")))
+
+
+def read_request(http: HttpRequest, earlier_parts: object = None) -> tuple[WireRequest, object] | None:
+    """Return a request as the journal reads it, and all that identifies it. Return None if it is not journaled.
+
+    Args:
+        earlier_parts: identifies the content that preceded the last request of an upload.
+    """
+    if http.content is None or http.is_unfinished_upload or http.is_ollama_setup or not http.is_listed:
+        return None
+    target = [http.method, http.path, sorted(http.query)]
+    with suppress(*UNREADABLE):
+        conversation = _conversation(http)
+        if conversation is not None:
+            return conversation, [target, conversation.format.comparable(http.body)]
+    identity = [target, http.body or http.content_digest, earlier_parts]
+    request = _other_inference(http, identity) or _resource(http, identity)
+    return request and (request, identity)
+
+
+def _conversation(http: HttpRequest) -> WireRequest | None:
+    format_ = format_at(http.path)
+    if format_ is None or http.method != "POST":
+        return None
+    if http.path.endswith(":streamGenerateContent") and ["alt", "sse"] not in http.query:
+        return None  # the reply is one JSON array
+    if http.model:
+        return WireRequest(format_, http.body, http.model)
+    if http.path.endswith("/chat/completions") or http.is_from_provider_client:  # the server chooses the model
+        return WireRequest(format_, http.body, "model")
+    return None
+
+
+def _other_inference(http: HttpRequest, identity: object) -> OpaqueRequest | None:
+    auxiliary = _AUXILIARY.search(http.path)
+    route = auxiliary or _GENERATION.search(http.path)
+    if route is None or http.method != "POST" or not (http.model or http.is_from_provider_client):
+        return None
+    name = re.split("[/:]", route[0])[-1]
+    shown = {field: value for field, value in http.body.items() if field not in ("model", "tools")}
+    shown |= {"route": name, "digest": digest(identity)[:16]}
+    tools = []
+    if not auxiliary and isinstance(http.body.get("tools"), list):
+        tools = [tool for tool in http.body["tools"] if isinstance(tool, dict) and "type" in tool]
+    return OpaqueRequest(http.model or name, shown, tools, is_auxiliary=bool(auxiliary))
+
+
+def _resource(http: HttpRequest, identity: object) -> OpaqueRequest | None:
+    route = _RESOURCE.search(http.path)
+    if route is None or not http.is_from_provider_client:
+        return None
+    shown = {"route": f"{http.method} {http.path[route.start() :]}", "digest": digest(identity)[:16]}
+    return OpaqueRequest(route[1], shown, [], is_auxiliary=True)
