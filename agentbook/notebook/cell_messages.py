@@ -101,9 +101,9 @@ def continue_here(run: Run, *, even_if_halted: bool = False) -> None:
     """Continue an unfinished run that an earlier kernel has left. A live holder keeps its run."""
     book = run.book
     snapshot = book.snapshot_of(run.id)
-    if snapshot is None or snapshot.shown.ended or snapshot.suspended:
+    if snapshot is None or snapshot.shown.ended or snapshot.suspended or snapshot.driver != "worker":
         return
-    is_due = even_if_halted if snapshot.status == "halted" else snapshot.book != book.id
+    is_due = even_if_halted if snapshot.status == "halted" else run.id not in book.worker.known.runs
     if not is_due:
         return
     book.renew(run.id, resumed=True, begin=True)

@@ -115,7 +115,7 @@ class Receipt(BaseModel, frozen=True, defer_build=True):
         created: when that run was created. The id of a purged run may be used again.
         word: the id or variable by which the magic named the run.
         starter: the cell that had started the run. Its next run is a new try of the conversation.
-        result: the request id of the message, or the id of the fork.
+        result: the request id of the message, the id of the fork, or the outcome of another command.
     """
 
     request: str
@@ -205,7 +205,7 @@ class CellRequest:
         return None
 
     def earlier_results(self) -> list[str]:
-        """Return the results of the other texts that this magic has had, newest first."""
+        """Return the results of all texts that this magic has had, newest first."""
         if not self.origin.cell:
             return []
         return [receipt.result for receipt in reversed(self._own("")) if receipt.slot == self._slot]

@@ -54,6 +54,9 @@ from agentbook.worker.who_executes_a_run import ask_owner
 _SHOWN_SECONDS = 5.0
 _TICK_SECONDS = 0.1
 
+_LEFT_ELSEWHERE = "elsewhere"
+"""The result of a ``%resume`` whose run stayed with another process. The cell may take it once that has ended."""
+
 _FAILPOINTS = "\n".join(f"        {name:<20} {meaning}" for name, meaning in failpoints().items())
 
 
@@ -365,15 +368,16 @@ class RunMagics(AgentbookMagics):
             return self._resume_all(options, text, args)
         request, run = self.addressed("resume", text, args.run)
         laboratory.settle(run)
-        if request.receipt(run.id) and not args.again:
+        receipt = request.receipt(run.id)
+        if receipt and not args.again and not (receipt.result == _LEFT_ELSEWHERE and _is_abandoned(run)):
             continue_here(run)
             if run.status == "halted":
                 echo(f"This cell has already resumed run {run.id}. To resume it again, add --again.")
             return self._shown(run, args)
         was_here = run.id in run.book.worker.known.runs
         result = execute(run, operations.resume, dict(options), force=args.force)
-        if run.id in run.book.worker.known.runs or run.status != "halted":  # or its notebook has kept the run
-            request.record(run.id)
+        is_here = run.id in run.book.worker.known.runs
+        request.record(run.id, "" if is_here or _is_abandoned(run) else _LEFT_ELSEWHERE)
         # The live holder may be this kernel, which takes a queued task as soon as it has adopted the run.
         is_adopted = result.value == "viewing" and not was_here and _belongs_here(run)
         # The card shows these outcomes, and `_shown` reports a missing worker.
@@ -463,6 +467,12 @@ class RunMagics(AgentbookMagics):
 def _belongs_here(run: Run) -> bool:
     snapshot = run.book.snapshot_of(run.id)
     return snapshot is not None and snapshot.book == run.book.id and snapshot.driver == "worker"
+
+
+def _is_abandoned(run: Run) -> bool:
+    book = run.book
+    snapshot = book.snapshot_of(run.id)
+    return snapshot is not None and book.service.call(ask_owner, book.connection, snapshot) == "gone"
 
 
 def _report_missing_worker(run: Run) -> None:

@@ -210,7 +210,7 @@ class CardWidget(LiveWidget):
     def _static(self) -> dict[str, object]:
         chat = replace(self._chat(), frame=self._frame())
         if self._saves_only_chat:
-            return {"text/html": chat_display.render_html(chat), "text/plain": str(chat)}
+            return {"text/html": chat_display.render_html(chat, {}), "text/plain": str(chat)}
         timeline = self._views.timeline.timeline
         text = f"{chat}\n\n{timeline}" if chat.frame.tab == "timeline" or chat.frame.eventful else str(chat)
         drawing = self._graph.get(_state_of(timeline), _NOT_DRAWN)

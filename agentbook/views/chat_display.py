@@ -113,7 +113,7 @@ def render_html(chat: Chat, tabs: Mapping[str, str] | None = None) -> str:
         *(_html_input(message) for message in chat.queue if message.unread),
         *map(_html_ask, chat.asks),
     ]
-    saved = words.SAVED_BEFORE_END if tabs and frame.ended is None and frame.tone != "ok" else ""
+    saved = words.SAVED_BEFORE_END if tabs is not None and frame.ended is None and frame.tone != "ok" else ""
     news = " ".join(filter(None, (frame.lead and f"<b>{escape(frame.lead)}</b>", escape(frame.news), saved)))
     cell = frame.cell or CellFacts()
     shown = (

@@ -6,6 +6,7 @@ import re
 
 import pytest
 from notebook.test_tries import answers, ask, chat
+from notebook.test_turn_cells import THEIRS
 
 AGENTS = """
 from agentbook import ModelError
@@ -66,6 +67,7 @@ def test_the_journal_prevents_a_repeat_when_the_request_id_and_the_receipt_are_g
     assert cell(1, "%followup --wait pay").answer == heard(kernel) == "hi+pay"
 
 
+@pytest.mark.slow
 def test_a_loop_sends_each_of_its_messages_once(kernel, cell):
     cell(0, "%%turn talker --wait -o run\nhi")
     for _ in range(2):
@@ -73,6 +75,7 @@ def test_a_loop_sends_each_of_its_messages_once(kernel, cell):
     assert heard(kernel) == "hi+1+1+2"
 
 
+@pytest.mark.slow
 def test_front_ends_without_stable_ids_send_once_too(kernel, cell):
     cell(0, "%%turn talker --wait -o run\nhi")
     for number in (1, 2, 1, 2):
@@ -98,6 +101,17 @@ def test_queued_cells_each_get_their_own_answer_live(kernel, cell):
     kernel.until(lambda: "read at turn 2" in steer.card)
 
 
+@pytest.mark.slow
+def test_an_adapters_agent_answers_queued_cells_one_by_one_and_forks_at_an_edit(kernel, cell):
+    cell(0, THEIRS.replace("talker", "adapted"))
+    cell(1, "%%turn adapted -o run\none")
+    cards = [cell(2, "%followup two").chat, cell(3, "%followup --wait three").chat]
+    assert [answers(chat(kernel, card, "completed")) for card in cards] == [["one | two"], ["one | two | three"]]
+    assert ask(kernel, cell(2, "%followup TWO").chat, type="fork_edited")["type"] == "done"
+    assert cell(3, "%followup --wait three").answer == "one | TWO | three"
+
+
+@pytest.mark.slow
 def test_wait_shows_the_answer_once_and_assigns_that_of_its_own_message(kernel, cell):
     first = cell(0, "%%turn talker --wait\nhi")
     assert "execute_result" not in [output.kind for output in first.outputs]
@@ -122,6 +136,7 @@ def test_a_rerun_stays_with_its_conversation_and_follows_a_new_try(kernel, cell,
     assert re.search("ada.*carla", kernel.value("str(compared)"))
 
 
+@pytest.mark.slow
 def test_the_message_of_a_purged_run_goes_to_no_other(kernel, cell):
     cell(0, "%%turn talker --wait -o run\nada")
     cell(1, "%followup --wait pay")
@@ -131,6 +146,7 @@ def test_the_message_of_a_purged_run_goes_to_no_other(kernel, cell):
     assert heard(kernel) == "ben"
 
 
+@pytest.mark.slow
 def test_a_row_of_a_batch_is_never_the_default_run(cell):
     cell(0, "%%turn talker --wait\nhi")
     cell(1, "book.map(talker, ['row'], name='rows');")
@@ -142,6 +158,7 @@ def test_a_row_of_a_batch_is_never_the_default_run(cell):
 @pytest.mark.parametrize(
     ("opening", "later"), [("%%turn talker", "%%followup"), ("%%turn talker --run edited",) * 2], ids=["own", "named"]
 )
+@pytest.mark.slow
 def test_an_edited_earlier_message_offers_a_fork_in_which_the_page_continues(kernel, cell, ledger, opening, later):
     def run_all(second):
         texts = [f"{opening} --wait -o run\none", f"{later} --wait\n{second}", f"{later} --wait\nthree"]
@@ -157,6 +174,7 @@ def test_an_edited_earlier_message_offers_a_fork_in_which_the_page_continues(ker
     assert (ledger.count("echo"), heard(kernel)) == (requests, "one+two+three")
 
 
+@pytest.mark.slow
 def test_a_changed_variable_only_offers_a_new_try(kernel, cell):
     for order in (1, 2):
         cell(0, f"order = {order}")
@@ -172,6 +190,7 @@ def test_a_changed_variable_only_offers_a_new_try(kernel, cell):
     assert cell(2, "%followup --wait pay {order}").answer == "find 2+pay 2"
 
 
+@pytest.mark.slow
 def test_a_message_with_an_image_is_recognized_again(kernel, cell):
     cell(0, "from agentbook import Image\nphoto = Image(url='https://example.org/a.png')")
     for _ in range(2):
@@ -180,6 +199,7 @@ def test_a_message_with_an_image_is_recognized_again(kernel, cell):
     assert kernel.value("len(run.inputs())") == "1"
 
 
+@pytest.mark.slow
 def test_a_fork_cell_keeps_its_fork_and_its_original(kernel, cell):
     cell(0, "%%turn talker --wait -o run\nhi")
     forks = []
@@ -190,12 +210,14 @@ def test_a_fork_cell_keeps_its_fork_and_its_original(kernel, cell):
     assert [forks.index(fork) for fork in forks] == [0, 0, 2, 2, 4]
 
 
+@pytest.mark.slow
 def test_a_follow_up_waits_until_a_fork_has_copied_the_earlier_messages(cell):
     cell(0, "%%turn talker --wait\nhi")
     cell(1, "%followup --wait a\n%followup --wait b\n%followup --wait c")
     assert cell(2, "%fork --at -1\n%followup --wait new").answer == "hi+a+b+c+new"
 
 
+@pytest.mark.slow
 def test_resume_and_cancel_act_once_and_on_their_own_run(kernel, cell, ledger):
     def requests_after(number, code):
         cell(number, code)
