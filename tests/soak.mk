@@ -81,17 +81,30 @@ portable: setup ## Run the demo and the tests that depend on the platform: proce
 	$(BIN)/agentbook demo
 	PYTHONUTF8=1 $(PYTEST) $(ARGS) $(PORTABLE)
 
-# None of these libraries is a dependency, so they have their own environment. Delete its folder to upgrade them.
+# None of these libraries is a dependency, so they have their own environments.
 LIBRARIES := build/libraries
+CREWAI := build/crewai
 WITH_LIBRARIES := AGENTBOOK_LIBRARIES=1 $(abspath $(LIBRARIES))/$(SCRIPTS)/python
-$(LIBRARIES)/.installed: pyproject.toml | $(INSTALLED)
-	$(BIN)/python -m venv $(LIBRARIES)
-	$(WITH_LIBRARIES) $(INSTALL) --upgrade --editable '.[models,notebook,serve]' \
-	  anthropic langchain langchain-anthropic langchain-openai langgraph langgraph-checkpoint-sqlite openai openai-agents \
-	  hypothesis nbval pytest pytest-timeout
+$(LIBRARIES)/.installed $(CREWAI)/.installed: build/%/.installed: tests/%.lock pyproject.toml | $(UV)
+	test -d $(@D) || $(UV) venv --quiet --python $(PYTHON) $(@D)
+	$(UV) pip install --quiet --python $(@D) --requirement $< --editable '.[notebook]'
 	@touch $@
 
-libraries: $(LIBRARIES)/.installed ## Test `journaled` and its pages with the newest LangChain, LangGraph and Agents SDK.
+LOCK_LIBRARIES := $(UV) pip compile pyproject.toml --extra notebook --quiet --no-annotate --universal \
+	--python-version 3.11 --custom-compile-command 'make soak NAME=library-locks'
+library-locks: $(UV) ## Pin the environments with other agent libraries. ARGS=--upgrade takes the newest versions.
+	$(LOCK_LIBRARIES) tests/libraries.in --extra evals --extra models --extra serve --output-file tests/libraries.lock $(ARGS)
+	$(LOCK_LIBRARIES) tests/crewai.in --output-file tests/crewai.lock $(ARGS)
+
+library-edits: $(LIBRARIES)/.installed ## Kill, rerun and edit an agent of each of ten libraries in a real kernel.
+	$(WITH_LIBRARIES) -m pytest --timeout 600 -k 'not crewai' $(ARGS) \
+	  tests/notebook/library_edits.py tests/live/adapters/library_tools.py
+
+crewai: $(CREWAI)/.installed ## Do the same with CrewAI, and test the core with the lowest version of pydantic.
+	$(CREWAI)/$(SCRIPTS)/python -m pytest --timeout 600 -k 'crewai or not library_edits' $(ARGS) \
+	  tests/notebook/library_edits.py tests/unit/authoring tests/live/book/test_run.py
+
+libraries: $(LIBRARIES)/.installed ## Test `journaled` and its pages with LangChain, LangGraph and the Agents SDK.
 	AGENTBOOK_EXHAUSTIVE=1 $(WITH_LIBRARIES) -m pytest --timeout 300 -k 'librar or openai or anthropic or lang or sdk or 07_' $(ARGS) \
 	  tests/live/adapters/test_any_library.py tests/live/adapters/with_libraries.py tests/live/adapters/test_conformance.py \
 	  tests/live/project/test_documented_code.py notebooks/test_examples.py

@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        name: [newest, lowest, libraries, library-kills, library-examples]
+        name: [newest, lowest, crewai, libraries, library-edits, library-kills, library-examples]
     env:
       AGENTBOOK_REQUIRE: browser,node
     steps:

@@ -1,0 +1,174 @@
+"""The hand-offs, inner agents, output schemas and tool classes of real libraries, without `ignore_tools`.
+
+Run with `make soak NAME=library-edits`.
+"""
+
+import asyncio
+from contextlib import closing
+from types import SimpleNamespace
+
+import agents
+import pytest
+import smolagents
+from langchain.agents import create_agent
+from langchain.agents.structured_output import ToolStrategy
+from langchain.tools import ToolRuntime, tool
+from langchain_anthropic import ChatAnthropic
+from langchain_openai import ChatOpenAI
+from library_shop import calls
+from llama_index.core import PromptTemplate, SummaryIndex
+from llama_index.core.agent.workflow import AgentWorkflow, FunctionAgent
+from llama_index.core.schema import TextNode
+from llama_index.core.tools import FunctionTool, QueryEngineTool, RetrieverTool
+from llama_index.core.workflow import Context
+from llama_index.llms.openai import OpenAI
+from providers.script import Answer
+from providers.server import ModelServer
+from pydantic import BaseModel
+
+from agentbook import AgentbookWarning, journaled, journaled_tools
+
+# The libraries use deprecated names, and leave their clients open.
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::ResourceWarning")
+
+RESERVE = calls(("reserve", {"seat": "12A"}))
+LOST_CHANGE = "Tool reserve changed its arguments or its context"
+
+
+class Seat(BaseModel):
+    row: int
+
+
+@pytest.fixture
+def replies(book, monkeypatch):
+    """The model's replies, in order. Each is given once, so a repeated request fails."""
+    replies = []
+    with closing(ModelServer(lambda *_: replies.pop(0))) as server:
+        for name, value in {**server.environment, "OPENAI_API_BASE": f"{server.url}/v1"}.items():
+            monkeypatch.setenv(name, value)
+        yield replies
+    assert replies == []
+
+
+def in_block(work):
+    with journaled("r"):
+        result = work()
+        return asyncio.run(result) if asyncio.iscoroutine(result) else result
+
+
+def wrapped_twice(*tools):
+    """Wrap tools as an edited cell does. If the first wrapper remained, its approval would refuse the call."""
+    return journaled_tools(journaled_tools(tools, approve=["reserve"]))
+
+
+def test_the_agents_sdk_hands_off_to_an_agent_whose_tool_is_an_agent(replies):
+    @agents.function_tool
+    def reserve(run: agents.RunContextWrapper, seat: str) -> str:
+        run.context.append(seat)
+        return "reserved"
+
+    seating = agents.Agent("seating", tools=wrapped_twice(reserve))
+    clerk = agents.Agent("clerk", tools=[seating.as_tool("ask_seating", "Seats.")], output_type=Seat)
+    reception = agents.Agent("reception", handoffs=[agents.handoff(clerk, tool_name_override="escalate")])
+
+    async def work():
+        config = agents.RunConfig(tracing_disabled=True)
+        result = await agents.Runner.run(reception, "A seat.", context=[], run_config=config)
+        return result.final_output.row, result.context_wrapper.context
+
+    replies += [calls(("escalate", {})), calls(("ask_seating", {"input": "12A"})), RESERVE]
+    replies += [Answer("Done."), Answer('{"row": 12}')]
+    assert in_block(work) == (12, ["12A"])
+    with pytest.warns(AgentbookWarning, match=LOST_CHANGE):
+        assert in_block(work) == (12, [])
+
+
+def test_langchain_has_an_output_schema_beside_a_tool_with_a_context(replies):
+    @tool
+    def reserve(seat: str, runtime: ToolRuntime[object]) -> str:
+        """Reserve a seat."""
+        runtime.context.seat = seat
+        return "reserved"
+
+    agent = create_agent(ChatAnthropic(model="m"), wrapped_twice(reserve), response_format=ToolStrategy(Seat))
+
+    def work():
+        return agent.invoke({"messages": "A seat."}, context=SimpleNamespace())["structured_response"].row
+
+    replies += [RESERVE, calls(("Seat", {"row": 12}))]
+    assert in_block(work) == 12
+    with pytest.warns(AgentbookWarning, match=LOST_CHANGE):
+        assert in_block(work) == 12
+
+
+def test_structured_output_is_no_unwrapped_tool(replies):
+    def work():
+        models = (ChatOpenAI(model="gpt-4o"), ChatAnthropic(model="m"))
+        seats = [model.with_structured_output(Seat, method="function_calling").invoke("A seat.") for model in models]
+        return [*seats, OpenAI("gpt-3.5-turbo").structured_predict(Seat, PromptTemplate("A seat."))]
+
+    replies += [calls(("Seat", {"row": 12}))] * 3
+    assert in_block(work) == in_block(work) == [Seat(row=12)] * 3
+
+
+def test_llama_index_hands_off_to_an_agent_whose_tool_has_a_context_and_a_preset_argument(book, replies):
+    async def reserve(ctx: Context, seat: str, password: str) -> str:
+        await ctx.store.set("seat", seat)
+        return "reserved"
+
+    async def read(ctx: Context) -> str:
+        return await ctx.store.get("seat")
+
+    tools = wrapped_twice(FunctionTool.from_defaults(reserve, partial_params={"password": "hunter2"}), read)
+
+    async def work():
+        reception = FunctionAgent(name="reception", description="Greets.", llm=OpenAI("gpt-4o"))
+        seating = FunctionAgent(name="seating", description="Seats.", llm=OpenAI("gpt-4o"), tools=tools)
+        return str(await AgentWorkflow([reception, seating], root_agent="reception").run("A seat."))
+
+    replies += [calls(("handoff", {"to_agent": "seating", "reason": "seat"})), RESERVE, calls(("read", {}))]
+    replies += [Answer("Done.")]
+    assert in_block(work) == "Done."
+    with pytest.warns(AgentbookWarning, match=LOST_CHANGE):
+        assert in_block(work) == "Done."
+    assert book.get("r").calls().find("reserve").input == {"seat": "12A"}
+
+
+def test_a_query_engine_and_a_retriever_are_one_call_each(book, replies):
+    index = SummaryIndex([TextNode(text="Row 12 is free.")])
+    engine = QueryEngineTool.from_defaults(index.as_query_engine(OpenAI("gpt-4o")), name="query")
+    retriever = RetrieverTool.from_defaults(index.as_retriever(), name="retrieve")
+    tools = journaled_tools([engine, retriever], read_only=["query", "retrieve"])
+
+    async def work():
+        answer = await FunctionAgent(llm=OpenAI("gpt-4o"), tools=tools).run("A seat.")
+        queried, retrieved = (call.tool_output.raw_output for call in answer.tool_calls)
+        return str(queried), queried.source_nodes[0].text, retrieved[0].text
+
+    replies += [calls(("query", {"input": "?"})), Answer("12"), calls(("retrieve", {"input": "?"})), Answer("Done.")]
+    assert in_block(work) == in_block(work) == ("12", "Row 12 is free.", "Row 12 is free.")
+
+
+def test_smolagents_manages_an_agent_whose_tool_is_a_class(replies):
+    reserved = []
+
+    class Reserve(smolagents.Tool):
+        name = "reserve"
+        description = "Reserve a seat."
+        inputs = {"seat": {"type": "string", "description": "The seat."}}  # noqa: RUF012
+        output_type = "string"
+
+        def setup(self):
+            self.seats = reserved
+
+        def forward(self, seat: str) -> str:
+            self.seats.append(seat)
+            return "reserved"
+
+    model = smolagents.OpenAIModel("gpt-4o")
+    seating = smolagents.ToolCallingAgent(wrapped_twice(Reserve()), model, name="seating", description="Seats.")
+    manager = smolagents.ToolCallingAgent([], model, managed_agents=[seating])
+    done = calls(("final_answer", {"answer": "Done."}))
+    replies += [calls(("seating", {"task": "12A"})), RESERVE, done, done]
+    assert [in_block(lambda: manager.run("A seat.")) for _ in range(2)] == ["Done.", "Done."]
+    assert reserved == ["12A"]
