@@ -96,8 +96,10 @@ library-locks: $(UV) ## Pin the environments with other agent libraries. ARGS=--
 	$(LOCK_LIBRARIES) tests/libraries.in --extra evals --extra models --extra serve --output-file tests/libraries.lock $(ARGS)
 	$(LOCK_LIBRARIES) tests/crewai.in --output-file tests/crewai.lock $(ARGS)
 
+# The libraries use deprecated names, and leave their clients open.
+THEIR_WARNINGS := -W ignore::DeprecationWarning -W ignore::ResourceWarning
 library-edits: $(LIBRARIES)/.installed ## Kill, rerun and edit an agent of each of ten libraries in a real kernel.
-	$(WITH_LIBRARIES) -m pytest --timeout 600 -k 'not crewai' $(ARGS) \
+	$(WITH_LIBRARIES) -m pytest --timeout 600 -k 'not crewai' $(THEIR_WARNINGS) $(ARGS) \
 	  tests/notebook/library_edits.py tests/live/adapters/library_tools.py
 
 crewai: $(CREWAI)/.installed ## Do the same with CrewAI, and test the core with the lowest version of pydantic.
@@ -115,7 +117,7 @@ library-kills: $(LIBRARIES)/.installed ## Kill the loops of these libraries 200 
 PUBLISHED := $(abspath build/published)
 library-examples: $(LIBRARIES)/.installed ## Make a published example of each durable, kill it and compare its requests.
 	$(WITH_LIBRARIES) -m pip download --quiet --disable-pip-version-check --no-deps --dest $(PUBLISHED) \
-	  --no-binary anthropic,openai,openai-agents anthropic openai openai-agents
+	  --constraint tests/libraries.lock --no-binary anthropic,openai,openai-agents anthropic openai openai-agents
 	cd $(PUBLISHED) && for archive in *.tar.gz; do tar xzf $$archive || exit 1; done
 	cd tests && PUBLISHED=$(PUBLISHED) $(WITH_LIBRARIES) -m crash.library_examples $(ARGS)
 

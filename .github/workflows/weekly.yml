@@ -1,5 +1,5 @@
 # The other workflows use the lock file. This one tests the versions that users may have: the newest and the lowest
-# allowed dependencies, and the newest LangChain, LangGraph and OpenAI Agents SDK.
+# allowed dependencies, and the newest versions of other agent libraries.
 name: weekly
 on:
   schedule:
@@ -22,4 +22,6 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
+      - run: make soak NAME=library-locks ARGS=--upgrade
+        if: startsWith(matrix.name, 'librar') || matrix.name == 'crewai'
       - run: make soak NAME=${{ matrix.name }}

@@ -6,13 +6,13 @@ Run with `make soak NAME=library-edits`. CrewAI has an environment of its own: `
 import json
 import re
 import threading
+import uuid
 from contextlib import closing
 
 import pytest
 from deadlines import DEADLINE
 from kernels import Kernel
-from library_shop import calls
-from providers.script import Answer
+from providers.script import Answer, Call
 from providers.server import ModelServer
 
 TOOLS = '''
@@ -298,7 +298,7 @@ class Notebook:
     def call(self, name, **arguments):
         if self.library == "smolagents-code":
             return Answer(f"<code>print({name}({', '.join(map(repr, arguments.values()))}))</code>")
-        return calls((name, arguments))
+        return Answer(calls=(Call(name, arguments, f"call_{uuid.uuid4().hex}"),))
 
 
 @pytest.mark.parametrize("library", AGENTS)

@@ -28,9 +28,6 @@ from pydantic import BaseModel
 
 from agentbook import AgentbookWarning, journaled, journaled_tools
 
-# The libraries use deprecated names, and leave their clients open.
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::ResourceWarning")
-
 RESERVE = calls(("reserve", {"seat": "12A"}))
 LOST_CHANGE = "Tool reserve changed its arguments or its context"
 
