@@ -100,11 +100,11 @@ library-locks: $(UV) ## Pin the environments with other agent libraries. ARGS=--
 THEIR_WARNINGS := -W ignore::DeprecationWarning -W ignore::ResourceWarning
 library-edits: $(LIBRARIES)/.installed ## Kill, rerun and edit an agent of each of ten libraries in a real kernel.
 	$(WITH_LIBRARIES) -m pytest --timeout 600 -k 'not crewai' $(THEIR_WARNINGS) $(ARGS) \
-	  tests/notebook/library_edits.py tests/live/adapters/library_tools.py
+	  tests/notebook/library_edits.py tests/live/adapters/library_tools.py tests/live/adapters/test_journaled_requests.py
 
 crewai: $(CREWAI)/.installed ## Do the same with CrewAI, and test the core with the lowest version of pydantic.
 	$(CREWAI)/$(SCRIPTS)/python -m pytest --timeout 600 -k 'crewai or not library_edits' $(ARGS) \
-	  tests/notebook/library_edits.py tests/unit/authoring tests/live/book/test_run.py
+	  tests/notebook/library_edits.py tests/unit/authoring tests/unit/codec tests/live/book/test_run.py
 
 libraries: $(LIBRARIES)/.installed ## Test `journaled` and its pages with LangChain, LangGraph and the Agents SDK.
 	AGENTBOOK_EXHAUSTIVE=1 $(WITH_LIBRARIES) -m pytest --timeout 300 -k 'librar or openai or anthropic or lang or sdk or 07_' $(ARGS) \
