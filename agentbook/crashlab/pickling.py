@@ -78,6 +78,10 @@ def _new_instance(value: object) -> object:
     return type(value), ()
 
 
+def _not_yet_set(_: object) -> object:
+    return type(None), ()
+
+
 def _without_connections(pool: Any) -> object:
     state = {**vars(pool), "_connections": [], "_requests": []}
     return copyreg.__newobj__, (type(pool),), state  # pyright: ignore[reportAttributeAccessIssue] - not in the stubs
@@ -147,7 +151,9 @@ _REDUCERS: dict[str, Callable[[Any], object]] = {
     "_thread._local": _new_instance,
     "_thread.lock": lambda _: (threading.Lock, ()),
     "_thread.RLock": _new_instance,
+    "asyncio.AbstractEventLoop": _not_yet_set,
     "asyncio.Lock": _new_instance,
+    "google.AiohttpClientSession": _not_yet_set,
     "httpcore.AsyncConnectionPool": _without_connections,
     "httpcore.ConnectionPool": _without_connections,
     "httpcore2.AsyncConnectionPool": _without_connections,
