@@ -94,3 +94,10 @@ def test_a_loop_shows_three_cards_and_a_batch_none(kernel, run):
         f"import agentbook; book.map(agentbook.FunctionAgent(row), ['f'], name={run!r}, progress=False);"
     )
     assert (batch.errors, batch.displays) == ([], [])
+
+
+def test_without_the_extension_the_card_is_static(kernel, run):
+    kernel.execute("%unload_ext agentbook")
+    cell = kernel.execute(block(run, "tea"))
+    kernel.execute("%load_ext agentbook")
+    assert ["TEA" in shown["data"]["text/html"] for shown in cell.displays] == [True]
