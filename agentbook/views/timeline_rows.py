@@ -27,6 +27,7 @@ from agentbook.journal.records import (
 )
 from agentbook.models.model import RECORDED
 from agentbook.runs.snapshots import TERMINAL
+from agentbook.usage import is_auxiliary
 from agentbook.views import words
 from agentbook.views.run_head import AT_WORK, paused
 from agentbook.views.timeline_bars import Bar
@@ -112,6 +113,8 @@ def _label(call: Call) -> str:
     if call.child is not None:
         return f"sub-agent {words.call(call.name, arguments)}"
     match call.kind:
+        case "model" if is_auxiliary(first.usage):
+            return f"request to {visible(call.name)}"
         case "model":
             return f"model{RECORDED}" if call.name.endswith(RECORDED) else "model"
         case "tool":

@@ -308,7 +308,7 @@ def test_rotating_the_token_of_a_remote_mcp_server_sends_nothing(client, provide
     assert len(provider.asked) == 1
 
 
-def test_embeddings_and_uploads_count_only_their_tokens(book, client, provider):
+def test_embeddings_and_uploads_count_only_their_usage(book, client, provider):
     def search(_):
         client.files.create(file=b"text", purpose="user_data")
         client.embeddings.create(model="text-embedding-3-small", input="before")
@@ -321,8 +321,10 @@ def test_embeddings_and_uploads_count_only_their_tokens(book, client, provider):
     provider.say(Answer(FINAL, tokens=7))
     run = book.start(FunctionAgent(search, budget=Budget(max_model_calls=1, max_cost=1), max_iterations=1), "Go.")
     assert (run.wait(), run.costs().total.input) == ("found", 207)
-    with pytest.raises(RunHalted, match="max_tokens"):
-        book.start(FunctionAgent(search, budget=Budget(max_tokens=105)), "Go.").wait()
+    assert "request to files" in str(run.timeline)
+    provider.say()
+    with pytest.raises(RunHalted, match="max_cost"):
+        book.start(FunctionAgent(search, budget=Budget(max_cost=1e-9)), "Go.").wait()
 
 
 def test_a_poll_is_sent_until_its_job_has_finished(client, provider):
