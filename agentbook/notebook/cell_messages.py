@@ -34,7 +34,7 @@ class CellMessage:
     def recorded(self) -> RunCard | None:
         """Return the card of this message if the run already has it, or if the user must decide about an edit."""
         run = self.run
-        book = self.request.book
+        book = run.book
         snapshot = book.service.call(storage.require, book.connection, run.id).snapshot
         receipt = self.request.receipt(run.id)
         if snapshot.status == "purged":
@@ -84,9 +84,9 @@ class CellMessage:
         name = fork_id(run.id, self.request.id_for(run.id, again=True))
         with acting_for(self.request.origin):
             if message == OPENING:
-                fork = self.request.book.fork(run, name, input=self.content)
+                fork = run.book.fork(run, name, input=self.content)
             else:
-                fork = self.request.book.fork(run, name, at=message, value=self.content)
+                fork = run.book.fork(run, name, at=message, value=self.content)
         self.request.move_conversation(run.id, fork.id)
         self.request.record(fork.id, message)
         return RunCard(fork, found="new", message=message, visited=(run.id, fork.id))

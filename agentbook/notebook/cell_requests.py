@@ -12,7 +12,6 @@ from IPython.core.getipython import get_ipython
 from pydantic import BaseModel
 
 from agentbook.book import Book, Run
-from agentbook.book.base import BookBase
 from agentbook.book.notebook_origin import here, whose
 from agentbook.errors import UsageError
 from agentbook.experiments.forks import fork_prefix
@@ -96,7 +95,7 @@ def tries_of(run: Run) -> list[str]:
     return [name for name, group in groups.items() if group == groups.get(run.id)]
 
 
-def _top_level_runs(book: BookBase) -> list[RunSnapshot]:
+def _top_level_runs(book: Book) -> list[RunSnapshot]:
     async def load() -> list[RunSnapshot]:
         return [run async for run in storage.every(book.connection) if run.status != "purged"]
 

@@ -126,7 +126,7 @@ class AgentbookMagics(Magics):
     def addressed(self, magic_name: str, text: str, word: str | None) -> tuple[CellRequest, Run]:
         """Return the request of a magic that writes, and its run, which `word` may name."""
         named = None if word is None else self.handle(word)
-        book = agentbook.current() if named is None else cast("Book", named.book)
+        book = agentbook.current() if named is None else named.book
         request = CellRequest(book, magic_name, text, word)
         return request, request.address(named)
 
@@ -248,11 +248,15 @@ class TurnMagics(AgentbookMagics):
         self.assign(card.run, args.o)
         new_run = None if args.run else lambda: self.assign(turn.new_run(self.agent_of(args.agent)), args.o)
         turn.resume_forks()
+
+        def fork(shown: Run) -> Run:
+            return turn.fork(shown, self.agent_of(args.agent))
+
         card = replace(
             card,
             tab="timeline" if args.timeline else "chat",
             new_run=new_run,
-            fork=lambda shown: turn.fork(shown, self.agent_of(args.agent)),
+            fork=fork,
             cell=turn.facts,
         )
         return shown_until_it_ends(card, waits=card.found is not None) if args.wait else _ShownRun(card)
