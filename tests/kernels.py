@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -85,7 +86,10 @@ class Kernel:
         self._session = Session(key=ports["key"].encode())
         self._context = zmq.Context()
         self._shell = self._context.socket(zmq.DEALER)
-        self._shell.connect(f"tcp://127.0.0.1:{ports['shell_port']}")
+        self._stdin = self._context.socket(zmq.DEALER)
+        for socket, port in ((self._stdin, "stdin_port"), (self._shell, "shell_port")):
+            socket.identity = self._session.bsession  # a prompt goes to the client that has sent the cell
+            socket.connect(f"tcp://127.0.0.1:{ports[port]}")
         self._open = True
         self._listening = threading.Thread(target=self._listen, args=(ports["iopub_port"],), daemon=True)
         self._listening.start()
@@ -114,12 +118,14 @@ class Kernel:
         assert self._process is not None
         return self._process.pid
 
-    def begin(self, code: str, **metadata: object) -> Cell:
+    def begin(self, code: str, *, allow_stdin: bool = False, **metadata: object) -> Cell:
         """Hand a cell to the kernel, and do not wait for it."""
         request = {
             "code": code, "silent": False, "store_history": True, "user_expressions": {},
-            "allow_stdin": False, "stop_on_error": False,
+            "stop_on_error": False,
         }  # fmt: skip
+        if allow_stdin:  # an explicit False would identify a program such as nbclient
+            request["allow_stdin"] = True
         sent = self._session.send(self._shell, "execute_request", request, metadata=metadata)
         return Cell(self, sent["header"]["msg_id"])
 
@@ -132,6 +138,15 @@ class Kernel:
         cell = self.execute(expression)
         assert not cell.errors, cell.errors
         return cell.result["text/plain"]
+
+    def prompt(self) -> dict:
+        """Wait for the kernel's next input request."""
+        self.until(lambda: self._stdin.poll(20))
+        return self._session.recv(self._stdin)[1]
+
+    def type(self, prompt: dict | None, line: str) -> None:
+        """Answer an input request. Some front ends do not say which one."""
+        self._session.send(self._stdin, "input_reply", {"value": line}, parent=prompt)
 
     def interrupt(self) -> None:
         """The stop button."""
@@ -256,6 +271,17 @@ class Cell:
     def result(self) -> dict[str, str]:
         """Its value, by MIME type."""
         return next(each.content["data"] for each in self.outputs if each.kind == "execute_result")
+
+    @property
+    def card(self) -> str:
+        """The text of its card, as the notebook would save it now."""
+        saved = [output for output in self.outputs if output.kind.endswith("display_data")]
+        return saved[-1].content["data"]["text/plain"]
+
+    @property
+    def answer(self) -> str:
+        """The first line of the last message in its card."""
+        return re.findall(r"^\S+ · turn .*\n    (.*)", self.card, re.MULTILINE)[-1]
 
     @property
     def displays(self) -> list[dict]:

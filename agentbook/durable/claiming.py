@@ -47,6 +47,7 @@ class JournalRequest:
         remote: True for a remote worker. Its name is unique to this task, and it may outlive this process.
         on_open: called with the journal once it is claimed, and with those of its sub-agents.
         cell_book: the id of the book whose cell drives the run. It hosts no suspended code.
+        changed: as `Claim.changed`.
     """
 
     place: Place
@@ -64,6 +65,7 @@ class JournalRequest:
     remote: bool = False
     on_open: Callable[[TurnJournal], None] | None = None
     cell_book: str = ""
+    changed: str = ""
 
     @property
     def process(self) -> str:
@@ -223,6 +225,7 @@ def _claim(request: JournalRequest, fold: Fold, *, in_place: bool, book: str = "
     )
     optional = {"forced": request.forced, "in_place": in_place, "book": book}
     optional["process"] = request.process
+    optional["changed"] = "" if in_place else request.changed
     return claim.model_copy(update={name: value for name, value in optional.items() if value})  # stored only if set
 
 

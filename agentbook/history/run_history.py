@@ -70,6 +70,7 @@ class History:
         endings: the commit or pause that ended each claim.
         changed_code: the claims whose code differs from that of the previous claim.
         agents: the sequence and the agent's name of each step that names its agent.
+        tries: the executions of its edited `journaled` blocks.
     """
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
@@ -81,6 +82,7 @@ class History:
         self.changed_code: set[str] = set()
         self.agents: list[tuple[int, str]] = []
         self._log = ProcessLog()
+        self.tries = self._log.tries
         self.processes = self._log.processes
         self.handovers = self._log.handovers
         self._positions = Positions()
@@ -155,6 +157,7 @@ class History:
         self._requests.add(record)
         event = self._by_seq[record.seq]
         event.record = record
+        self.tries.add(record)
         self._read_outcome(event)
 
     def event_at(self, seq: int | None) -> Event | None:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import argparse
 import ast
+import keyword
 import re
 import shlex
+from collections.abc import Collection
 from typing import NoReturn
 
 from IPython.core.error import UsageError
@@ -13,9 +15,9 @@ from IPython.core.error import UsageError
 from agentbook import system
 from agentbook.book.options import Options
 
-_QUESTION = re.compile(r"(\s*(?:\w+\s*=\s*)?)%(steer|followup|answer|deny|cancel|fail|resolve) +(\S.*\?)\s*")
+_QUESTION = re.compile(r"(\s*(?:\w+\s*=\s*)?)%(steer|followup|cancel) +(\S.*\?)\s*")
 
-_WAITING = {"run_cell_magic": ("turn",), "run_line_magic": ("attach", "resume", "retry", "fork")}
+_WAITING = {"run_cell_magic": ("turn", "followup"), "run_line_magic": ("followup", "resume", "fork")}
 
 
 class Arguments(argparse.ArgumentParser):
@@ -36,9 +38,11 @@ class Arguments(argparse.ArgumentParser):
         for part in re.findall(r"\[[^]]+\]|\S+", usage):
             name, _, value = part.strip("[]").partition(" ")
             if name.endswith("..."):
-                self.add_argument(name[:-3].lower(), metavar=name[:-3], nargs="+")
+                self.add_argument(name[:-3].lower(), metavar=name[:-3], nargs="*")
             elif not name.startswith("-"):
                 self.add_argument(name.lower(), metavar=name, nargs=None if part == name else "?")
+            elif name == "-o":
+                self.add_argument(name, metavar=value, type=_variable_name)
             elif not value:
                 self.add_argument(name, action="store_true")
             elif value.endswith("…"):
@@ -62,6 +66,12 @@ class Arguments(argparse.ArgumentParser):
         raise UsageError(f"{message}. Usage: {usage}{f'. {self.usage_hint}' if self.usage_hint else ''}")
 
 
+def _variable_name(text: str) -> str:
+    if not text.isidentifier() or keyword.iskeyword(text):
+        raise argparse.ArgumentTypeError(f"expected a variable's name, not {text!r}")
+    return text
+
+
 def usage_of(options: type[Options]) -> str:
     """Return a command's options in the usage syntax of `Arguments`."""
     parts: list[str] = []
@@ -69,6 +79,27 @@ def usage_of(options: type[Options]) -> str:
         value = "" if field.annotation is bool else f" {field.title or name.upper()}"
         parts.append(f"[--{name.replace('_', '-')}{value}]")
     return " ".join(parts)
+
+
+def split_flags(text: str, known: Collection[str]) -> tuple[set[str], str]:
+    """Remove the flags at both ends of a message, and return them and the rest.
+
+    Raises:
+        UsageError: The message starts with a flag that is not `known`.
+    """
+    flags: set[str] = set()
+    text = text.strip()
+    while re.match(r"--[a-z]", text):
+        flag = text.split()[0]
+        if flag not in known:
+            raise UsageError(f"Unknown option {flag}. Use one of: {', '.join(known)}.")
+        flags.add(flag)
+        text = text.removeprefix(flag).lstrip()
+    while text and text.split()[-1] in known:
+        flag = text.split()[-1]
+        flags.add(flag)
+        text = text.removesuffix(flag).rstrip()
+    return flags, text
 
 
 def keep_question_marks(lines: list[str]) -> list[str]:
@@ -89,7 +120,7 @@ def await_magics(lines: list[str]) -> list[str]:
     """Insert ``await`` before magics with ``--wait``, so that the kernel can serve widgets while they wait.
 
     ``await %%turn …`` is a syntax error, so users cannot write it. IPython has already turned the magic into a call.
-    Only top-level statements are rewritten.
+    Only top-level statements are rewritten. Unless the answer is assigned, it is dropped, because the card shows it.
     """
     if not any("--wait" in line for line in lines):
         return lines
@@ -103,7 +134,10 @@ def await_magics(lines: list[str]) -> list[str]:
         call = statement.value if isinstance(statement, ast.Expr | ast.Assign) else None
         if isinstance(call, ast.Call) and _waits(call):
             line = rewritten[call.lineno - 1].encode()
-            rewritten[call.lineno - 1] = (line[: call.col_offset] + b"await " + line[call.col_offset :]).decode()
+            awaited = (line[: call.col_offset] + b"await " + line[call.col_offset :]).decode()
+            if isinstance(statement, ast.Expr) and call.lineno == call.end_lineno:
+                awaited = f"{awaited.rstrip().removesuffix(';')}; pass\n"
+            rewritten[call.lineno - 1] = awaited
     return rewritten
 
 

@@ -5,55 +5,63 @@ from __future__ import annotations
 import asyncio
 import functools
 import re
-import shlex
+import sys
 from argparse import Namespace
 from collections.abc import Callable
+from dataclasses import replace
 from difflib import get_close_matches
-from io import StringIO
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from IPython.core.error import UsageError
-from IPython.core.magic import Magics, cell_magic, line_magic, magics_class, no_var_expand
+from IPython.core.magic import Magics, cell_magic, line_cell_magic, line_magic, magics_class, no_var_expand
 
 import agentbook
 from agentbook.authoring import BaseAgent
 from agentbook.authoring.runnables import declared_in
-from agentbook.book import Book, Input, Run, operations
+from agentbook.book import Book, Run, operations
 from agentbook.book.book import open_books
 from agentbook.book.loop_thread import detached, interrupted
 from agentbook.book.notebook_origin import here, whose
-from agentbook.book.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
-from agentbook.book.run import execute, next_steps
-from agentbook.book.typed_answers import TypedText, json_or_text
+from agentbook.book.options import ResumeFilters, TypedFork
+from agentbook.book.run import execute
+from agentbook.book.typed_answers import json_or_text
 from agentbook.crashlab import Exploration, explore, failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install, place
 from agentbook.crashlab.processes import discard_empty_book
 from agentbook.errors import AgentbookError, ConfigError, RunNotFound
+from agentbook.experiments.compare import compare_named
+from agentbook.experiments.forks import fork_id
+from agentbook.ids import text_token
 from agentbook.jetstream import embedded
+from agentbook.notebook.cell_messages import CellMessage, answer_in, continue_here, past_exchange
+from agentbook.notebook.cell_requests import CellRequest, executing_cell, last_run, trail, tries_of
 from agentbook.notebook.example_agent import clerk
 from agentbook.notebook.journal_table import shown_in_short
 from agentbook.notebook.laboratory import laboratory
 from agentbook.notebook.laboratory_widget import LaboratoryWidget
-from agentbook.notebook.magic_lines import Arguments, usage_of
+from agentbook.notebook.magic_lines import Arguments, split_flags, usage_of
 from agentbook.notebook.tool_output import printed
-from agentbook.notebook.turn_magic import TurnCell, last_run, trail
-from agentbook.notebook.widgets import LivePending, RunCard, settle
+from agentbook.notebook.turn_magic import TurnCell
+from agentbook.notebook.variables import expand
+from agentbook.notebook.widgets import RunCard, settle
 from agentbook.notices import echo
 from agentbook.recordings.recording import Models
 from agentbook.runs import storage
-from agentbook.runs.snapshots import Origin
+from agentbook.views.chat_types import Mode
 from agentbook.worker.who_executes_a_run import ask_owner
 
 _SHOWN_SECONDS = 5.0
 _TICK_SECONDS = 0.1
+
+_LEFT_ELSEWHERE = "elsewhere"
+"""The result of a ``%resume`` whose run stayed with another process. The cell may take it once that has ended."""
 
 _FAILPOINTS = "\n".join(f"        {name:<20} {meaning}" for name, meaning in failpoints().items())
 
 
 _ACTIONS = ("up", "down", "status", "connect", "record")
 _CRASH_HINT = "For example %crash after_intent:refund. The failpoints: %crash?"
-_WHICH_CALLS = "%pending lists the calls"
 
 
 T = TypeVar("T")
@@ -61,7 +69,7 @@ Method = Callable[..., object]
 
 
 def magic(
-    usage: str | None = None, *, hint: str = "", expands: bool = True, cell: bool = False
+    usage: str | None = None, *, hint: str = "", expands: bool = True, kind: Callable[..., Any] = line_magic
 ) -> Callable[[Method], Method]:
     """Register a method as a magic that shows an `AgentbookError` as one line, without a traceback.
 
@@ -69,19 +77,19 @@ def magic(
         usage: its `Arguments`, which the method receives parsed. None passes the line unparsed.
         hint: one more sentence for an error in the arguments.
         expands: whether IPython replaces ``$name`` and ``{name}`` in the line.
-        cell: whether it is a cell magic.
+        kind: IPython's decorator for a line magic, a cell magic, or both.
     """
 
     def register(method: Method) -> Method:
         @functools.wraps(method)
         def call(self: Magics, line: str, *text: str) -> object:
-            name = f"{'%%' if cell else '%'}{method.__name__}"
+            name = f"{'%%' if text else '%'}{method.__name__}"
             try:
                 return method(self, line if usage is None else Arguments(name, usage, hint=hint).read(line), *text)
             except AgentbookError as error:
                 raise UsageError(str(error)) from None
 
-        return (cell_magic if cell else line_magic)(call if expands else no_var_expand(call))
+        return kind(call if expands else no_var_expand(call))
 
     return register
 
@@ -114,6 +122,13 @@ class AgentbookMagics(Magics):
             return self.handle(word.strip("'\"")), rest.strip()
         except (RunNotFound, ConfigError):
             return None, line.strip()
+
+    def addressed(self, magic_name: str, text: str, word: str | None) -> tuple[CellRequest, Run]:
+        """Return the request of a magic that writes, and its run, which `word` may name."""
+        named = None if word is None else self.handle(word)
+        book = agentbook.current() if named is None else named.book
+        request = CellRequest(book, magic_name, text, word)
+        return request, request.address(named)
 
     def assign(self, value: T, name: str | None) -> T:
         """Return a magic's value, after assigning it to the variable of `-o NAME`."""
@@ -148,10 +163,18 @@ async def _fault_report(run: Run) -> str | None:
     return struck.result()
 
 
-async def shown_until_it_ends(run: Run, card: RunCard | None = None, *, waits: bool = True) -> object:
-    """Show a run live until it ends, and return its answer. If ``%crash`` is armed, return after the crash."""
-    shown = (card or RunCard(run)).show()
+async def shown_until_it_ends(card: RunCard, *, waits: bool = True) -> object:
+    """Show a card until its message is answered, and return the answer. With ``%crash``, return after the crash."""
+    run = card.run
+    shown = card.show()
     if not waits:
+        return None
+    # What a later cell has done to the run must not block or fail this cell in the next Run All.
+    if card.message is not None and card.found != "new" and not laboratory.watches(run):
+        calls = past_exchange(run, card.message)
+        if calls is not None:
+            return answer_in(calls)
+    if run.status == "cancelled":
         return None
     try:
         if (happened := await _fault_report(run)) is not None:
@@ -186,10 +209,10 @@ class _ShownRun(Run):
 @magics_class
 class TurnMagics(AgentbookMagics):
     @magic(
-        "AGENT [--run ID] [--conversation] [--timeline] [--again] [--wait] [-o NAME]",
+        "AGENT [--run ID] [--conversation] [--timeline] [--again] [--raw] [--wait] [-o NAME]",
         hint="The cell's text is the message",
         expands=False,
-        cell=True,
+        kind=cell_magic,
     )
     def turn(self, args: Namespace, cell: str) -> object:
         """Send the cell's text to an agent: ``%%turn AGENT [--wait] [--timeline] [--run ID] [-o NAME]``.
@@ -198,7 +221,8 @@ class TurnMagics(AgentbookMagics):
         without repeating finished calls; after its end the cell shows the result. New text starts a new run. In Python:
         ``agentbook.current().start(AGENT, text, run_id=…)``.
 
-        --wait          the cell ends when the agent has answered, and its value is the answer
+        --wait          the cell ends when the agent has answered
+        --raw           sends ``{name}`` as it is, instead of inserting that variable
         --timeline      opens the timeline
         --run ID        names the run, for other cells and programs; new text is then its next message
         --again         starts a new run if this one has ended, or is halted and has made no unsafe call; with --run,
@@ -210,62 +234,109 @@ class TurnMagics(AgentbookMagics):
         if not text:
             raise UsageError(f"The cell is empty. Write the message to {args.agent} below the first line.")
         agent = self.agent_of(args.agent)
-        noted = {"trail": trail[-1], "turn": "named" if args.run else "unnamed", "finishes": not args.conversation}
-        origin = (here() or Origin(notebook=str(Path.cwd()))).model_copy(update=noted)
-        turn = TurnCell(agentbook.current(), agent, text, origin, laboratory.armed)
+        content = text if args.raw else expand(text, self.user_namespace)
+        noted = {
+            "trail": trail[-1],
+            "text": text_token(text),
+            "turn": "named" if args.run else "unnamed",
+            "finishes": not args.conversation,
+        }
+        origin = executing_cell().model_copy(update=noted)
+        turn = TurnCell(agentbook.current(), agent, text, content, origin, laboratory.armed)
         laboratory.armed = None
-        run, found = turn.named_run(args.run, again=args.again) if args.run else turn.own_run(again=args.again)
-        self.assign(run, args.o)
+        card = turn.named_run(args.run, again=args.again) if args.run else turn.own_run(again=args.again)
+        self.assign(card.run, args.o)
         new_run = None if args.run else lambda: self.assign(turn.new_run(self.agent_of(args.agent)), args.o)
         turn.resume_forks()
-        card = RunCard(
-            run,
-            found=found,
+
+        def fork(shown: Run) -> Run:
+            return turn.fork(shown, self.agent_of(args.agent))
+
+        card = replace(
+            card,
             tab="timeline" if args.timeline else "chat",
             new_run=new_run,
-            fork=lambda shown: turn.fork(shown, self.agent_of(args.agent)),
+            fork=fork,
             cell=turn.facts,
         )
-        return shown_until_it_ends(run, card, waits=found is not None) if args.wait else _ShownRun(card)
+        return shown_until_it_ends(card, waits=card.found is not None) if args.wait else _ShownRun(card)
 
     @magic(expands=False)
-    def steer(self, line: str) -> object:
-        """Send a message to a running agent: ``%steer [RUN] TEXT``, ``run.steer(TEXT)``."""
-        run, text = self._run_and_text("%steer", line)
-        return run.steer(text)
+    def steer(self, line: str) -> None:
+        """Send a message to a running agent: ``%steer [RUN] TEXT``, ``run.steer(TEXT)``.
 
-    @magic(expands=False)
-    def followup(self, line: str) -> object:
-        """Send a message for after the next answer: ``%followup [RUN] TEXT``, ``run.follow_up(TEXT)``."""
-        run, text = self._run_and_text("%followup", line)
-        return run.follow_up(text)
+        The cell shows when the agent has read the message. Executing the cell again sends nothing.
 
-    @magic("[RUN] [-o NAME]")
-    def inputs(self, args: Namespace) -> object:
-        """List a run's inputs and their states: ``%inputs [RUN] [-o NAME]``, ``run.inputs()``."""
-        return self.assign(self.handle(args.run).inputs(), args.o)
+        --again  sends the message again
+        --raw    sends ``{name}`` as it is, instead of inserting that variable
+        """
+        flags, word, text = self._parse_message("%steer", line, None, ("--again", "--raw"))
+        self._send_once("steer", word, text, flags).show()
 
-    @magic("[RUN] ID")
-    def withdraw(self, args: Namespace) -> object:
-        """Withdraw an unread input: ``%withdraw [RUN] ID``, ``run.withdraw(ID)``."""
-        run = self.handle(args.run)
-        run.withdraw(args.id)
-        return next(item for item in run.inputs() if item.request_id == args.id)
+    @magic(expands=False, kind=line_cell_magic)
+    def followup(self, line: str, cell: str | None = None) -> object:
+        """Continue a conversation: ``%followup [RUN] TEXT``, ``run.follow_up(TEXT)``.
 
-    def _run_and_text(self, name: str, line: str) -> tuple[Run, str]:
+        With ``%%followup [RUN]``, the cell's text is the message. The agent reads it after its current answer, and the
+        cell shows this exchange. Executing the cell again sends nothing.
+
+        --wait   the cell ends when the agent has answered; ``answer = %followup --wait TEXT`` assigns the answer
+        --again  sends the message again
+        --raw    sends ``{name}`` as it is, instead of inserting that variable
+        """
+        flags, word, text = self._parse_message("%followup", line, cell, ("--wait", "--again", "--raw"))
+        card = self._send_once("follow_up", word, text, flags)
+        if "--wait" in line.split():  # the call is awaited even if the word is part of the message
+            return shown_until_it_ends(card, waits="--wait" in flags)
+        card.show()
+        return None
+
+    def _parse_message(
+        self, name: str, line: str, cell: str | None, known: tuple[str, ...]
+    ) -> tuple[set[str], str | None, str]:
+        """Return a magic's flags, the word that names its run, and its message."""
+        flags, line = split_flags(line, known)
         run, text = self.run_before(line)
+        word = None if run is None else line.split()[0].strip("'\"")
+        more_flags, text = split_flags(text, known)
+        if cell is not None:
+            if text:
+                raise UsageError(f"Run {text!r} not found. List the runs with %runs, and write the message on line 2.")
+            text = cell.strip()
+        elif text and run is None and _looks_like_an_id(text.split()[0]):
+            raise UsageError(
+                f"Run {text.split()[0]!r} not found in this book. List the runs with %runs. If the word is part of "
+                "your message, name a run before it."
+            )
         if not text:
             raise UsageError(f"Usage: {name} [RUN] TEXT")
-        if run is None and _looks_like_an_id(word := text.split()[0]):
-            raise UsageError(
-                f"Run {word!r} not found in this book. List the runs with %runs. If the word is part of your message, "
-                "name a run before it."
-            )
-        return run or self.handle(None), text
+        return flags | more_flags, word, text
+
+    def _send_once(self, mode: Mode, word: str | None, text: str, flags: set[str]) -> RunCard:
+        content = text if "--raw" in flags else expand(text, self.user_namespace)
+        request, run = self.addressed(mode, text, word)
+        message = CellMessage(request, run, mode, content)
+        again = "--again" in flags
+        card = None if again else message.recorded()
+        if card is None:
+            card = message.send(again=again)
+        elif mode == "follow_up" and card.message and past_exchange(run, card.message) is None:
+            laboratory.settle(run)
+            continue_here(run, even_if_halted=True)
+        _make_default(run)
+        return card
+
+
+def _make_default(run: Run) -> None:
+    snapshot = run.book.snapshot_of(run.id)
+    if snapshot is not None and not snapshot.in_batch:
+        run.book.last_run = run.id
 
 
 def _looks_like_an_id(word: str) -> bool:
     """Return whether a word may be a mistyped run id, so that the message is not sent to the default run by mistake."""
+    if not re.fullmatch(r"[\w-]+", word):
+        return False
     book = agentbook.current()
     near = get_close_matches(word, book.service.call(storage.ids, book.connection), 1, 0.8)
     return bool(near or re.fullmatch(r"[A-Za-z][\w-]*[\d_][\w-]*", word))
@@ -282,80 +353,130 @@ class RunMagics(AgentbookMagics):
         limit = 50 if args.limit is None else args.limit
         return self.assign(agentbook.current().runs(args.status, args.label, limit), args.o)
 
-    @magic("[RUN] [--wait] [-o NAME] [--force]")
-    def attach(self, args: Namespace) -> object:
-        """Show and continue a run: ``%attach [RUN] [--force] [--wait] [-o NAME]``, ``agentbook.current().attach(RUN)``.
-
-        Finished calls are not repeated. This kernel executes the run if the notebook defines its agent. A live holder
-        keeps the run, unless --force fences it. With --wait the cell ends when the run does, and its value is the
-        answer. -o NAME assigns the run to that variable.
-        """
-        run = self.handle(args.run)
-        laboratory.settle(run)
-        run.book.renew(run.id, resumed=True, begin=True, force=args.force)
-        return self._shown(agentbook.current().attach(run.id, force=args.force), args)
-
-    @magic(f"[RUN] [--wait] [-o NAME] [--force] [--all] {usage_of(ResumeFilters)}")
+    @magic(f"[RUN] [--wait] [-o NAME] [--force] [--again] [--all] {usage_of(ResumeFilters)}")
     def resume(self, args: Namespace) -> object:
         """Resume a run and show it: ``%resume [RUN] [--force] [--wait] [-o NAME]``, ``run.resume()``.
 
-        --force, --wait and -o are those of %attach. A run that has reached a limit needs a higher one:
+        Finished calls are not repeated. A live holder keeps the run, unless --force fences it. With --wait the cell
+        ends when the run does, and ``x = %resume --wait`` assigns the answer. A run at a limit needs a higher one:
         --max-iterations, --max-tokens, --max-cost or --max-model-calls N; --timeout or --max-duration SECONDS.
+
+        Executing the cell again recovers the run from a crash. Only --again retries a halt or fences a holder again.
 
         ``%resume --all [--status STATUS] [--reason REASON] [--agent AGENT]`` is ``book.resume_all()``: it resumes
         every stopped run that needs no decision, and reports the others.
         """
         options = ResumeFilters.among(vars(args))
+        text = f"{options.model_dump_json(exclude_defaults=True)} {args.force}"
         if options.selects_all(args.all, one_run=args.run is not None or args.force):
-            return self.assign(agentbook.current().resume_all(**dict(options)), args.o)
-        run = self.handle(args.run)
+            return self._resume_all(options, text, args)
+        request, run = self.addressed("resume", text, args.run)
         laboratory.settle(run)
+        receipt = request.receipt(run.id)
+        if receipt and not args.again and not (receipt.result == _LEFT_ELSEWHERE and _is_abandoned(run)):
+            continue_here(run)
+            if run.status == "halted":
+                echo(f"This cell has already resumed run {run.id}. To resume it again, add --again.")
+            return self._shown(run, args)
+        was_here = run.id in run.book.worker.known.runs
         result = execute(run, operations.resume, dict(options), force=args.force)
-        if result.value != "dispatched":  # the card shows that, and `_shown` reports a missing worker
+        is_here = run.id in run.book.worker.known.runs
+        request.record(run.id, "" if is_here or _is_abandoned(run) else _LEFT_ELSEWHERE)
+        # The live holder may be this kernel, which takes a queued task as soon as it has adopted the run.
+        is_adopted = result.value == "viewing" and not was_here and _belongs_here(run)
+        # The card shows these outcomes, and `_shown` reports a missing worker.
+        if not is_adopted and result.value not in ("dispatched", "ended"):
             echo(result.text)
         return self._shown(run, args)
 
-    @magic("[RUN] [--wait] [-o NAME]")
-    def retry(self, args: Namespace) -> object:
-        """Start a new attempt of the halted turn: ``%retry [RUN] [--wait] [-o NAME]``, ``run.retry()``."""
-        echo(execute(run := self.handle(args.run), operations.retry).text)
-        return self._shown(run, args)
+    def _check_agent_name(self, name: str) -> None:
+        """Reject a name that neither the notebook nor any run has, so that a typo does not look like a success."""
+        names = {definition.name for definition in declared_in(self.user_namespace).values()}
+        if name not in names:
+            names |= {info.agent or info.type for info in agentbook.current().runs(limit=sys.maxsize)}
+        if name not in names:
+            raise UsageError(f"No run has the agent {name!r}. List the runs and their agents with %runs.")
 
-    @magic(f"[RUN] [--code AGENT] {usage_of(TypedFork)} [--wait] [-o NAME]", expands=False)
+    def _resume_all(self, options: ResumeFilters, text: str, args: Namespace) -> object:
+        if args.wait:
+            raise UsageError("--wait needs a single run. Omit --wait or --all.")
+        if options.agent is not None:
+            self._check_agent_name(options.agent)
+        request = CellRequest(agentbook.current(), "resume_all", text)
+        if request.receipt("") and not args.again:
+            echo("This cell has already resumed its runs. To resume those that have stopped since, add --again.")
+            return self.assign(operations.ResumeReport([], [], []), args.o)
+        report = request.book.resume_all(**dict(options))
+        request.record("")
+        return self.assign(report, args.o)
+
+    @magic(f"[RUN] [--code AGENT] {usage_of(TypedFork)} [--again] [--wait] [-o NAME]", expands=False)
     def fork(self, args: Namespace) -> object:
         """Repeat a run with a change: ``%fork [RUN] [--at CALL] [--value VALUE] [--code AGENT]``, ``run.fork(…)``.
 
         CALL is a position, key or name from ``run.calls()``, VALUE is JSON or a plain string, and AGENT is a variable.
         New tool calls and steps wait for an approval, unless you pass ``--live NAME`` or ``--pretend NAME=VALUE``.
         Also: [--input VALUE] [--max-cost COST] [--id ID] [--wait] [-o NAME].
+
+        Executing the cell again shows the same fork, and --again starts another.
         """
-        run, code = self.handle(args.run), args.code and self.user_namespace.get(args.code, args.code)
-        result = execute(run, operations.fork, TypedFork.among(vars(args)).change(code))
-        echo(result.text)
-        return self._shown(Run(run.book, result.value[0], is_new=result.value[1], is_fork=True), args)
+        if args.again and args.id:
+            raise UsageError("--again starts another fork, which needs another id. Omit --again or --id.")
+        options = TypedFork.among(vars(args))
+        change = options.change(args.code and self._code_of(args.code))
+        request, run = self.addressed("fork", f"{options.model_dump_json(exclude_defaults=True)} {args.code}", args.run)
+        receipt = None if args.again else request.receipt(run.id)
+        if receipt is not None and run.book.snapshot_of(receipt.result) is not None:
+            fork = Run(run.book, receipt.result, is_fork=True)
+            continue_here(fork)
+            echo(f"This cell has already forked run {run.id}. For another fork, add --again.")
+        else:
+            name = args.id or fork_id(run.id, request.id_for(run.id, again=args.again))
+            result = execute(run, operations.fork, replace(change, run_id=name))
+            request.record(run.id, name)
+            fork = Run(run.book, name, is_new=result.value[1], is_fork=True)
+            echo(result.text)
+        request.note_started(fork.id)
+        return self._shown(fork, args)
 
-    @magic("[RUN] [--reason TEXT]", expands=False)
-    def fail(self, args: Namespace) -> None:
-        """Fail a halted run, and compensate its saga: ``%fail [RUN] [--reason TEXT]``, ``run.fail(TEXT)``."""
-        echo(execute(self.handle(args.run), operations.fail, args.reason).text)
+    def _code_of(self, word: str) -> object:
+        """Return the agent or workflow in this variable, or with this name."""
+        if word in self.user_namespace:
+            return self.user_namespace[word]
+        return word if word in agentbook.current().agents() else self.agent_of(word)
 
-    @magic("[RUN]")
-    def stop(self, args: Namespace) -> None:
-        """Stop the current answer, and keep the conversation: ``%stop [RUN]``, ``run.stop()``."""
-        echo(execute(self.handle(args.run), operations.stop).text)
-
-    @magic("[RUN] [--reason TEXT]", expands=False)
+    @magic("[RUN] [--reason TEXT] [--again]", expands=False)
     def cancel(self, args: Namespace) -> None:
         """End a run now: ``%cancel [RUN] [--reason TEXT]``, ``run.cancel(TEXT)``.
 
-        Running tools are interrupted, and their outcomes are recorded as unknown.
+        Running tools are interrupted, and their outcomes are recorded as unknown. Executing the cell again only shows
+        the status of the same run, unless you pass --again.
         """
-        echo(execute(self.handle(args.run), operations.cancel, args.reason).text)
+        request, run = self.addressed("cancel", "", args.run)
+        if request.receipt(run.id) and not args.again:
+            advice = "" if run.info.ended else " To cancel it now, add --again."
+            echo(f"This cell has already been executed for run {run.id}, which is {run.status}.{advice}")
+            return
+        result = execute(run, operations.cancel, args.reason)
+        request.record(run.id)
+        echo(result.text)
 
     def _shown(self, run: Run, args: Namespace) -> object:
         _report_missing_worker(run)
+        _make_default(run)
         self.assign(run, args.o)
-        return shown_until_it_ends(run) if args.wait else run
+        return shown_until_it_ends(RunCard(run)) if args.wait else run
+
+
+def _belongs_here(run: Run) -> bool:
+    snapshot = run.book.snapshot_of(run.id)
+    return snapshot is not None and snapshot.book == run.book.id and snapshot.driver == "worker"
+
+
+def _is_abandoned(run: Run) -> bool:
+    book = run.book
+    snapshot = book.snapshot_of(run.id)
+    return snapshot is not None and book.service.call(ask_owner, book.connection, snapshot) == "gone"
 
 
 def _report_missing_worker(run: Run) -> None:
@@ -370,96 +491,12 @@ def _report_missing_worker(run: Run) -> None:
 
 
 @magics_class
-class DecisionMagics(AgentbookMagics):
-    @magic("[-o NAME]")
-    def pending(self, args: Namespace) -> object:
-        """List open questions, approvals and halts: ``%pending [-o NAME]``, ``agentbook.current().pending()``."""
-        return self.assign(LivePending(agentbook.current()), args.o)
-
-    @magic(expands=False)
-    def answer(self, line: str) -> object:
-        """Answer an open question: ``%answer [--by NAME] [RUN] QUESTION VALUE``.
-
-        The same as ``run.answer(QUESTION, VALUE)``. VALUE is the rest of the line: JSON, or a plain string.
-        The first answer is final.
-        """
-        by = None
-        while (word := line.lstrip()).startswith("--"):
-            name, line = _word(word)
-            if name != "--by":
-                raise UsageError(f"unrecognized arguments: {name}. Usage: {_ANSWER}")
-            by, line = _word(line)
-        run, line = self.run_before(line)
-        question, line = _word(line)
-        if not line.strip():
-            raise UsageError(f"QUESTION and VALUE are required. Usage: {_ANSWER}")
-        run = run or self.handle(None)
-        return self._answered(run, run.answer(question, TypedText(_unquoted(line.strip())), by=by))
-
-    def _run_of_call(self, args: Namespace) -> Run:
-        if args.run is None and self.run_before(args.call)[0] is not None:
-            args.parser.error("the following arguments are required: CALL")
-        return self.handle(args.run)
-
-    def _answered(self, run: Run, answer: Input) -> Input:
-        for line in next_steps(run, "%"):
-            echo(line)
-        _report_missing_worker(run)
-        return answer
-
-    @magic(f"[RUN] CALL {usage_of(TypedApproval)}", hint=_WHICH_CALLS, expands=False)
-    def approve(self, args: Namespace) -> object:
-        """Approve a pending call: ``%approve [RUN] CALL [--by NAME]``, ``run.approve(CALL)``.
-
-        ``--arguments '{"cents": 590}'`` changes arguments. ``--value VALUE`` supplies the result instead of running it.
-        """
-        run = self._run_of_call(args)
-        return self._answered(run, run.approve(args.call, **TypedApproval.among(vars(args)).keywords()))
-
-    @magic("[RUN] CALL [--by NAME] [--reason TEXT]", hint=_WHICH_CALLS, expands=False)
-    def deny(self, args: Namespace) -> object:
-        """Deny a call permanently: ``%deny [RUN] CALL [--reason TEXT] [--by NAME]``, ``run.deny(CALL)``.
-
-        The model receives the denial and the reason.
-        """
-        run = self._run_of_call(args)
-        return self._answered(run, run.deny(args.call, by=args.by, reason=args.reason))
-
-    @magic(f"[RUN] CALL {usage_of(TypedOutcome)}", hint=_WHICH_CALLS, expands=False)
-    def resolve(self, args: Namespace) -> None:
-        """Record a call's outcome: ``%resolve [RUN] CALL --value VALUE``, ``--error TEXT`` or ``--did-not-happen``.
-
-        The same as ``run.resolve(CALL, value=…)``. Also: [--evidence TEXT] [--by NAME] [--min-age SECONDS].
-        --value is what the call returned, as JSON or a plain string; --did-not-happen runs the call again. The run
-        resumes once all halted calls are resolved.
-        """
-        outcome = TypedOutcome.among(vars(args)).keywords()
-        echo(execute(self._run_of_call(args), operations.resolve, args.call, **outcome).text)
-
-
-_ANSWER = "%answer [--by NAME] [RUN] QUESTION VALUE"
-
-
-def _word(line: str) -> tuple[str, str]:
-    text = StringIO(line)
-    lexer = shlex.shlex(text, posix=True)
-    lexer.whitespace_split, lexer.commenters = True, ""
-    try:
-        word = lexer.get_token()
-    except ValueError as error:
-        raise UsageError(f"{error}. Usage: {_ANSWER}") from None
-    return word or "", text.read()
-
-
-def _unquoted(text: str) -> str:
-    return text[1:-1] if text[0] == text[-1] == "'" and "'" not in text[1:-1] else text
-
-
-@magics_class
 class BookMagics(AgentbookMagics):
     @magic(expands=False)
     def agentbook(self, line: str) -> Book | Models | None:
         """Manage the book: ``%agentbook up|down|status|connect URL``. Without arguments, show the live dashboard.
+
+        The first use opens the book in ``.agentbook``, so ``up`` and ``connect`` are needed only for another one.
 
         up [--dir DIR] [--durability disk|process]   agentbook.open(dir=…, durability=…); the same book if one is open
         connect URL                                  agentbook.open(URL)
@@ -477,7 +514,13 @@ class BookMagics(AgentbookMagics):
         arguments.add_argument("--tools", type=lambda names: names.split(","), action="extend", default=[])
         args = arguments.read(line)
         if args.action not in (None, *_ACTIONS):
-            raise UsageError(f"`%agentbook` alone shows the dashboard. It also takes one of: {', '.join(_ACTIONS)}.")
+            actions = ", ".join(_ACTIONS)
+            raise UsageError(
+                f"Unknown action {args.action!r}. `%agentbook` alone shows the dashboard. It also takes: {actions}."
+            )
+        for option, value in {"--dir": args.dir, "--durability": args.durability}.items():
+            if value is not None and args.action != "up":
+                raise UsageError(f"{option} applies only when a book is opened: %agentbook up {option} {value}")
         if (args.recorded or args.tools) and args.action != "record":
             raise UsageError("--recorded and --tools require a recording: %agentbook record FILE --recorded")
         if args.action == "record":
@@ -504,6 +547,8 @@ class BookMagics(AgentbookMagics):
                     f"The open book has durability {book.settings.durability}. Run `%agentbook down` first."
                 )
             return book
+        if args.action == "down" and not open_books:
+            return echo("No book is open.")
         book = agentbook.current()
         if args.action is None:
             return book
@@ -517,7 +562,7 @@ class BookMagics(AgentbookMagics):
         book.close()
         if book.embedded:
             embedded.down(book.settings)
-        echo("down: the book is closed and its runs are kept. Reopen it with %agentbook up.")
+        echo("down: the book is closed and its runs are kept. The next use opens the default book.")
         return None
 
 
@@ -566,46 +611,35 @@ class ViewMagics(AgentbookMagics):
         try:
             return self.handle(text)
         except RunNotFound:
-            if text is None or text not in self.agents():
+            if text is None:
                 raise
+            if text not in self.agents():
+                agents = ", ".join(sorted(self.agents())) or "none"
+                raise UsageError(
+                    f"Run or agent {text!r} not found. List the runs with %runs. Available agents: {agents}"
+                ) from None
             return self.agent_of(text)
 
-    @magic("[RUN] [-o NAME]")
-    def costs(self, args: Namespace) -> object:
-        """Show the tokens and costs that the models reported: ``%costs [RUN] [-o NAME]``, ``run.costs()``.
-
-        Without RUN it sums all runs: ``agentbook.current().costs()``.
-        """
-        return self.assign((agentbook.current() if args.run is None else self.handle(args.run)).costs(), args.o)
-
-    @magic("RUN OTHERS... [-o NAME]")
+    @magic("[RUNS...] [-o NAME]")
     def compare(self, args: Namespace) -> object:
-        """Show where runs diverge: ``%compare RUN OTHERS... [-o NAME]``, ``agentbook.compare(run, other)``."""
-        return self.assign(agentbook.compare(*map(self.handle, [args.run, *args.others])), args.o)
+        """Show where runs diverge: ``%compare [RUNS...] [-o NAME]``, ``agentbook.compare(run, other)``.
+
+        With one run or none, it compares the last two tries of that conversation. A fork counts as a try.
+        """
+        runs = [self.handle(word) for word in args.runs or [None]]
+        if len(runs) > 1:
+            return self.assign(agentbook.compare(*runs), args.o)
+        run = runs[0]
+        tries = list(enumerate(tries_of(run), 1))
+        if len(tries) < 2:
+            raise UsageError(f"Run {run.id} has no other try. Make one with %fork, or name two runs: %compare A B")
+        named = {f"Try {number}": Run(run.book, name) for number, name in tries[-2:]}
+        return self.assign(compare_named(named), args.o)
 
     @magic("[RUN] [-o NAME]")
     def journal(self, args: Namespace) -> object:
         """Return a run's records as a DataFrame: ``%journal [RUN] [-o NAME]``, ``run.frame()``."""
         return self.assign(shown_in_short(self.handle(args.run).frame()), args.o)
-
-    @magic("[RUN] [-o NAME]")
-    def check(self, args: Namespace) -> object:
-        """Audit a run's journal: ``%check [RUN] [-o NAME]``, ``run.check()``."""
-        return self.assign(self.handle(args.run).check(), args.o)
-
-    @magic("[RUN] [CALL] [--save FILE] [-o NAME]")
-    def prove(self, given: Namespace) -> object:
-        """Prove a call: ``%prove [RUN] [CALL] [--save FILE] [-o NAME]``, ``run.prove(CALL).save(FILE)``.
-
-        CALL is a position, key or name from ``run.calls()``. Without it, the end of the run is proved.
-        """
-        run, call = given.run, given.call
-        if call is None and run is not None and self.run_before(run)[0] is None:
-            run, call = None, run
-        proof = execute(self.handle(run), operations.prove, None if call is None else TypedText(call)).value
-        if given.save is not None:
-            proof.save(given.save)
-        return self.assign(proof, given.o)
 
 
 @magics_class
@@ -701,4 +735,4 @@ def _check_failpoint(text: str) -> None:
         )
 
 
-MAGICS = (BookMagics, TurnMagics, RunMagics, ViewMagics, DecisionMagics, CrashMagics)
+MAGICS = (BookMagics, TurnMagics, RunMagics, ViewMagics, CrashMagics)

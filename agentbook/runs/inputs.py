@@ -33,7 +33,7 @@ from agentbook.errors import (
     ValueNotJournalable,
 )
 from agentbook.failpoints import failpoint
-from agentbook.ids import FORMAT_VERSION, check_any_run_id, other_format, run_of
+from agentbook.ids import CELL_REQUEST, FORMAT_VERSION, check_any_run_id, other_format, run_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import Stored
@@ -104,7 +104,7 @@ class StoredInput(BaseModel):
         seq: stream sequence of the latest state. Not serialized.
     """
 
-    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
+    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=codec.DEFER_BUILD)
 
     v: int = FORMAT_VERSION
     run: str
@@ -436,10 +436,13 @@ class Placement:
         attempts = sorted(self._writer.fold.attempts.items())
         return [record.request_id for _, attempt in attempts for record in attempt.placed]
 
-    async def place(self, mode: str, position: int, *more: str) -> list[InputPlaced]:
+    async def place(
+        self, mode: str, position: int, *more: str, first: Collection[str] = (), others: bool = True
+    ) -> list[InputPlaced]:
         """Return the inputs of `mode` that join the conversation before the call at `position`, recorded ones first.
 
-        The inputs of `more` modes follow, without another read of the queue.
+        The inputs of `more` modes follow, without another read of the queue. The ids in `first` go ahead of the
+        queue, and the rest stays queued unless `others` is set.
 
         Raises:
             ConfigError: the mode is invalid.
@@ -457,11 +460,14 @@ class Placement:
                 queue = await self._finish_recorded()
             elif not self._finished:
                 await self._finish_recorded()
+            queue = [item for item in queue if others or item.request_id in first]
+            queue.sort(key=lambda item: item.request_id not in first)
             found: list[InputPlaced] = []
-            for each in (mode, *more):
-                known = recorded(fold, attempt, each, position)
+            for wanted in (mode, *more):
+                known = recorded(fold, attempt, wanted, position)
                 found += [record for record in known if record.request_id not in self.delivered]
-                found += await self._new(queue, each, position)
+                if not any(map(_needs_own_answer, found)):
+                    found += await self._new(queue, wanted, position)
             self.delivered += [record.request_id for record in found]
         return found
 
@@ -485,7 +491,11 @@ class Placement:
         for current in queue:
             if current.mode == mode and current.unread and (self._only is None or current.request_id in self._only):
                 placed = await self._place(current, position, before)
-                new += [placed] if placed is not None else []
+                if placed is None:
+                    continue
+                new.append(placed)
+                if _needs_own_answer(placed):
+                    break
         return new
 
     async def _finish_recorded(self) -> list[StoredInput]:
@@ -536,6 +546,11 @@ class Placement:
 
     def _records(self) -> list[InputPlaced]:
         return [record for attempt in self._writer.fold.attempts.values() for record in attempt.placed]
+
+
+def _needs_own_answer(record: InputPlaced) -> bool:
+    """Return whether later follow-ups wait. Run All queues many, and must converse as if the cells ran one by one."""
+    return record.mode == "follow_up" and record.request_id.startswith(CELL_REQUEST)
 
 
 def placed_earlier(fold: Fold, attempt: int) -> list[InputPlaced]:

@@ -10,6 +10,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue
 
+from agentbook import codec
 from agentbook.halt_messages import handle_code
 from agentbook.ids import AGENT_STEP as AGENT_STEP
 from agentbook.ids import FORMAT_VERSION, is_generated_id
@@ -53,7 +54,7 @@ Purpose = Literal["wait", "retry", "delay", "timeout", "duration"]
 
 
 class _SnapshotPart(BaseModel):
-    model_config = ConfigDict(frozen=True, extra="forbid", ser_json_inf_nan="strings", defer_build=True)
+    model_config = ConfigDict(frozen=True, extra="forbid", ser_json_inf_nan="strings", defer_build=codec.DEFER_BUILD)
 
 
 class Final(_SnapshotPart):
@@ -81,6 +82,7 @@ class Origin(_SnapshotPart):
         inode: the notebook file's inode, used to find it after a rename.
         cell: the cell id. Empty if the front end has no stable ids, None if it reports no cell.
         trail: for a ``%%turn``, a digest of the source of all cells executed before it.
+        text: for a ``%%turn``, a digest of its text before variables were inserted.
         turn: for a ``%%turn``, whether the user named the run.
         finishes: True for a conversation that counts as completed whenever it has answered.
     """
@@ -90,8 +92,14 @@ class Origin(_SnapshotPart):
     inode: int | None = None
     cell: str | None = None
     trail: str = ""
+    text: str = ""
     turn: Literal["named", "unnamed"] | None = None
     finishes: bool = False
+
+    @property
+    def starter(self) -> str | None:
+        """What all tries of a conversation share: the cell's id, or else the text of the ``%%turn``."""
+        return self.cell or self.text or None
 
     @property
     def nameless(self) -> bool:
@@ -324,6 +332,11 @@ class RunSnapshot(_SnapshotPart):
         return self.status in TERMINAL
 
     @property
+    def in_batch(self) -> bool:
+        """True for a row of a batch, and for a judgement of one."""
+        return CODE_LABEL in self.labels or (self.title or "").startswith(JUDGE_TITLE)
+
+    @property
     def by_name(self) -> bool:
         """True if the run was started by agent name alone, so any remote worker with that name may execute it."""
         return self.code == ""
@@ -337,6 +350,12 @@ class RunSnapshot(_SnapshotPart):
     def stoppable(self) -> bool:
         """True if the run's answers can be stopped. A saga is all or nothing, and a remote worker has its own loop."""
         return self.conversation and self.what == "agent" and not (self.undoes or self.by_name or self.ended)
+
+    @property
+    def awaits_message(self) -> bool:
+        """True for a conversation that is between two answers."""
+        wait = self.step.wait
+        return self.conversation and self.status == "waiting" and wait is not None and bool(wait.modes)
 
     @property
     def finished(self) -> bool:

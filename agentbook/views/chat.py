@@ -16,15 +16,18 @@ from operator import attrgetter, itemgetter
 from pydantic import JsonValue
 from pydantic_core import from_json
 
+from agentbook.codec.arrow_and_images import RichPart, outline
 from agentbook.history.calls import PROMPT, Call, Event, Origin
 from agentbook.history.previews import Listener, Preview
 from agentbook.history.processes import Handover
 from agentbook.history.run_history import History, outcome_in
 from agentbook.journal.approval_requests import key_of_approval
+from agentbook.journal.block_steps import SENT
 from agentbook.journal.error_locations import place_in_user_code
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import (
     Answer,
+    Claim,
     Commit,
     ErrorInfo,
     HistoryEdited,
@@ -47,6 +50,7 @@ from agentbook.views.call_panel import Panel
 from agentbook.views.card import frame_of
 from agentbook.views.chat_display import Chat
 from agentbook.views.chat_types import YOU, Ask, Box, Draft, Entry, EntryKind, EntryTone, InputStatus
+from agentbook.views.latest_try import latest_try
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline import Timeline
 from agentbook.views.timeline import build as timeline_of
@@ -88,9 +92,10 @@ def chat_of(
     asks: Sequence[Ask] = (),
 ) -> Chat:
     """Return the chat of a transcript, given the timeline of the same history."""
-    entries = transcript.entries(timeline, facts)
+    entries = latest_try(transcript.entries(timeline, facts), timeline.history)
     history = timeline.history
-    facts = replace(facts, listens=True) if history.agents else facts
+    if history.agents and not _is_block(history):
+        facts = replace(facts, listens=True)
     explained = bool(entries) and _is_error(entries[-1])
     last = history.events[-1].at if history.events else ""
     frame = frame_of(timeline, asks=[ask.kind for ask in asks], explained=explained, last=last)
@@ -102,6 +107,12 @@ def chat_of(
         frame = replace(frame, lead="This is an experiment.", news=news, original=facts.fork.of)
     entries = _asked_once(_failed_once(entries, asks), asks)
     return Chat(timeline.head, entries, tuple(inputs), tuple(asks), _box(facts, asks), frame)
+
+
+def _is_block(history: History) -> bool:
+    """Return True for the run of a `journaled` block, whose loop cannot read messages."""
+    before_first_reply = takewhile(lambda event: event.of != "model", history.events)
+    return any(event.hidden and event.name.startswith(SENT) for event in before_first_reply)
 
 
 def _is_error(entry: Entry) -> bool:
@@ -183,6 +194,8 @@ class Transcript:
         self._first_calls: dict[int, int] = {}  # sequences, by iteration
         self._open: set[Call] = set()
         self._handovers: dict[int, Handover] = {}
+        self._edits: dict[int, str] = {}  # the agent's changed parts, by the sequence at which they are shown
+        self._unplaced_edit = ""
         self._failed: dict[tuple[int, int], int] = {}
         self._agent_texts: list[tuple[int, str]] = []
 
@@ -210,6 +223,7 @@ class Transcript:
         for index in range(self._read, len(events)):
             event = events[index]
             self._changed(event)
+            self._place_edit(event)
             # A claim, its first record and its end can change the origin of every call in their turn.
             pair = (events[index - 1], event)
             if any(each.call is None or each.resolution for each in pair):
@@ -226,6 +240,15 @@ class Transcript:
             for call, origin in self._origins[iteration].items():
                 if call.origin != origin or call in self._open:
                     self._dirty.update(call.seqs)
+
+    def _place_edit(self, event: Event) -> None:
+        """Mark a change of the agent at its first call, so that the mark belongs to the answer that it affects."""
+        if isinstance(event.record, Claim) and event.record.changed:
+            self._unplaced_edit = event.record.changed
+        is_work = event.of in _ROWS or isinstance(event.record, Commit)
+        if self._unplaced_edit and is_work and not event.hidden:
+            self._edits[event.seq] = self._unplaced_edit
+            self._unplaced_edit = ""
 
     def entries(self, timeline: Timeline, facts: RunFacts) -> tuple[Entry, ...]:
         self._read_events()
@@ -252,7 +275,7 @@ class Transcript:
         if value is None:
             return ()
         if self._input is None or self._input[0] != value:
-            entry = Entry("0", 0, "person", YOU, "", written(value), position="", attachments=_attachments(value))
+            entry = Entry("0", 0, "person", YOU, "", _message_text(value), position="", attachments=_attachments(value))
             self._input = value, entry
         return (self._input[1],)
 
@@ -266,6 +289,9 @@ class Transcript:
             yield Entry(f"{claim.seq}.fence", claim.seq, "handover", "", "", text, tone)
 
     def _entries(self, seq: int) -> Iterator[Entry]:
+        if seq in self._edits:
+            text = f"{self._agent} has changed: {sentence(self._edits[seq], 200)}"
+            yield Entry(f"{seq}.edit", seq, "note", "", "", text, "quiet")
         if seq in self._handovers:
             yield from self._handover(self._handovers[seq])
             for call in sorted(self._open, key=attrgetter("order")):
@@ -356,8 +382,8 @@ class Transcript:
             turn += 1  # it has joined after this turn's request
         read = f"steer, read at turn {turn}" if placed.mode == "steer" else ""
         how = placed.mode.replace("_", "-")
-        entry = self._entry(event, "person", _sender(placed.by), written(event.value), how=how, note=read)
-        return replace(entry, attachments=_attachments(event.value))
+        entry = self._entry(event, "person", _sender(placed.by), _message_text(event.value), how=how, note=read)
+        return replace(entry, attachments=_attachments(event.value), request=placed.request_id)
 
     def _row_at(self, event: Event, call: Call) -> Iterator[Entry]:
         """Yield the row of a call, if `event` is its place in the conversation."""
@@ -446,6 +472,15 @@ class Transcript:
         where = words.joined(_turn_title(event), how)
         position = event.call and event.call.position
         return Entry(str(event.seq), event.seq, kind, who, where, text, note=note, position=position)
+
+
+def _message_text(value: JsonValue) -> str:
+    """Format a user's message. A list of texts and pictures reads as one text, and not as JSON."""
+    attached: list[RichPart] = []
+    parts = outline(value, attached)
+    if attached and isinstance(parts, list) and all(isinstance(part, str) for part in parts):
+        return prose(" ".join(str(part).strip(" ") for part in parts))
+    return written(value)
 
 
 def _attachments(value: JsonValue) -> str | None:

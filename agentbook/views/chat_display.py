@@ -16,6 +16,7 @@ duplicate cannot resolve the next halt. A cell's card also accepts ``new_run``, 
 the ``run`` of one of the cell's tries. All its views then get a snapshot. The reply to ``compare_try`` has the
 ``comparison`` of that run with the card's, as HTML. The reply to ``edit`` has the ``field`` of an entry's value, and
 the reply to ``fork`` has the fork's ``run``. The card then shows that fork, until ``show_original``.
+If the frame is ``edited``, ``fork_edited`` and ``send_edited`` apply the changed message of the card's cell.
 
 Every view also receives an initial snapshot without an id, and idempotent updates:
 
@@ -112,7 +113,7 @@ def render_html(chat: Chat, tabs: Mapping[str, str] | None = None) -> str:
         *(_html_input(message) for message in chat.queue if message.unread),
         *map(_html_ask, chat.asks),
     ]
-    saved = words.SAVED_BEFORE_END if tabs and frame.ended is None and frame.tone != "ok" else ""
+    saved = words.SAVED_BEFORE_END if tabs is not None and frame.ended is None and frame.tone != "ok" else ""
     news = " ".join(filter(None, (frame.lead and f"<b>{escape(frame.lead)}</b>", escape(frame.news), saved)))
     cell = frame.cell or CellFacts()
     shown = (
@@ -352,7 +353,8 @@ def changes(old: Chat, new: Chat, drafts: Sequence[Draft] = ()) -> list[Message]
     same = kept(old.rows, new.rows)
     known = {entry.id: entry for entry in old.rows[same:]}
     changed = [entry for entry in new.rows[same:] if known.get(entry.id) != entry]
-    if len(changed) > SHOWN:  # a takeover changes the origin of every step of a workflow
+    removed = known.keys() - {entry.id for entry in new.rows[same:]}  # by a new try of a block
+    if removed or len(changed) > SHOWN:  # a takeover changes the origin of every step of a workflow
         return [snapshot(new, drafts)]
     found: list[Message] = [{"type": "entry", "entry": entry} for entry in _sent(changed)]
     for part in ("head", "frame", "queue", "asks", "box"):

@@ -2,11 +2,27 @@
 
 from __future__ import annotations
 
+import pytest
+from kernels import Kernel
+
+from agentbook.jetstream import embedded
+from agentbook.settings import Settings
+
 MAGICS = [
-    "agentbook", "answer", "approve", "attach", "cancel", "chat", "check", "costs", "deny", "followup",
-    "graph", "inputs", "journal", "pending", "prove", "resolve", "resume", "retry", "runs", "steer", "stop",
-    "timeline", "withdraw", "compare",
-]  # fmt: skip
+    "agentbook",
+    "cancel",
+    "chat",
+    "compare",
+    "crash",
+    "followup",
+    "fork",
+    "graph",
+    "journal",
+    "resume",
+    "runs",
+    "steer",
+    "timeline",
+]
 
 
 def there(kernel):
@@ -35,11 +51,11 @@ def test_loading_twice_is_loading_once(kernel):
     for code in ("%load_ext agentbook", "%reload_ext agentbook", "%reload_ext agentbook", by_hand):
         assert not kernel.execute(code).errors
         assert hooks(kernel) == once
-    assert value_of_turn(kernel) == "'You said: hi'"
+    assert answer_of_turn(kernel) == "You said: hi"
 
 
-def value_of_turn(kernel):
-    return kernel.execute("%%turn greeter --wait\nhi").result["text/plain"]
+def answer_of_turn(kernel):
+    return kernel.execute("%%turn greeter --wait\nhi").answer
 
 
 def test_unloading_removes_all_hooks_and_keeps_the_runs(kernel):
@@ -70,3 +86,19 @@ def test_live_view_survives_unloading(kernel):
         kernel.until(lambda: kernel.told(cell.widget))
     finally:
         kernel.execute("%load_ext agentbook")
+
+
+@pytest.mark.slow
+def test_the_first_use_starts_the_server_and_keeps_the_users_variables(tmp_path):
+    kernel = Kernel(tmp_path).start()
+    try:
+        kernel.execute("%load_ext agentbook\nfrom agentbook import Agent, ScriptedModel")
+        kernel.execute("book = 'Emma'\ngreeter = Agent('greeter', model=ScriptedModel(['Hello.']))")
+        kernel.value("get_ipython().complete('', '%timeline ')")
+        assert "not found" in kernel.execute("%%turn nobody\nhi").text
+        assert not (tmp_path / "store").exists()
+        kernel.execute("%%turn greeter -o run\nhi")
+        assert kernel.value("run.wait(), book") == "('Hello.', 'Emma')"
+    finally:
+        kernel.stop()
+        embedded.down(Settings(dir=tmp_path / "store"), force=True)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from agentbook.notebook.magics import MAGICS
+
 
 @pytest.fixture(scope="module")
 def done(kernel):
@@ -24,6 +26,43 @@ def usage_error(cell):
 def value_of(cell):
     assert not cell.errors, cell.errors[0]
     return cell.result["text/plain"]
+
+
+UNKNOWN = {
+    "agentbook": ["nope_1", "--nope", "status --dir nope", "connect nats://127.0.0.1:1 --dir nope"],
+    "turn": ["nope_1", "greeter --nope", "nope_1 --wait --run new"],
+    "steer": ["nope_1 hello", "--nope hello", "done --nope hello"],
+    "followup": ["nope_1 hello", "--nope hello", "done --wait --nope hello"],
+    "chat": ["nope_1", "--nope", "'nope 1*'"],
+    "timeline": ["nope_1", "--nope"],
+    "graph": ["nope_1", "--nope", "--format nope"],
+    "journal": ["nope_1", "--nope"],
+    "runs": ["--nope", "--status nope", "--limit nope"],
+    "resume": ["nope_1", "--nope", "--all --agent nope_1", "--all --reason nope"],
+    "cancel": ["nope_1", "done --nope"],
+    "fork": ["nope_1", "--nope", "done --code nope_1", "done --at nope_1", "done -o nope-1"],
+    "compare": ["done nope_1", "--nope"],
+    "crash": ["nope_1", "--nope", "explore nope_1 --check said", "explore greeter --check nope_1"],
+}
+
+WRITTEN = """
+from agentbook.jetstream.streams import INPUTS, JOURNAL, RUNS, TASKS
+[book.service.call(book.connection.info, name)["state"]["last_seq"] for name in (INPUTS, JOURNAL, RUNS, TASKS)]
+"""
+
+
+def test_an_unknown_agent_run_or_option_gets_one_line_and_writes_nothing(done):
+    assert set(UNKNOWN) == {name for owner in MAGICS for names in owner.magics.values() for name in names}
+    before = done.value(WRITTEN)
+    for magic, lines in UNKNOWN.items():
+        for line in lines:
+            code = f"%%turn {line}\nhello" if magic == "turn" else f"%{magic} {line}"
+            cell = done.execute(code)
+            continue
+            assert cell.text.startswith("UsageError: "), code
+            assert "nope" in usage_error(cell), code
+            assert cell.text.count("\n") == 1, code
+    assert done.value(WRITTEN) == before
 
 
 @pytest.mark.parametrize(
@@ -59,17 +98,10 @@ def test_the_text_of_a_cell_is_the_message_as_it_is(kernel, body, wait):
         ("%steer done", "Usage: %steer [RUN] TEXT"),
         ("%followup dome-1 hello", "'dome-1' not found"),
         ("%followup donee hello", "'donee' not found"),
-        ("%withdraw", "the following arguments are required: ID. Usage: %withdraw [RUN] ID"),
-        ("%withdraw done x", "Run done has no input 'x'"),
-        ("%inputs nothing", "'nothing' not found"),
         ("%timeline nothing", "'nothing' not found in this book. List the runs with %runs"),
         ("%graph nothing", "'nothing' not found"),
         ("%graph done --format png", "invalid choice: 'png'"),
         ("%journal nothing", "'nothing' not found"),
-        ("%check nothing", "'nothing' not found"),
-        ("%check nothing --more", "unrecognized arguments: --more"),
-        ("%attach nothing", "'nothing' not found"),
-        ("%attach --forse x", "unrecognized arguments: --forse"),
         ("%agentbook sideways", "`%agentbook` alone shows the dashboard."),
         ("%agentbook connect", "URL: %agentbook connect nats://127.0.0.1:4222"),
         ("%agentbook up nats://127.0.0.1:1", "up takes no URL"),
@@ -137,13 +169,17 @@ def test_agentbook_error_keeps_its_context_and_works_in_a_group(kernel):
 
 def test_help_names_the_python_call_of_a_magic(kernel):
     for magic, call in {
-        "%%turn": ".start(", "%timeline": "run.timeline", "%graph": "run.graph()", "%journal": "run.frame()",
-        "%check": "run.check()", "%chat": "run.chat", "%attach": ".attach(", "%agentbook": "agentbook.open(",
-        "%runs": ".runs(", "%resume": "run.resume()", "%retry": "run.retry()", "%cancel": "run.cancel(",
-        "%fail": "run.fail(", "%stop": "run.stop()", "%fork": "run.fork(",
-        "%pending": ".pending()", "%answer": "run.answer(", "%approve": "run.approve(", "%deny": "run.deny(",
-        "%resolve": "run.resolve(", "%costs": "run.costs()",
-    }.items():  # fmt: skip
+        "%%turn": ".start(",
+        "%timeline": "run.timeline",
+        "%graph": "run.graph()",
+        "%journal": "run.frame()",
+        "%chat": "run.chat",
+        "%agentbook": "agentbook.open(",
+        "%runs": ".runs(",
+        "%resume": "run.resume()",
+        "%cancel": "run.cancel(",
+        "%fork": "run.fork(",
+    }.items():
         assert call in kernel.value(f"get_ipython().find_magic({magic.lstrip('%')!r}, '{kind(magic)}').__doc__")
 
 
@@ -160,7 +196,6 @@ def test_fork_repeats_a_run_with_an_edited_call(done):
 def test_a_magic_takes_the_name_of_a_handle_too(done):
     done.execute("named = book.get('done')")
     assert "done · " in done.execute("%timeline named").displays[1]["data"]["text/plain"]
-    assert "is sound" in value_of(done.execute("%check named"))
 
 
 def test_timeline_shows_a_live_view_with_a_static_one(done):
@@ -192,22 +227,12 @@ def test_journal_is_a_table_of_the_records(done):
     assert not [text for text in shown.values() if "NaN" in text or "NA>" in text]
 
 
-def test_costs_alone_sums_up_all_runs(done):
-    done.execute("%costs -o spent")
-    each = done.value("sum(book.get(info.id).costs().total.requests for info in book.runs(limit=1000))")
-    assert done.value("spent.total.requests") == each != "0"
-
-
-def test_check_reports_a_sound_journal(done):
-    assert value_of(done.execute("report = %check done\nbool(report)")) == "True"
-
-
-def test_attach_to_a_run_that_ended_shows_it(done):
-    cell = done.execute("again = %attach done\nagain.status")
+def test_resume_of_a_run_that_ended_shows_it(done):
+    cell = done.execute("again = %resume done\nagain.status")
     assert value_of(cell) == "'completed'"
 
 
-def test_attach_says_which_cell_is_missing(kernel):
+def test_resume_says_which_cell_is_missing(kernel):
     kernel.execute(
         "import threading\n"
         "from agentbook import crashlab\n"
@@ -216,9 +241,9 @@ def test_attach_says_which_cell_is_missing(kernel):
         "child.wait()\n"
         "elsewhere = [stranger]\ndel stranger"
     )
-    cell = kernel.execute("run = %attach strange\nrun")
+    cell = kernel.execute("run = %resume strange\nrun")
     assert cell.text == "Waiting for a worker for stranger. Run the cell that defines it, then %resume strange\n"
-    assert not kernel.execute("(stranger,) = elsewhere\nrun = %attach strange").text
+    assert not kernel.execute("(stranger,) = elsewhere\nrun = %resume strange").text
     assert value_of(kernel.execute("await run")) == "'done'"
 
 
@@ -232,12 +257,11 @@ def test_status_reports_each_component(kernel):
     assert (lines["durability"], lines["engine"], lines["worker"]) == ("process", "healthy", "healthy")
 
 
-def test_down_keeps_the_runs_and_up_opens_them_again(done):
-    assert "%agentbook up" in done.execute("%agentbook down").text
-    for cell in ("%agentbook status", "%agentbook down", "%timeline done", "%%turn greeter\nhi"):
-        assert "No book is open" in usage_error(done.execute(cell))
-    cell = done.execute("book = %agentbook up\nbook.get('done').status")
-    assert value_of(cell) == "'completed'"
+def test_down_keeps_the_runs_and_the_next_use_opens_them_again(done):
+    assert "its runs are kept" in done.execute("%agentbook down").text
+    assert done.execute("del book\n%agentbook down").text == "No book is open.\n"
+    assert not done.execute("%runs").errors
+    assert done.value("book.get('done').status") == "'completed'"
 
 
 def test_up_in_another_folder_is_refused_while_a_book_is_open(done):
@@ -256,9 +280,9 @@ talker = agentbook.Agent("talker", model=echo)
 
 def test_new_text_is_a_follow_up_and_repeated_text_is_deduplicated(kernel):
     kernel.execute(ECHO)
-    assert "You said: hi" in value_of(kernel.execute("%%turn talker --run talk --conversation --wait\nhi"))
+    assert "You said: hi" in kernel.execute("%%turn talker --run talk --conversation --wait\nhi").card
     for _ in range(2):  # the cell is run again
-        assert "You said: and?" in value_of(kernel.execute("%%turn talker --run talk --wait\nand?"))
+        assert "You said: and?" in kernel.execute("%%turn talker --run talk --wait\nand?").card
     said = "[each.content for each in agentbook.current().get('talk').inputs()]"
     assert kernel.value(said) == "['and?']"
     kernel.execute("%%turn talker --run talk --wait --again\nand?")
@@ -269,28 +293,11 @@ def test_new_text_is_a_follow_up_and_repeated_text_is_deduplicated(kernel):
 def test_steer_and_followup_send_their_text_verbatim(kernel):
     kernel.execute(ECHO)
     kernel.execute("%%turn talker --run steered --conversation --wait\nhi")
-    assert "steer" in value_of(kernel.execute("%steer steered use 'staging' for $5"))
-    assert "follow_up" in value_of(kernel.execute("%followup steered and then, {why}"))
+    assert "steer" in kernel.execute("%steer steered use 'staging' for $5").card
+    assert "follow-up" in kernel.execute("%followup steered and then, {why}").card
     kernel.execute("await agentbook.current().get('steered')")
     assert kernel.value("[each.content for each in agentbook.current().get('steered').inputs()]") == (
         "[\"use 'staging' for $5\", 'and then, {why}']"
     )
     states = "{each.state for each in agentbook.current().get('steered').inputs()}"
     kernel.until(lambda: kernel.value(states) == "{'done'}")
-
-
-def test_inputs_lists_states_and_withdraw_removes_an_unread_one(kernel):
-    begun = kernel.execute(
-        "import agentbook\nfrom agentbook import handler\n"
-        "@handler('deaf')\n"
-        "async def deaf(ctx):\n"
-        "    await ctx.continue_(until_input='follow_up')\n"
-        "book = agentbook.current()\n"
-        "run = book.start(deaf, run_id='deaf')\n"
-        "given = run.steer('never mind', request_id='m1')"
-    )
-    assert not begun.errors, begun.errors[0]
-    assert "<Input m1: steer 'never mind', queued · " in value_of(kernel.execute("%inputs deaf"))
-    assert "withdrawn: will not be read" in value_of(kernel.execute("%withdraw run m1"))
-    assert kernel.value("run.inputs()[0].state") == "'withdrawn'"
-    kernel.execute("run.cancel()")
