@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 from agentbook import codec
@@ -49,13 +50,12 @@ class EarlierExecutions:
     Attributes:
         unmatched: by step, the unsafe calls that a new call may repeat.
         is_partial: set it if the loop has resumed from its own checkpoint. It then continues the latest try.
-        prompt: set it to the user's message, which views show for a new try.
     """
 
     def __init__(self, session: AgentSession) -> None:
         self.unmatched: dict[str, UnmatchedCall] = {}
         self.is_partial = False
-        self.prompt = ""
+        self._prompt = ""
         self._session = session
         self._done_keys: set[str | None] = set()
         self._visited: set[str] = set()
@@ -141,6 +141,21 @@ class EarlierExecutions:
         role = work.with_request(work.request_parts((), {})).role
         steps = map(as_steps.TURN_STEP.search, fork.places_of(role.request or ""))
         return [int(step["turn"]) for step in steps if step]
+
+    async def note_prompt(self, prompt: str) -> None:
+        """Note the user's message for views. An embedding, an upload or a tool call may have come before it."""
+        session = self._session
+        if self._prompt or not prompt:
+            return
+        self._prompt = prompt
+        if not session.owns_run or session._run._checks.ended:
+            return
+        if self._has_try_record:
+            async with self._writing:
+                await self._write_try({"replayed": [], "late_prompt": prompt})
+        elif not self._try_records and (as_steps.OWN, "") in session.values(as_steps.OWN):
+            work = WithRole(partial(asyncio.sleep, 0, prompt), Role(kind="prompt"))
+            await session._run_step(session._take("prompt"), work)
 
     async def visit_request(self, turn: int) -> bool:
         """Pass over the failed tries of a request that are not replayed. Return True if the next try will be sent."""
@@ -241,13 +256,16 @@ class EarlierExecutions:
         async with self._writing:
             value: dict[str, object] = {"replayed": self._replayed}
             if self._starts_try(has_diverged=has_diverged):
-                value["prompt"] = self.prompt
+                value["prompt"] = self._prompt
             elif not self._extends_try():
                 return
             self._replayed = []
             self._has_try_record = True
-            self._try_records += 1
-            await self._session.record(f"{block_steps.TRY}{self._try_records}", value)
+            await self._write_try(value)
+
+    async def _write_try(self, value: dict[str, object]) -> None:
+        self._try_records += 1
+        await self._session.record(f"{block_steps.TRY}{self._try_records}", value)
 
     def _starts_try(self, *, has_diverged: bool) -> bool:
         if self._has_try_record or self.is_partial or not self._visited:

@@ -87,6 +87,7 @@ def _read_tries(records: Iterable[StepValue]) -> list[Try]:
         elif "prompt" in value:
             tries.append(Try(record.seq, value["prompt"]))
         if tries:
+            tries[-1].prompt = value.get("late_prompt", tries[-1].prompt)
             for rank, step in enumerate(value["replayed"]):
                 tries[-1].replayed[step] = record.seq, rank
     return tries
