@@ -82,6 +82,13 @@ def _not_yet_set(_: object) -> object:
     return type(None), ()
 
 
+def _closed_loop() -> asyncio.AbstractEventLoop:
+    """Stand in for the parent's loop. A client that sees it discards its session, as after `asyncio.run`."""
+    loop = asyncio.new_event_loop()
+    loop.close()
+    return loop
+
+
 def _without_connections(pool: Any) -> object:
     state = {**vars(pool), "_connections": [], "_requests": []}
     return copyreg.__newobj__, (type(pool),), state  # pyright: ignore[reportAttributeAccessIssue] - not in the stubs
@@ -151,8 +158,9 @@ _REDUCERS: dict[str, Callable[[Any], object]] = {
     "_thread._local": _new_instance,
     "_thread.lock": lambda _: (threading.Lock, ()),
     "_thread.RLock": _new_instance,
-    "asyncio.AbstractEventLoop": _not_yet_set,
+    "asyncio.AbstractEventLoop": lambda _: (_closed_loop, ()),
     "asyncio.Lock": _new_instance,
+    "asyncio.Semaphore": lambda semaphore: (type(semaphore), (semaphore._value,)),
     "google.AiohttpClientSession": _not_yet_set,
     "httpcore.AsyncConnectionPool": _without_connections,
     "httpcore.ConnectionPool": _without_connections,
