@@ -237,6 +237,7 @@ class Notebook:
             "stage": "mail",
             "stream": False,
         }
+        self.history = ""
         self.reached_answer = threading.Event()
         self.may_answer = threading.Event()
 
@@ -276,6 +277,9 @@ class Notebook:
 
     def respond(self, path, body):
         request = path + json.dumps(body)
+        if "previous_message_id" in request:  # Anthropic's tool runner leaves the history on the server
+            request += self.history
+        self.history = request
         stage = re.search(r"stage-([\w/-]+)", request)
         if stage:
             return self.answer(stage[1])
