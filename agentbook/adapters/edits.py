@@ -217,8 +217,28 @@ class EarlierExecutions:
         return str(link.value.value) if link and link.value else None
 
     def can_reuse(self, call: AdapterCall, step: str) -> bool:
-        """Return True if `step` has started, and no call of this execution has received its outcome."""
-        return step not in self._visited and self._session.started_step(replace(call, step=step)) is not None
+        """Return True if `step` has started or has an approval request, and this execution has not reached it."""
+        session = self._session
+        earlier = replace(call, step=step)
+        if step in self._visited:
+            return False
+        if session._scope + step in session._facts.steps:
+            return session.started_step(earlier) is not None
+        return session.was_asked(earlier)
+
+    def equal_approvals(self, call: AdapterCall, repeats: list[str]) -> Iterator[str]:
+        """Yield the steps of equal calls that have got no further than an approval request which shows `repeats`."""
+        session = self._session
+        facts = session._facts
+        for id_, question in list(facts.questions.items()):
+            name = block_steps.step_of(id_)
+            step = name.removeprefix(session._scope)
+            if step not in self._unvisited or name in facts.steps or f"{name}/denied" in facts.steps:
+                continue
+            if step.rpartition("-")[0] != call.name or codec.digest(question.input) != session.fingerprint(call.input):
+                continue
+            if all(session._key(session._scope + repeated) in question.repeats for repeated in repeats):
+                yield step
 
     async def reuse(self, call: AdapterCall, step: str) -> AdapterCall:
         """Return a call that receives the outcome of an earlier step, in this execution and in later ones."""

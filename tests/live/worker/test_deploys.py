@@ -295,8 +295,8 @@ def test_an_adapters_approval_never_passes_to_other_arguments(new_book):
     assert (run.wait(), effects[2:]) == ("Done.", [500, "model"])
 
 
-@pytest.mark.filterwarnings("ignore:A request has other instructions")
-def test_a_function_agent_continues_with_new_instructions(new_book, provider):
+@pytest.mark.filterwarnings("ignore:mail.* is not repeated")
+def test_a_function_agent_with_new_instructions_asks_the_model_again_and_keeps_its_approval(new_book, provider):
     shop = Shop(provider)
 
     def support(instructions):
@@ -310,7 +310,11 @@ def test_a_function_agent_continues_with_new_instructions(new_book, provider):
     assert (shop.effects, provider.replies()) == (["lookup", "mail"], [0, 1])
     new_book().register(support("Be kind."))
     approve(run)
-    assert (run.wait(), shop.effects, provider.replies()) == (FINAL, ["lookup", "mail", "refund"], [0, 1, 2])
+    assert (run.wait(), shop.effects, provider.replies()) == (
+        FINAL,
+        ["lookup", "mail", "lookup", "refund"],
+        [0, 1, 0, 1, 2],
+    )
 
 
 def test_a_dry_run_calls_no_compensation_and_no_handler_between_turns(new_book):
