@@ -22,8 +22,8 @@ from __future__ import annotations
 
 from importlib import import_module
 
-from agentbook import errors
-from agentbook.errors import *
+from agentbook.base import errors
+from agentbook.base.errors import *
 
 TYPE_CHECKING = False  # importing `typing` would take most of the time of ``import agentbook``
 if TYPE_CHECKING:
@@ -31,29 +31,30 @@ if TYPE_CHECKING:
     from agentbook.adapters.any_library.tools import journaled_tools
     from agentbook.adapters.pydantic_ai.agent import PydanticAgent as PydanticAgent
     from agentbook.adapters.pydantic_ai.durable import Durable as Durable
-    from agentbook.authoring import Agent, Tool, handler, sub_agent, tool, workflow
+    from agentbook.agents import hooks as hooks
+    from agentbook.agents.authoring import Agent, Tool, handler, sub_agent, tool, workflow
+    from agentbook.agents.mcp import mcp_tools
+    from agentbook.agents.worker.task_context import Journal, TaskContext
+    from agentbook.base.clock import Clock, SettableClock
+    from agentbook.base.notices import AgentbookWarning
+    from agentbook.base.settings import Settings
     from agentbook.book import Book, Run, current, load
     from agentbook.book import open as open  # noqa: A004 - called as `agentbook.open`, like `gzip.open`
-    from agentbook.clock import Clock, SettableClock
-    from agentbook.durable.parallel import TasksFailed
-    from agentbook.durable.reconcilers import did_not_happen, happened, unknown
-    from agentbook.durable.step_functions import Task
-    from agentbook.durable.tool_call_types import ToolCall
-    from agentbook.durable.workflow_context import WorkflowContext
-    from agentbook.experiments.compare import compare
-    from agentbook.history.calls import Call
-    from agentbook.mcp import mcp_tools
+    from agentbook.book.forks.compare import compare
+    from agentbook.book.proofs.verification import verify
+    from agentbook.book.recordings.recorded_model import RecordedModel
+    from agentbook.book.recordings.recording import record
+    from agentbook.durable.calls.parallel import TasksFailed
+    from agentbook.durable.calls.reconcilers import did_not_happen, happened, unknown
+    from agentbook.durable.calls.step_functions import Task
+    from agentbook.durable.calls.tool_call_types import ToolCall
+    from agentbook.durable.calls.workflow_context import WorkflowContext
+    from agentbook.durable.runs.budgets import Budget
+    from agentbook.durable.runs.limits import LoopBounds
+    from agentbook.durable.runs.retries import RetryPolicy
+    from agentbook.durable.runs.timers import MemoryWaker, Waker
     from agentbook.models import Image, ModelReply, ModelRequest, ProviderModel, ScriptedModel
-    from agentbook.notices import AgentbookWarning
-    from agentbook.proofs.verification import verify
-    from agentbook.recordings.recorded_model import RecordedModel
-    from agentbook.recordings.recording import record
-    from agentbook.runs.budgets import Budget
-    from agentbook.runs.limits import LoopBounds
-    from agentbook.runs.retries import RetryPolicy
-    from agentbook.runs.timers import MemoryWaker, Waker
-    from agentbook.settings import Settings
-    from agentbook.worker.task_context import Journal, TaskContext
+    from agentbook.views.history.calls import Call
 
     __version__: str
 
@@ -70,33 +71,34 @@ __all__ += errors.__all__
 _NAMES = {
     "agentbook.adapters.any_library.block": ["FunctionAgent", "journaled"],
     "agentbook.adapters.any_library.tools": ["journaled_tools"],
-    "agentbook.authoring": ["Agent", "Tool", "handler", "sub_agent", "tool", "workflow"],
+    "agentbook.agents.authoring": ["Agent", "Tool", "handler", "sub_agent", "tool", "workflow"],
     "agentbook.book": ["Book", "Run", "current", "load", "open"],
-    "agentbook.clock": ["Clock", "SettableClock"],
-    "agentbook.durable.reconcilers": ["did_not_happen", "happened", "unknown"],
-    "agentbook.durable.tool_call_types": ["ToolCall"],
-    "agentbook.durable.workflow_context": ["WorkflowContext"],
-    "agentbook.durable.step_functions": ["Task"],
-    "agentbook.durable.parallel": ["TasksFailed"],
-    "agentbook.experiments.compare": ["compare"],
-    "agentbook.history.calls": ["Call"],
-    "agentbook.mcp": ["mcp_tools"],
+    "agentbook.base.clock": ["Clock", "SettableClock"],
+    "agentbook.durable.calls.reconcilers": ["did_not_happen", "happened", "unknown"],
+    "agentbook.durable.calls.tool_call_types": ["ToolCall"],
+    "agentbook.durable.calls.workflow_context": ["WorkflowContext"],
+    "agentbook.durable.calls.step_functions": ["Task"],
+    "agentbook.durable.calls.parallel": ["TasksFailed"],
+    "agentbook.book.forks.compare": ["compare"],
+    "agentbook.views.history.calls": ["Call"],
+    "agentbook.agents.mcp": ["mcp_tools"],
     "agentbook.models": ["Image", "ModelReply", "ModelRequest", "ProviderModel", "ScriptedModel"],
     "agentbook.notebook": ["load_ipython_extension", "unload_ipython_extension"],
-    "agentbook.notices": ["AgentbookWarning"],
+    "agentbook.base.notices": ["AgentbookWarning"],
     "agentbook.adapters.pydantic_ai.agent": ["PydanticAgent"],
     "agentbook.adapters.pydantic_ai.durable": ["Durable"],
-    "agentbook.proofs.verification": ["verify"],
-    "agentbook.recordings.recorded_model": ["RecordedModel"],
-    "agentbook.recordings.recording": ["record"],
-    "agentbook.runs.budgets": ["Budget"],
-    "agentbook.runs.limits": ["LoopBounds"],
-    "agentbook.runs.retries": ["RetryPolicy"],
-    "agentbook.runs.timers": ["MemoryWaker", "Waker"],
-    "agentbook.settings": ["Settings"],
-    "agentbook.worker.task_context": ["Journal", "TaskContext"],
+    "agentbook.book.proofs.verification": ["verify"],
+    "agentbook.book.recordings.recorded_model": ["RecordedModel"],
+    "agentbook.book.recordings.recording": ["record"],
+    "agentbook.durable.runs.budgets": ["Budget"],
+    "agentbook.durable.runs.limits": ["LoopBounds"],
+    "agentbook.durable.runs.retries": ["RetryPolicy"],
+    "agentbook.durable.runs.timers": ["MemoryWaker", "Waker"],
+    "agentbook.base.settings": ["Settings"],
+    "agentbook.agents.worker.task_context": ["Journal", "TaskContext"],
 }
 _HOME = {name: module for module, names in _NAMES.items() for name in names}
+_MODULES = {"gateway": "agentbook.gateway", "hooks": "agentbook.agents.hooks"}  # public, but not listed
 
 BUILTIN_WRAPPERS = {"pydantic_ai.agent:AbstractAgent": "agentbook.adapters.pydantic_ai.agent:wrapper_of"}
 """Wrappers for other libraries' agents, keyed by agent class. They seed the registry in `wrappers.py`."""
@@ -107,8 +109,8 @@ def __getattr__(name: str) -> object:
         from importlib.metadata import version
 
         value: object = version("agentbook")
-    elif name in ("gateway", "hooks"):  # public modules, which are not listed
-        value = import_module(f"agentbook.{name}")
+    elif name in _MODULES:
+        value = import_module(_MODULES[name])
     elif name in _HOME:
         value = getattr(import_module(_HOME[name]), name)
     else:

@@ -10,12 +10,12 @@ from functools import partial
 from os import PathLike
 from pathlib import Path
 
-from agentbook.authoring import Runnable
+from agentbook.agents.authoring import Runnable
+from agentbook.base.wrappers import ForeignAgent, wrap_foreign
 from agentbook.book import LoadedRun, Run, load
 from agentbook.book.audit import audit
 from agentbook.book.loop_thread import call_on_user_loop
-from agentbook.recordings.replayer import differences
-from agentbook.wrappers import ForeignAgent, wrap_foreign
+from agentbook.book.recordings.replayer import differences
 
 __all__ = ["assert_replays", "audit"]
 

@@ -5,12 +5,12 @@ from contextlib import contextmanager
 
 from live.journal_steps import Step
 
-from agentbook import failpoints
-from agentbook.durable.code_tasks import active_task, tracked_task
-from agentbook.durable.execution_context import ExecutionContext
-from agentbook.durable.workflow_context import WorkflowContext
-from agentbook.durable.workflow_control import WorkflowControl
-from agentbook.journal.records import StepAttempt, StepError, StepValue
+from agentbook.base import failpoints
+from agentbook.durable.calls.code_tasks import active_task, tracked_task
+from agentbook.durable.calls.execution_context import ExecutionContext
+from agentbook.durable.calls.workflow_context import WorkflowContext
+from agentbook.durable.calls.workflow_control import WorkflowControl
+from agentbook.durable.journal.records import StepAttempt, StepError, StepValue
 
 
 class Dies(BaseException):

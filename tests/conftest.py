@@ -24,14 +24,14 @@ from deadlines import NEVER
 from nats_servers import NatsServer
 from providers.server import ModelServer
 
+from agentbook.base.clock import SettableClock
+from agentbook.base.settings import Settings
 from agentbook.book import open as open_book
-from agentbook.clock import SettableClock
-from agentbook.jetstream import embedded
-from agentbook.jetstream.connection import connect
-from agentbook.jetstream.streams import layout
-from agentbook.journal.fenced_writer import Writer
-from agentbook.runs.engine import Engine
-from agentbook.settings import Settings
+from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.runs.engine import Engine
+from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.client.streams import layout
+from agentbook.jetstream.server import embedded
 
 pytest_plugins = ["agentbook.testing", "async_hangs", "pytester"]
 

@@ -8,13 +8,13 @@ from contextlib import aclosing, asynccontextmanager
 
 from deadlines import DEADLINE
 
-from agentbook.jetstream.streams import HISTORY, JOURNAL, RUNS, TASKS
-from agentbook.journal.records import Claim, Commit, ModelResponse, Pause
-from agentbook.runs import storage
-from agentbook.runs.dispatching import dispatch_of
-from agentbook.runs.engine import Engine
-from agentbook.runs.events import Dispatch, event_of
-from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
+from agentbook.durable.journal.records import Claim, Commit, ModelResponse, Pause
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.dispatching import dispatch_of
+from agentbook.durable.runs.engine import Engine
+from agentbook.durable.runs.events import Dispatch, event_of
+from agentbook.durable.runs.snapshots import RunSnapshot, StepSnapshot
+from agentbook.jetstream.client.streams import HISTORY, JOURNAL, RUNS, TASKS
 
 AT = "2026-01-01T00:00:00.000Z"
 
@@ -34,7 +34,7 @@ async def serving(connection, count=1):
         async with asyncio.timeout(DEADLINE):
             await asyncio.gather(*(engine.stop() for engine in engines))
             await asyncio.gather(*tasks)
-    ours = [task for task in asyncio.all_tasks() if "/agentbook/runs/" in task.get_coro().cr_code.co_filename]
+    ours = [task for task in asyncio.all_tasks() if "/agentbook/durable/runs/" in task.get_coro().cr_code.co_filename]
     assert ours == []
 
 

@@ -2,11 +2,11 @@
 
 from datetime import datetime, timedelta
 
-from agentbook.journal.records import ErrorInfo
-from agentbook.runs.events import StepEvent
-from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
-from agentbook.runs.transitions import Accepted, Dropped, advance, with_clocks_started
-from agentbook.runs.wake_conditions import timers_of
+from agentbook.durable.journal.records import ErrorInfo
+from agentbook.durable.runs.events import StepEvent
+from agentbook.durable.runs.snapshots import RunSnapshot, StepSnapshot
+from agentbook.durable.runs.transitions import Accepted, Dropped, advance, with_clocks_started
+from agentbook.durable.runs.wake_conditions import timers_of
 
 AT = "2026-01-01T00:00:00.000Z"
 

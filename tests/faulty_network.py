@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from live.journal_steps import Proxy
 
-from agentbook.jetstream.connection import connect
+from agentbook.jetstream.client.connection import connect
 
 FATES = ("refused", "dropped", "ack lost", "ack cut", "delayed", "sent twice", "answered twice", "overtaken")
 """What can become of a record on its way, beside being stored and acknowledged:

@@ -1,7 +1,7 @@
 """Handlers that tests run, and what tests look at while they run."""
 
 from agentbook import handler
-from agentbook.jetstream.streams import TASKS, TIMERS
+from agentbook.jetstream.client.streams import TASKS, TIMERS
 
 
 def snapshot(run):

@@ -15,6 +15,7 @@ class ForbiddenNames(Contract):
     """
 
     source_packages = fields.ListField(subfield=fields.StringField())
+    except_packages = fields.ListField(subfield=fields.StringField())
     module = fields.StringField()
     names = fields.ListField(subfield=fields.StringField())
 
@@ -25,6 +26,8 @@ class ForbiddenNames(Contract):
         problems = [f"{self.module} does not define {name}" for name in self.names if name not in defined]
         for package in self.source_packages:
             for file in sorted(_path(package).rglob("*.py")):
+                if file.parent in map(_path, self.except_packages):
+                    continue
                 for node in _nodes(file):
                     name = node.name if isinstance(node, ast.alias) else getattr(node, "attr", None)
                     if name in self.names:

@@ -18,7 +18,7 @@ import zmq
 from deadlines import DEADLINE
 from jupyter_client.session import Session
 
-from agentbook import system
+from agentbook.base import system
 
 TESTS = Path(__file__).parent
 WIDGET = "application/vnd.jupyter.widget-view+json"

@@ -14,9 +14,9 @@ from unittest.mock import patch
 
 from deadlines import DEADLINE
 
-from agentbook.jetstream.messages import Target
-from agentbook.jetstream.requests import Tries
-from agentbook.jetstream.server import find_server
+from agentbook.jetstream.client.messages import Target
+from agentbook.jetstream.client.requests import Tries
+from agentbook.jetstream.server.nats_server import find_server
 
 
 class NatsServer:

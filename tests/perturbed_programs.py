@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import count, cycle
 
-from agentbook.durable.reconcilers import did_not_happen, happened
-from agentbook.errors import AlreadyDone, Failure, OutcomeUnknown, RunFailed, RunHalted, SagaAborted
+from agentbook.base.errors import AlreadyDone, Failure, OutcomeUnknown, RunFailed, RunHalted, SagaAborted
+from agentbook.durable.calls.reconcilers import did_not_happen, happened
 
 TASK_ORDER, TICKS, THREADS, CLOCK, GLOBAL = "task order", "extra ticks", "threads", "another clock", "changed global"
 REORDER, RENAME, MUTATE = "reordered list", "renamed step", "mutated argument"

@@ -19,28 +19,35 @@ from perturbed_programs import NEW_TRY, Bank, PaymentFailed, Plan, Script, charg
 from pydantic_ai import ToolFailed
 
 from agentbook import Agent, RetryPolicy, ToolCall, handler, sub_agent, tool, workflow
+from agentbook.agents.worker.event_loops import Loops
+from agentbook.agents.worker.task_delivery import Execution
+from agentbook.agents.worker.who_executes_a_run import KnownCode
+from agentbook.base.errors import AgentbookError, OperationRejected, ResumeHalt, RunHalted, Signal
+from agentbook.base.ids import root_of
+from agentbook.base.settings import Settings
 from agentbook.book.cell_runs import Cells
 from agentbook.book.run_blocks import InCells, enclosing_run
 from agentbook.book.starting import Starting, first_snapshot
-from agentbook.durable.code_tasks import UserLoop
-from agentbook.durable.provenance import ChangeWarnings
-from agentbook.errors import AgentbookError, OperationRejected, ResumeHalt, RunHalted, Signal
-from agentbook.ids import root_of
-from agentbook.jetstream.refusals import Ack, Stored, WrongLastSequence
-from agentbook.jetstream.streams import HISTORY, Names
-from agentbook.journal.records import decode, timestamp
-from agentbook.journal.redaction import Redactor
-from agentbook.journal.resolutions import StatedOutcome
-from agentbook.runs import answers, control, idempotent_start, storage
-from agentbook.runs.dispatching import dispatch_of, halts_of
-from agentbook.runs.events import decode as decode_event
-from agentbook.runs.timers import now_of, timers_of
-from agentbook.runs.transitions import Accepted, Arrival, advance
-from agentbook.settings import Settings
-from agentbook.worker.event_loops import Loops
-from agentbook.worker.remote_turn import CallResult, CompleteTask, ContinueTask, PauseTask, RemoteCall, RemoteTurn
-from agentbook.worker.task_delivery import Execution
-from agentbook.worker.who_executes_a_run import KnownCode
+from agentbook.durable.calls.code_tasks import UserLoop
+from agentbook.durable.calls.provenance import ChangeWarnings
+from agentbook.durable.journal.records import decode, timestamp
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.resolutions import StatedOutcome
+from agentbook.durable.runs import answers, control, idempotent_start, storage
+from agentbook.durable.runs.dispatching import dispatch_of, halts_of
+from agentbook.durable.runs.events import decode as decode_event
+from agentbook.durable.runs.timers import now_of, timers_of
+from agentbook.durable.runs.transitions import Accepted, Arrival, advance
+from agentbook.gateway.bridge.remote_turn import (
+    CallResult,
+    CompleteTask,
+    ContinueTask,
+    PauseTask,
+    RemoteCall,
+    RemoteTurn,
+)
+from agentbook.jetstream.client.refusals import Ack, Stored, WrongLastSequence
+from agentbook.jetstream.client.streams import HISTORY, Names
 
 RUN = "run"
 SETTINGS = Settings(restart_limit=99, ack_wait=3000, catch_up_timeout=1.0)

@@ -19,7 +19,7 @@ COUNT ?= 250
 PERTURBED ?= 5000
 programs: setup ## Crash COUNT generated programs of each kind at every record, and resume PERTURBED with edited code.
 	PROGRAMS=$(COUNT) PERTURBED_PROGRAMS=$(PERTURBED) $(PYTEST) --dist load --timeout 0 $(ARGS) \
-	  tests/unit/durable/test_perturbed_programs.py tests/unit/durable/test_replay_programs.py
+	  tests/unit/durable/calls/test_perturbed_programs.py tests/unit/durable/calls/test_replay_programs.py
 
 AGENTS ?= 200
 differential: setup ## Compare AGENTS generated Pydantic AI agents without Durable, with it, and after each crash.
@@ -73,7 +73,7 @@ KERNELS ?= 6.31 7.3
 kernels: setup ## Test a run's handle on the older ipykernel versions in KERNELS.
 	AGENTBOOK_KERNELS='$(KERNELS)' $(BIN)/python -m pytest $(ARGS) tests/notebook/test_handles.py
 
-PORTABLE := $(wildcard tests/unit/codec/test_*.py) tests/unit/journal/test_error_locations.py \
+PORTABLE := $(wildcard tests/unit/base/codec/test_*.py) tests/unit/durable/journal/test_error_locations.py \
 	$(patsubst %,tests/live/%.py,jetstream/test_embedded jetstream/test_store test_demo book/test_run) \
 	tests/crash/test_holders.py tests/notebook/test_kernel_killed.py tests/notebook/test_crashes.py
 # The demo uses the platform's default encoding.
@@ -104,7 +104,7 @@ library-edits: $(LIBRARIES)/.installed ## Kill, rerun and edit an agent of each 
 
 crewai: $(CREWAI)/.installed ## Do the same with CrewAI, and test the core with the lowest version of pydantic.
 	$(CREWAI)/$(SCRIPTS)/python -m pytest --timeout 600 -k 'crewai or not library_edits' $(ARGS) \
-	  tests/notebook/library_edits.py tests/unit/authoring tests/unit/codec tests/live/book/test_run.py
+	  tests/notebook/library_edits.py tests/unit/agents/authoring tests/unit/base/codec tests/live/book/test_run.py
 
 libraries: $(LIBRARIES)/.installed ## Test `journaled` and its pages with LangChain, LangGraph and the Agents SDK.
 	AGENTBOOK_EXHAUSTIVE=1 $(WITH_LIBRARIES) -m pytest --timeout 300 -k 'librar or openai or anthropic or lang or sdk or 07_' $(ARGS) \

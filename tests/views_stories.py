@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from pydantic import JsonValue
 
-from agentbook.journal.records import (
+from agentbook.durable.journal.records import (
     Action,
     Claim,
     Commit,
@@ -30,8 +30,8 @@ from agentbook.journal.records import (
     ToolResult,
     Wait,
 )
-from agentbook.views import chat_display
-from agentbook.views.chat import build as chat
+from agentbook.views.chat import display as chat_display
+from agentbook.views.chat.transcript import build as chat
 from agentbook.views.run_facts import RunFacts
 
 FRONT_END = Path(__file__).parents[1] / "widgets" / "tests"

@@ -1,4 +1,4 @@
-// The live card of a run: its chat, timeline and graph. `agentbook/views/chat_display.py` describes the messages.
+// The live card of a run: its chat, timeline and graph. `agentbook/views/chat/display.py` describes the messages.
 // Text from models, tools and users is untrusted, and is never inserted as markup.
 
 import { age } from "./age.js";

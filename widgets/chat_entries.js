@@ -1,4 +1,4 @@
-// The transcript of the chat: one node for each entry, which `agentbook/views/chat_display.py` renders.
+// The transcript of the chat: one node for each entry, which `agentbook/views/chat/display.py` renders.
 
 import { Forker } from "./chat_forms.js";
 import { Panel } from "./chat_panel.js";

@@ -1,4 +1,4 @@
-// Editable values, as `agentbook/views/forms.py` describes them: the arguments of an approval, and "Edit and fork".
+// Editable values, as `agentbook/views/chat/forms.py` describes them: the arguments of an approval, and "Edit and fork".
 
 import { bdi, make, viewName } from "./dom.js";
 

@@ -1,4 +1,4 @@
-// The panel that opens on a call. `agentbook/views/call_panel.py` renders its tabs.
+// The panel that opens on a call. `agentbook/views/chat/call_panel.py` renders its tabs.
 
 import { Forker, Sampler } from "./chat_forms.js";
 import { bdi, inert, make } from "./dom.js";

@@ -1,4 +1,4 @@
-// The timeline tab of a card. The server renders the table: see agentbook/views/timeline_slider.py.
+// The timeline tab of a card. The server renders the table: see agentbook/views/timeline/slider.py.
 
 import { inert, make, viewName } from "./dom.js";
 

@@ -7,8 +7,8 @@ from collections.abc import Collection, Mapping
 
 from agentbook.adapters.calls import AdapterCall, digest
 from agentbook.adapters.unstored_state import Session
-from agentbook.errors import OperationRejected
-from agentbook.journal.error_locations import warn
+from agentbook.base.errors import OperationRejected
+from agentbook.durable.journal.error_locations import warn
 
 _RETURNED, _RESUMED = "deferred/turn-", "deferred/resumed-"
 

@@ -10,20 +10,20 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from agentbook import codec
 from agentbook.adapters import as_steps, repetitions
 from agentbook.adapters.base import AgentSession
 from agentbook.adapters.calls import AdapterCall
+from agentbook.agents.worker.cell_run import HeldCell
+from agentbook.agents.worker.forks import ForkInterceptor
+from agentbook.base import codec
+from agentbook.base.errors import StepMismatch
 from agentbook.book.run_blocks import CellRun
-from agentbook.durable import mismatches
-from agentbook.durable.provenance import provenance_of
-from agentbook.durable.step_roles import WithRole
-from agentbook.errors import StepMismatch
-from agentbook.experiments.forks import ForkInterceptor
-from agentbook.journal import block_steps
-from agentbook.journal.approval_requests import approval_id, key_of_approval
-from agentbook.journal.records import ADAPTER, Role
-from agentbook.worker.cell_run import HeldCell
+from agentbook.durable.calls import mismatches
+from agentbook.durable.calls.provenance import provenance_of
+from agentbook.durable.calls.step_roles import WithRole
+from agentbook.durable.journal import block_steps
+from agentbook.durable.journal.approval_requests import approval_id, key_of_approval
+from agentbook.durable.journal.records import ADAPTER, Role
 
 _SAME = "/same"
 """The suffix of the step that names the earlier call whose outcome a call has received."""

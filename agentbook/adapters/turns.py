@@ -9,23 +9,23 @@ from typing import Any, NamedTuple, cast
 
 from pydantic import JsonValue
 
-from agentbook import codec
-from agentbook.authoring.agents import WrappedAgent
-from agentbook.authoring.workflows import check_timeout, check_version
-from agentbook.codec.annotations import output_type_error
-from agentbook.durable.step_identity import is_serializable
-from agentbook.durable.workflow_control import WorkflowControl
-from agentbook.errors import AgentbookError, AnswerStopped, ConfigError, HaltSignal, InputsQueued, RunEnded
-from agentbook.ids import check_name
-from agentbook.journal.records import Overrun, Stopped
-from agentbook.journal.redaction import Redactor
+from agentbook.agents.authoring.agents import WrappedAgent
+from agentbook.agents.authoring.workflows import check_timeout, check_version
+from agentbook.agents.worker.stopping import end_stopped, original_stop, record_stop
+from agentbook.agents.worker.turn import Turn
+from agentbook.base import codec
+from agentbook.base.codec.annotations import output_type_error
+from agentbook.base.errors import AgentbookError, AnswerStopped, ConfigError, HaltSignal, InputsQueued, RunEnded
+from agentbook.base.ids import check_name
+from agentbook.durable.calls.step_identity import is_serializable
+from agentbook.durable.calls.workflow_control import WorkflowControl
+from agentbook.durable.journal.records import Overrun, Stopped
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.runs.budgets import Budget
+from agentbook.durable.runs.limits import LoopBounds
+from agentbook.durable.runs.retries import RetryPolicy
 from agentbook.models.api_keys import keys
 from agentbook.models.plain_values import as_json
-from agentbook.runs.budgets import Budget
-from agentbook.runs.limits import LoopBounds
-from agentbook.runs.retries import RetryPolicy
-from agentbook.worker.stopping import end_stopped, original_stop, record_stop
-from agentbook.worker.turn import Turn
 
 
 class ConversationTurn(NamedTuple):

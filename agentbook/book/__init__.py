@@ -10,6 +10,6 @@ from agentbook.book.export import LoadedRun, load
 from agentbook.book.outcome import RunInfo, RunResult
 from agentbook.book.run import Run
 from agentbook.book.typed_answers import Input
-from agentbook.runs.pending import Waiting
+from agentbook.durable.runs.pending import Waiting
 
 __all__ = ["Book", "Input", "LoadedRun", "Run", "RunInfo", "RunResult", "Waiting", "current", "load", "open"]

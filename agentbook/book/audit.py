@@ -5,18 +5,19 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
+from agentbook.base.settings import Settings
 from agentbook.book.outcome import check_tree
-from agentbook.jetstream import embedded, streams
-from agentbook.jetstream.connection import connect
-from agentbook.jetstream.messages import Target
-from agentbook.journal.check import CheckReport
-from agentbook.proofs.seals import check_seal
-from agentbook.runs import storage
-from agentbook.settings import Settings
+from agentbook.book.proofs.seals import check_seal
+from agentbook.durable.journal.check import CheckReport
+from agentbook.durable.runs import storage
+from agentbook.jetstream.client import streams
+from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.client.messages import Target
+from agentbook.jetstream.server import embedded
 
 
 def audit(settings: Settings) -> None:
-    """Check the journal invariants of every run in a book (journal/README.md, Check).
+    """Check the journal invariants of every run in a book (durable/journal/README.md, Check).
 
     Raises:
         AssertionError: A journal violates an invariant. The message names the invariant and the record.

@@ -9,22 +9,22 @@ from typing import TYPE_CHECKING, Any
 from pydantic import ValidationError
 
 from agentbook import views
+from agentbook.agents.worker.forks import ForkChange
+from agentbook.agents.worker.worker import Worker
+from agentbook.base.errors import ConfigError, ValueNotJournalable
+from agentbook.base.ids import root_of
+from agentbook.base.settings import Settings
 from agentbook.book.cell_runs import Cells
 from agentbook.book.loop_thread import LoopThread, closed
-from agentbook.durable.other_runs import Wait
-from agentbook.errors import ConfigError, ValueNotJournalable
-from agentbook.experiments.forks import ForkChange
-from agentbook.ids import root_of
-from agentbook.jetstream.connection import Connection
-from agentbook.jetstream.embedded import Lease
-from agentbook.jetstream.messages import Message, Target
-from agentbook.journal.redaction import Redactor
-from agentbook.runs import storage
-from agentbook.runs.engine import Engine
-from agentbook.runs.liveness import FencedNotice
-from agentbook.runs.snapshots import RunSnapshot
-from agentbook.settings import Settings
-from agentbook.worker.worker import Worker
+from agentbook.durable.calls.other_runs import Wait
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.engine import Engine
+from agentbook.durable.runs.liveness import FencedNotice
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.messages import Message, Target
+from agentbook.jetstream.server.embedded import Lease
 
 if TYPE_CHECKING:
     from agentbook.views.run_facts import RefusedWrite

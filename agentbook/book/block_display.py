@@ -8,14 +8,14 @@ from concurrent import futures
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from agentbook.agents.worker.event_loops import within_run
+from agentbook.base.errors import AgentbookError
+from agentbook.base.notices import echo
+from agentbook.base.usage import Usage
 from agentbook.book.export import live_views
 from agentbook.book.front_end import KernelCell, front_end_of_caller
 from agentbook.book.run import Run
-from agentbook.errors import AgentbookError
-from agentbook.notices import echo
-from agentbook.usage import Usage
 from agentbook.views.words import joined, plural
-from agentbook.worker.event_loops import within_run
 
 _MOST_CARDS = 3
 _SAVE_SECONDS = 10.0

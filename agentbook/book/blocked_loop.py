@@ -10,8 +10,8 @@ import threading
 from pathlib import PurePath
 from types import CodeType, FrameType
 
+from agentbook.base.notices import notify
 from agentbook.book.loop_thread import LoopThread
-from agentbook.notices import notify
 
 log = logging.getLogger(__name__)
 
@@ -22,7 +22,7 @@ _SAMPLES = 3
 _CALLERS = {"Tool.run": "tool", "InFlightStep.call": "step"}
 """Methods that accept both sync and async functions. Their objects have a `name`."""
 
-_LIBRARY_CALLERS = ("agentbook.mcp", "agentbook.models.provider")
+_LIBRARY_CALLERS = ("agentbook.agents.mcp", "agentbook.models.provider")
 
 
 async def name_blockers(user: LoopThread) -> None:

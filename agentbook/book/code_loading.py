@@ -13,8 +13,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
 
-from agentbook.codec.class_names import NOTEBOOK, served
-from agentbook.errors import ConfigError
+from agentbook.base.codec.class_names import NOTEBOOK, served
+from agentbook.base.errors import ConfigError
 
 TAG = "agentbook"
 """A worker executes only the notebook cells with this tag."""

@@ -8,15 +8,15 @@ from collections import Counter, defaultdict
 from typing import NamedTuple, get_args
 
 import agentbook
+from agentbook.base.errors import JournalError
 from agentbook.book.stuck_runs import Reason, why_stuck
-from agentbook.errors import JournalError
-from agentbook.jetstream.connection import Connection
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.engine import DURABLE
+from agentbook.durable.runs.pending import ASKING, Waiting
+from agentbook.durable.runs.snapshots import RunSnapshot, Status
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.streams import DEAD, HISTORY
 from agentbook.jetstream.doctor import Check, Verdict
-from agentbook.jetstream.streams import DEAD, HISTORY
-from agentbook.runs import storage
-from agentbook.runs.engine import DURABLE
-from agentbook.runs.pending import ASKING, Waiting
-from agentbook.runs.snapshots import RunSnapshot, Status
 
 PING = "$SRV.PING.agentbook"
 """The subject on which every engine reports its version and namespace."""

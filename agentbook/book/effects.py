@@ -8,19 +8,20 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from agentbook import codec, views
+from agentbook import views
+from agentbook.base import codec
+from agentbook.base.errors import ConfigError, OperationRejected, RunEnded, UsageError
+from agentbook.base.ids import check_any_run_id, run_of, subject_of
 from agentbook.book.base import BookBase
-from agentbook.errors import ConfigError, OperationRejected, RunEnded, UsageError
-from agentbook.history.stored_calls import advice_with_positions
-from agentbook.ids import check_any_run_id, run_of, subject_of
-from agentbook.jetstream.connection import Connection
-from agentbook.journal import effect_ledger
-from agentbook.journal.effect_ledger import FREE, UNDECIDED, KeyState, KeyStatus, call_key
-from agentbook.journal.records import Resolution, timestamp
-from agentbook.journal.resolutions import StatedOutcome, check_age
-from agentbook.journal.unknown_outcomes import Start
-from agentbook.runs import storage
-from agentbook.runs.halted_duplicates import resume_duplicates_of
+from agentbook.durable.journal import effect_ledger
+from agentbook.durable.journal.effect_ledger import FREE, UNDECIDED, KeyState, KeyStatus, call_key
+from agentbook.durable.journal.records import Resolution, timestamp
+from agentbook.durable.journal.resolutions import StatedOutcome, check_age
+from agentbook.durable.journal.unknown_outcomes import Start
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.halted_duplicates import resume_duplicates_of
+from agentbook.jetstream.client.connection import Connection
+from agentbook.views.history.stored_calls import advice_with_positions
 from agentbook.views.untrusted_text import visible
 from agentbook.views.words import instant, plural
 

@@ -16,20 +16,21 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 from weakref import WeakValueDictionary
 
-from agentbook import codec, views
+from agentbook import views
+from agentbook.base import codec
 from agentbook.book.base import BookBase
 from agentbook.book.outcome import info_of, until_over
-from agentbook.history.feed import Subscriber, Until, start_task, stop_tasks
-from agentbook.history.previews import Listener, Preview
-from agentbook.jetstream.connection import Connection
-from agentbook.jetstream.outages import be_patient
-from agentbook.journal.payloads import filled_to_show, references
-from agentbook.journal.reader import read_journal
-from agentbook.journal.records import Answer, Commit, Record, Resolution, SagaFailed
-from agentbook.runs import storage
-from agentbook.runs.children import children_in
-from agentbook.runs.snapshots import AGENT_STEP
-from agentbook.runs.storage import Read, output_of
+from agentbook.durable.journal.payloads import filled_to_show, references
+from agentbook.durable.journal.reader import read_journal
+from agentbook.durable.journal.records import Answer, Commit, Record, Resolution, SagaFailed
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.children import children_in
+from agentbook.durable.runs.snapshots import AGENT_STEP
+from agentbook.durable.runs.storage import Read, output_of
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.outages import be_patient
+from agentbook.views.history.feed import Subscriber, Until, start_task, stop_tasks
+from agentbook.views.history.previews import Listener, Preview
 
 if TYPE_CHECKING:
     from agentbook.views.events import EventTranslator, StreamEvent

@@ -14,28 +14,29 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from pydantic import JsonValue
 from pydantic_core import from_json, to_json
 
-from agentbook import codec, views
+from agentbook import views
+from agentbook.base import codec
+from agentbook.base.errors import JournalError, MissingExtra
+from agentbook.base.ids import FORMAT_VERSION, other_format
+from agentbook.base.usage import read_usage
 from agentbook.book.outcome import RunInfo, info_of
-from agentbook.errors import JournalError, MissingExtra
-from agentbook.history.run_history import History, call_tree
-from agentbook.ids import FORMAT_VERSION, other_format
-from agentbook.journal.check import CheckReport, check, combined
-from agentbook.journal.payloads import filled_from, references
-from agentbook.journal.records import RECORD_KINDS, Commit, Record, decode
-from agentbook.runs.children import children_in
-from agentbook.runs.snapshots import RunSnapshot
-from agentbook.usage import read_usage
+from agentbook.durable.journal.check import CheckReport, check, combined
+from agentbook.durable.journal.payloads import filled_from, references
+from agentbook.durable.journal.records import RECORD_KINDS, Commit, Record, decode
+from agentbook.durable.runs.children import children_in
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.views.history.run_history import History, call_tree
 
 if TYPE_CHECKING:
     import pandas as pd
 
     from agentbook.views.call_list import CallList
-    from agentbook.views.chat_display import Chat
-    from agentbook.views.chat_types import Ask, InputStatus
+    from agentbook.views.chat.display import Chat
+    from agentbook.views.chat.types import Ask, InputStatus
     from agentbook.views.costs import Costs
-    from agentbook.views.graph_formats import Direction, Graph
+    from agentbook.views.graph.formats import Direction, Graph
     from agentbook.views.run_facts import RunFacts
-    from agentbook.views.timeline import Timeline
+    from agentbook.views.timeline.run_timeline import Timeline
 
 Json = dict[str, object]
 
@@ -88,13 +89,13 @@ class Readable(ABC):
 
     def _own_timeline(self) -> Timeline:
         records = self.journal()
-        return views.timeline.build(records, self._facts(records))
+        return views.run_timeline.build(records, self._facts(records))
 
     @property
     def chat(self) -> Chat:
         """The run's conversation, with its calls, queued inputs and open questions."""
         inputs, asks = self._beside()
-        return views.chat.build(*self._to_show(), inputs, asks)
+        return views.transcript.build(*self._to_show(), inputs, asks)
 
     def calls(self) -> CallList:
         """Return the model calls, tool calls, steps, questions, sleeps and inputs of the run and of its sub-agents.
@@ -122,7 +123,7 @@ class Readable(ABC):
         Example:
             >>> print(run.graph(direction="LR").to_mermaid())  # doctest: +SKIP
         """
-        return views.graph.of_run(self.timeline, folded, direction)
+        return views.run_graph.of_run(self.timeline, folded, direction)
 
     def costs(self) -> Costs:
         """Return the tokens, and the costs where known, that the models of the run and its sub-agents reported.

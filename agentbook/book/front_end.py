@@ -18,7 +18,7 @@ from contextvars import copy_context
 from typing import Any
 from weakref import WeakValueDictionary
 
-from agentbook import system
+from agentbook.base import system
 from agentbook.book.loop_thread import process_kind
 
 _POLL_SECONDS = 0.05

@@ -13,27 +13,28 @@ from typing import TYPE_CHECKING, cast
 
 from pydantic import JsonValue
 
-from agentbook import codec, views
+from agentbook import views
+from agentbook.agents.worker.forks import FOR_REAL, load_original
+from agentbook.base import codec
+from agentbook.base.codec import schemas
+from agentbook.base.halt_messages import how_to_resume
+from agentbook.base.notices import printable, what_happened
 from agentbook.book.base import BookBase
-from agentbook.codec import schemas
-from agentbook.durable.mismatches import why_abandoned
-from agentbook.experiments.forks import FOR_REAL, load_original
-from agentbook.halt_messages import how_to_resume
-from agentbook.history.stored_calls import with_positions
-from agentbook.jetstream.connection import Connection
-from agentbook.journal.payloads import is_blob
-from agentbook.journal.records import Mismatch, Record
-from agentbook.notices import printable, what_happened
-from agentbook.runs import inputs, storage
-from agentbook.runs.inputs import StoredInput
-from agentbook.runs.liveness import Holder, ask_holder
-from agentbook.runs.pending import Waiting, waiting_in
-from agentbook.runs.snapshots import RunSnapshot
+from agentbook.durable.calls.mismatches import why_abandoned
+from agentbook.durable.journal.payloads import is_blob
+from agentbook.durable.journal.records import Mismatch, Record
+from agentbook.durable.runs import inputs, storage
+from agentbook.durable.runs.inputs import StoredInput
+from agentbook.durable.runs.liveness import Holder, ask_holder
+from agentbook.durable.runs.pending import Waiting, waiting_in
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.jetstream.client.connection import Connection
+from agentbook.views.history.stored_calls import with_positions
 from agentbook.views.untrusted_text import prose, visible
 from agentbook.views.words import LARGE_INPUT, input_status, instant, still_waits
 
 if TYPE_CHECKING:
-    from agentbook.views.chat_types import Ask, InputStatus
+    from agentbook.views.chat.types import Ask, InputStatus
     from agentbook.views.run_facts import RunFacts
 
 
@@ -115,7 +116,7 @@ async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
         title, detail = f"The code ends without calling {recorded}.", "The effect of the recorded call is not undone."
     rows = [f"Recorded call: {recorded}"]
     if step is not None:
-        outcome = views.chat.outcome_line(step.final_record or step.error)
+        outcome = views.transcript.outcome_line(step.final_record or step.error)
         rows += [f"· started at {instant(step.start_record.at)}", f"· {outcome}"]
     if refused.attempted:
         rows += [f"Refused call: {attempted}", *(f"· {line}" for line in printable(refused.arguments).splitlines())]
@@ -133,7 +134,7 @@ async def _text_of(connection: Connection, stored: StoredInput) -> str:
     """Return an input's text. A chat polls each second, so a large input that the run has read gets a placeholder."""
     if is_blob(stored.content) and stored.state in ("placed", "done"):
         return LARGE_INPUT
-    return views.chat.written(await inputs.content_of(connection, stored))
+    return views.transcript.written(await inputs.content_of(connection, stored))
 
 
 def _said(stored: StoredInput, text: str) -> InputStatus:
@@ -142,7 +143,7 @@ def _said(stored: StoredInput, text: str) -> InputStatus:
         mode=stored.mode,
         text=text,
         state=stored.state,
-        sign=views.chat.SIGNS[stored.state],
+        sign=views.transcript.SIGNS[stored.state],
         delivery=input_status(stored),
         by=None if stored.by is None else visible(stored.by, 60),
         open=stored.state == "queued",
@@ -171,7 +172,11 @@ async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> As
     ask = partial(views.chat_types.Ask, waiting.kind, waiting.subject, do=waiting.code)
     match waiting.kind:
         case "halt":
-            took = "" if waiting.input is None else f" with {views.chat.details(codec.encode(waiting.input, 'input'))}"
+            took = (
+                ""
+                if waiting.input is None
+                else f" with {views.transcript.details(codec.encode(waiting.input, 'input'))}"
+            )
             because = f" ({prose(waiting.cause, 500)})" if waiting.cause else ""
             detail = (
                 f"It was started at {instant(waiting.since)}{took} and no result was recorded{because}. "

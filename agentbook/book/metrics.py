@@ -19,21 +19,21 @@ from typing import NamedTuple, cast, get_args
 
 from pydantic import BaseModel, ValidationError
 
+from agentbook.base.errors import AgentbookError, JournalError, JournalUnavailable
+from agentbook.base.notices import notify
+from agentbook.base.usage import read_usage
 from agentbook.book.base import BookBase
 from agentbook.book.diagnosis import COUNTED, counted_as
-from agentbook.errors import AgentbookError, JournalError, JournalUnavailable
-from agentbook.jetstream.connection import Connection
-from agentbook.jetstream.refusals import PublishError, Stored
-from agentbook.jetstream.streams import DEAD, JOURNAL, MEMO, RUNS
-from agentbook.journal.fenced_writer import TAKEOVER
-from agentbook.journal.records import decode, model_paid_by, usage_in
-from agentbook.notices import notify
-from agentbook.runs.consumer import SERVER_ERRORS
-from agentbook.runs.liveness import Holder, ask_holder
-from agentbook.runs.pending import ASKING, WaitingKind, waiting_in, waits_unannounced
-from agentbook.runs.snapshots import RunSnapshot
-from agentbook.runs.storage import decode_snapshot
-from agentbook.usage import read_usage
+from agentbook.durable.journal.fenced_writer import TAKEOVER
+from agentbook.durable.journal.records import decode, model_paid_by, usage_in
+from agentbook.durable.runs.consumer import SERVER_ERRORS
+from agentbook.durable.runs.liveness import Holder, ask_holder
+from agentbook.durable.runs.pending import ASKING, WaitingKind, waiting_in, waits_unannounced
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.storage import decode_snapshot
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.refusals import PublishError, Stored
+from agentbook.jetstream.client.streams import DEAD, JOURNAL, MEMO, RUNS
 
 log = logging.getLogger(__name__)
 

@@ -44,12 +44,8 @@ from typing import cast
 
 from pydantic import JsonValue
 
-from agentbook import codec
-from agentbook.book import operations
-from agentbook.book.base import BookBase
-from agentbook.book.diagnosis import PING
-from agentbook.book.options import MalformedOptions, Options, ResumeFilters
-from agentbook.errors import (
+from agentbook.base import codec
+from agentbook.base.errors import (
     AgentbookError,
     ConfigError,
     JournalError,
@@ -59,12 +55,16 @@ from agentbook.errors import (
     UsageError,
     ValueNotJournalable,
 )
-from agentbook.history.feed import stop_tasks
-from agentbook.jetstream.messages import Message
-from agentbook.jetstream.transport import Subscription
-from agentbook.runs import inputs
-from agentbook.runs.consumer import SERVER_ERRORS
-from agentbook.runs.inputs import StoredInput
+from agentbook.book import operations
+from agentbook.book.base import BookBase
+from agentbook.book.diagnosis import PING
+from agentbook.book.options import MalformedOptions, Options, ResumeFilters
+from agentbook.durable.runs import inputs
+from agentbook.durable.runs.consumer import SERVER_ERRORS
+from agentbook.durable.runs.inputs import StoredInput
+from agentbook.jetstream.client.messages import Message
+from agentbook.jetstream.client.transport import Subscription
+from agentbook.views.history.feed import stop_tasks
 
 log = logging.getLogger(__name__)
 

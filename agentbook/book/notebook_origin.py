@@ -14,10 +14,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Literal
 
-from agentbook import system
+from agentbook.base import system
 from agentbook.book.loop_thread import process_kind
-from agentbook.journal.error_locations import warn
-from agentbook.runs.snapshots import Origin, RunSnapshot
+from agentbook.durable.journal.error_locations import warn
+from agentbook.durable.runs.snapshots import Origin, RunSnapshot
 
 log = logging.getLogger(__name__)
 

@@ -8,19 +8,19 @@ import re
 import sys
 from contextlib import suppress
 
+from agentbook.base.errors import OperationRejected
+from agentbook.base.notices import PREFIX, notify, one_message, redacted
 from agentbook.book import operations
 from agentbook.book.base import BookBase
 from agentbook.book.front_end import KernelCell, Terminal, one_prompt_at_a_time
 from agentbook.book.outcome import summary
 from agentbook.book.typed_answers import TypedText
 from agentbook.book.waiting_reasons import for_this_book
-from agentbook.errors import OperationRejected
-from agentbook.history.stored_calls import with_positions
-from agentbook.jetstream.outages import be_patient
-from agentbook.journal.approval_requests import call_in, key_of_approval
-from agentbook.notices import PREFIX, notify, one_message, redacted
-from agentbook.runs import storage
-from agentbook.runs.pending import ASKING, Waiting, waiting_in
+from agentbook.durable.journal.approval_requests import call_in, key_of_approval
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.pending import ASKING, Waiting, waiting_in
+from agentbook.jetstream.client.outages import be_patient
+from agentbook.views.history.stored_calls import with_positions
 from agentbook.views.untrusted_text import sentence
 
 log = logging.getLogger(__name__)

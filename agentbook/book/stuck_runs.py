@@ -9,20 +9,28 @@ import shlex
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from agentbook.agents.worker.who_executes_a_run import ask_owner
 from agentbook.book.outcome import summary
-from agentbook.history.stored_calls import with_positions
-from agentbook.jetstream.connection import Connection
-from agentbook.jetstream.streams import TASKS
-from agentbook.journal.records import FailedRequest, Record, Timer
-from agentbook.runs import storage
-from agentbook.runs.children import children_in
-from agentbook.runs.liveness import Holder, Stalled, ask_holder, holding_of, missing_version, needs_caller, open_claim
-from agentbook.runs.pending import Waiting, waiting_in
-from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
-from agentbook.runs.timers import now_of
+from agentbook.durable.journal.records import FailedRequest, Record, Timer
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.children import children_in
+from agentbook.durable.runs.liveness import (
+    Holder,
+    Stalled,
+    ask_holder,
+    holding_of,
+    missing_version,
+    needs_caller,
+    open_claim,
+)
+from agentbook.durable.runs.pending import Waiting, waiting_in
+from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
+from agentbook.durable.runs.timers import now_of
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.streams import TASKS
+from agentbook.views.history.stored_calls import with_positions
 from agentbook.views.untrusted_text import sentence
 from agentbook.views.words import FOR_CALLER, instant, still_waits, waiting
-from agentbook.worker.who_executes_a_run import ask_owner
 
 ReasonKind = Literal[
     "pending",  # an item of `Book.pending`

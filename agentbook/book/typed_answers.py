@@ -8,11 +8,11 @@ import os
 from dataclasses import dataclass
 from json import loads
 
-from agentbook import codec
+from agentbook.base import codec
+from agentbook.base.notices import one_message
 from agentbook.book.base import BookBase
-from agentbook.notices import one_message
-from agentbook.runs import inputs
-from agentbook.runs.inputs import StoredInput
+from agentbook.durable.runs import inputs
+from agentbook.durable.runs.inputs import StoredInput
 from agentbook.views.words import input_status
 
 NOT_GIVEN: object = object()

@@ -9,18 +9,18 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from agentbook import system
+from agentbook.agents.worker.event_loops import within_run
+from agentbook.base import system
+from agentbook.base.errors import AgentbookError
+from agentbook.base.notices import notify
+from agentbook.base.settings import Settings, url_from_environment
 from agentbook.book.base import BookBase
 from agentbook.book.loop_thread import process_kind
 from agentbook.book.outcome import outcome_of
 from agentbook.book.stuck_runs import Reason, why_stuck
-from agentbook.errors import AgentbookError
-from agentbook.jetstream.outages import be_patient
-from agentbook.notices import notify
-from agentbook.runs import storage
-from agentbook.runs.snapshots import RunSnapshot
-from agentbook.settings import Settings, url_from_environment
-from agentbook.worker.event_loops import within_run
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.jetstream.client.outages import be_patient
 
 log = logging.getLogger(__name__)
 

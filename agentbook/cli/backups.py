@@ -12,14 +12,14 @@ from typing import Annotated
 
 import typer
 
+from agentbook.base.errors import UsageError
+from agentbook.base.settings import Settings
 from agentbook.book.book import settle_copy
 from agentbook.cli.output import Folder, Url, refuse_no_book, say, settings_for, url_for
-from agentbook.errors import UsageError
-from agentbook.jetstream import embedded
-from agentbook.jetstream.connection import Connection, connect, parse
-from agentbook.jetstream.streams import REPLICAS
-from agentbook.runs import backups
-from agentbook.settings import Settings
+from agentbook.durable.runs import backups
+from agentbook.jetstream.client.connection import Connection, connect, parse
+from agentbook.jetstream.client.streams import REPLICAS
+from agentbook.jetstream.server import embedded
 from agentbook.views.words import plural
 
 File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup, a zip file.", show_default=False)]

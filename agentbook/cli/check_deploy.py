@@ -1,4 +1,4 @@
-"""The ``check-deploy`` command, which predicts what new code would do with the open runs (`worker/deploy_check.py`)."""
+"""The ``check-deploy`` command, which predicts what new code would do with the open runs (`agents/worker/deploy_check.py`)."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ import typer
 from rich.console import Console
 from rich.progress import track
 
-from agentbook.authoring.runnables import prepare
+from agentbook.agents.authoring.runnables import prepare
+from agentbook.agents.worker.deploy_check import Prediction, predict
+from agentbook.agents.worker.who_executes_a_run import KnownCode
+from agentbook.base.errors import ConfigError, JournalError
 from agentbook.book.loop_thread import call_on_user_loop
 from agentbook.cli.backups import existing_book
 from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, say
 from agentbook.cli.serve import agents_in
-from agentbook.errors import ConfigError, JournalError
-from agentbook.jetstream.connection import Connection
-from agentbook.journal.redaction import Redactor
-from agentbook.runs import storage
-from agentbook.runs.snapshots import RunSnapshot
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.jetstream.client.connection import Connection
 from agentbook.views.words import plural
-from agentbook.worker.deploy_check import Prediction, predict
-from agentbook.worker.who_executes_a_run import KnownCode
 
 
 def check_deploy(

@@ -10,13 +10,13 @@ from typing import Annotated
 
 import typer
 
+from agentbook.base.errors import ConfigError, UsageError
+from agentbook.base.settings import Settings
 from agentbook.cli.output import BAD_NEWS, console, say_lines
 from agentbook.crashlab import failpoints, parse_fault
-from agentbook.demo import Effect, Outcome, play
-from agentbook.errors import ConfigError, UsageError
-from agentbook.jetstream.embedded import down
-from agentbook.settings import Settings
-from agentbook.views.timeline_text import legend
+from agentbook.crashlab.demo import Effect, Outcome, play
+from agentbook.jetstream.server.embedded import down
+from agentbook.views.timeline.text import legend
 
 _DEFAULT_FAULT = "inside_tool:refund"
 

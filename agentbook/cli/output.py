@@ -24,14 +24,14 @@ from rich.console import Console
 from rich.text import Text
 from typer.core import TyperCommand
 
-from agentbook import system
+from agentbook.base import system
+from agentbook.base.errors import AgentbookError, UsageError
+from agentbook.base.notices import ESCAPES, AgentbookWarning, one_message, printable, redacted
+from agentbook.base.settings import Settings, url_from_environment
 from agentbook.book import Book, Run, code_loading
 from agentbook.book import open as open_book
 from agentbook.book.options import Options
-from agentbook.errors import AgentbookError, UsageError
-from agentbook.jetstream.server import Folder as EmbeddedFolder
-from agentbook.notices import ESCAPES, AgentbookWarning, one_message, printable, redacted
-from agentbook.settings import Settings, url_from_environment
+from agentbook.jetstream.server.nats_server import Folder as EmbeddedFolder
 
 BAD_NEWS = 1
 """Exit code: the command found a problem, such as a damaged journal or a failed run."""

@@ -8,12 +8,12 @@ from typing import Annotated
 
 import typer
 
+from agentbook.base.errors import ConfigError, InvalidProof, UsageError
 from agentbook.book import Run, operations
+from agentbook.book.proofs import keys, verification
 from agentbook.book.run import execute
 from agentbook.book.typed_answers import TypedText
 from agentbook.cli.output import AsJson, Folder, as_json, bad_news, say, say_lines, settings_for
-from agentbook.errors import ConfigError, InvalidProof, UsageError
-from agentbook.proofs import keys, verification
 
 _CALL = "The call's position, key or name. Without it, the end of the run is proved."
 _ARGUMENTS = 'Also verify a step\'s arguments: a JSON list, or {"args": [...], "kwargs": {...}}.'

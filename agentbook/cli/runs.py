@@ -15,7 +15,19 @@ from rich.cells import cell_len, set_cell_size
 from rich.progress import track
 
 import agentbook
-from agentbook import codec
+from agentbook.base import codec
+from agentbook.base.errors import (
+    ConfigError,
+    Failure,
+    FormatVersion,
+    JournalError,
+    JournalTruncated,
+    JournalUnavailable,
+    RunCancelledError,
+    RunHalted,
+    UsageError,
+)
+from agentbook.base.notices import one_message, printable
 from agentbook.book import Book, Input, Run, RunInfo, operations
 from agentbook.book.export import load
 from agentbook.book.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
@@ -34,23 +46,11 @@ from agentbook.cli.output import (
     with_book,
 )
 from agentbook.cli.worker import one_definition
-from agentbook.errors import (
-    ConfigError,
-    Failure,
-    FormatVersion,
-    JournalError,
-    JournalTruncated,
-    JournalUnavailable,
-    RunCancelledError,
-    RunHalted,
-    UsageError,
-)
-from agentbook.history import calls as history
-from agentbook.journal.records import Commit, Pause, Record
-from agentbook.notices import one_message, printable
-from agentbook.runs import storage
-from agentbook.views.graph_formats import Direction, Format
-from agentbook.views.timeline_text import legend
+from agentbook.durable.journal.records import Commit, Pause, Record
+from agentbook.durable.runs import storage
+from agentbook.views.graph.formats import Direction, Format
+from agentbook.views.history import calls as history
+from agentbook.views.timeline.text import legend
 from agentbook.views.untrusted_text import prose, visible, whole
 from agentbook.views.words import FOR_CALLER, LEFT_TO_CALLER, still_waits
 

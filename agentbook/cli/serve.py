@@ -12,19 +12,19 @@ from typing import Annotated
 import typer
 
 from agentbook import views
-from agentbook.authoring import Runnable
+from agentbook.agents.authoring import Runnable
+from agentbook.agents.worker.registry import startables_in
+from agentbook.base.errors import ConfigError, ServerError, UsageError
+from agentbook.base.notices import printable
 from agentbook.book import Book
 from agentbook.book.typed_answers import current_user
 from agentbook.cli import worker
 from agentbook.cli.output import AsJson, Folder, Url, as_json, log_to_stderr, opened, say, say_lines
 from agentbook.cli.worker import Stops
-from agentbook.errors import ConfigError, ServerError, UsageError
+from agentbook.durable.runs import storage
 from agentbook.gateway import require_extra, tokens
 from agentbook.gateway.tokens import Grant
-from agentbook.jetstream.server import Folder as BookFolder
-from agentbook.notices import printable
-from agentbook.runs import storage
-from agentbook.worker.registry import startables_in
+from agentbook.jetstream.server.nats_server import Folder as BookFolder
 
 _HOST, _PORT = "127.0.0.1", 8080
 _DAYS = 30

@@ -14,16 +14,16 @@ from typing import Annotated
 import typer
 
 import agentbook
-from agentbook import system
+from agentbook.base import system
+from agentbook.base.errors import ConfigError, MissingExtra, ServerError, UsageError
+from agentbook.base.settings import Settings
 from agentbook.book.diagnosis import count_runs, examine_runs
 from agentbook.cli.backups import existing_book
 from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, opened, say, settings_for, url_for
-from agentbook.errors import ConfigError, MissingExtra, ServerError, UsageError
 from agentbook.jetstream import doctor as jetstream_doctor
-from agentbook.jetstream import embedded
-from agentbook.jetstream.connection import Connection, parse
-from agentbook.jetstream.server import Folder as EmbeddedFolder
-from agentbook.settings import Settings
+from agentbook.jetstream.client.connection import Connection, parse
+from agentbook.jetstream.server import embedded
+from agentbook.jetstream.server.nats_server import Folder as EmbeddedFolder
 
 _SIGNS = {"ok": ("✓", "green"), "warn": ("!", "yellow"), "fail": ("✗", "bold red")}
 

@@ -16,10 +16,12 @@ from typing import Annotated
 
 import typer
 
-from agentbook import system
-from agentbook.authoring import Runnable
-from agentbook.authoring.agents import WrappedAgent
-from agentbook.authoring.runnables import declared_in
+from agentbook.agents.authoring import Runnable
+from agentbook.agents.authoring.agents import WrappedAgent
+from agentbook.agents.authoring.runnables import declared_in
+from agentbook.agents.worker.registry import startables_in
+from agentbook.base import system
+from agentbook.base.errors import ConfigError, JournalUnavailable
 from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.book.book import lingering
@@ -35,9 +37,7 @@ from agentbook.cli.output import (
     settings_for,
     url_for,
 )
-from agentbook.errors import ConfigError, JournalUnavailable
 from agentbook.views.words import plural
-from agentbook.worker.registry import startables_in
 
 _HOOK_VARIABLES = ("WEBHOOK_URL", "WEBHOOK_SECRET", "HOOK")
 _TICK_SECONDS = 0.05
@@ -160,7 +160,7 @@ def add_hooks(book: Book) -> None:
     """Register the hooks that the environment names. They are not options, because a webhook's URL is a secret."""
     url, secret, place = (os.environ.get(f"AGENTBOOK_{name}", "").strip() for name in _HOOK_VARIABLES)
     if url:
-        from agentbook.hooks import Webhook
+        from agentbook.agents.hooks import Webhook
 
         book.on_pending("webhook", Webhook(url, secret))
         for value in filter(None, (url, secret)):

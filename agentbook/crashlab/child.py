@@ -14,15 +14,15 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from agentbook import failpoints, system
-from agentbook.authoring import Runnable
+from agentbook.agents.authoring import Runnable
+from agentbook.base import failpoints, system
+from agentbook.base.settings import Settings
 from agentbook.book import open as open_book
 from agentbook.book.notebook_origin import acting_for
 from agentbook.book.starting import check_startable
 from agentbook.crashlab.faults import Fault, install
 from agentbook.crashlab.trial_worker import user_function
-from agentbook.runs.snapshots import Origin
-from agentbook.settings import Settings
+from agentbook.durable.runs.snapshots import Origin
 
 
 def main() -> None:

@@ -17,8 +17,11 @@ from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from typing import Any
 
-from agentbook.authoring import BaseAgent, Runnable
-from agentbook.authoring.agents import SubAgent
+from agentbook.agents.authoring import BaseAgent, Runnable
+from agentbook.agents.authoring.agents import SubAgent
+from agentbook.base.errors import AgentbookError, ConfigError, UsageError
+from agentbook.base.failpoints import Reached
+from agentbook.base.wrappers import ForeignAgent
 from agentbook.book import Book, Run, operations
 from agentbook.book.outcome import until_done_or_asking
 from agentbook.book.run import execute
@@ -29,14 +32,11 @@ from agentbook.crashlab.pickling import pickled
 from agentbook.crashlab.processes import HolderProcess, environment_variables, scratch_book, where
 from agentbook.crashlab.trial_worker import Job, log_file
 from agentbook.crashlab.trials import CallCounts, Exploration, Trial, progress
-from agentbook.errors import AgentbookError, ConfigError, UsageError
-from agentbook.failpoints import Reached
-from agentbook.jetstream.connection import Connection
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.pending import Waiting
+from agentbook.jetstream.client.connection import Connection
 from agentbook.models.model import current_answering
-from agentbook.runs import storage
-from agentbook.runs.pending import Waiting
 from agentbook.views.untrusted_text import gist
-from agentbook.wrappers import ForeignAgent
 
 _POLL_SECONDS = 0.02
 _ACK_WAIT_SECONDS = 2.0

@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Literal
 
-from agentbook import system
-from agentbook.errors import ConfigError
-from agentbook.failpoints import FAILPOINTS, Reached, set_hook
+from agentbook.base import system
+from agentbook.base.errors import ConfigError
+from agentbook.base.failpoints import FAILPOINTS, Reached, set_hook
 
 FaultKind = Literal["crash", "stall"]
 

@@ -23,7 +23,7 @@ import threading
 from pathlib import Path
 from typing import BinaryIO
 
-from agentbook import system
+from agentbook.base import system
 
 _NUMBER = struct.Struct("i")
 _MAIN = "from agentbook.crashlab import fork_server; fork_server.main()"

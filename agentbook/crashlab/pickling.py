@@ -22,8 +22,8 @@ from contextvars import Context, ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from agentbook.errors import ConfigError, MissingExtra
-from agentbook.wrappers import reducers
+from agentbook.base.errors import ConfigError, MissingExtra
+from agentbook.base.wrappers import reducers
 
 _TLS_SETTINGS = ("check_hostname", "verify_mode", "verify_flags", "minimum_version", "maximum_version")
 

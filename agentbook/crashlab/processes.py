@@ -25,24 +25,24 @@ from urllib.parse import quote
 
 import psutil
 
-from agentbook import system
-from agentbook.authoring import Runnable
+from agentbook.agents.authoring import Runnable
+from agentbook.base import system
+from agentbook.base.clock import Clock
+from agentbook.base.errors import ConfigError, UsageError
+from agentbook.base.ids import check_run_id, new_run_id
+from agentbook.base.settings import Settings, url_from_environment
+from agentbook.base.wrappers import ForeignAgent
 from agentbook.book import Book, Run, current, operations
 from agentbook.book import open as open_book
 from agentbook.book.notebook_origin import here
 from agentbook.book.run import execute
 from agentbook.book.starting import check_startable
-from agentbook.clock import Clock
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import Forked, fork, send_json
 from agentbook.crashlab.pickling import pickled
-from agentbook.errors import ConfigError, UsageError
-from agentbook.ids import check_run_id, new_run_id
-from agentbook.jetstream import embedded
-from agentbook.jetstream.messages import Target
+from agentbook.jetstream.client.messages import Target
+from agentbook.jetstream.server import embedded
 from agentbook.models.model import current_answering
-from agentbook.settings import Settings, url_from_environment
-from agentbook.wrappers import ForeignAgent
 
 log = logging.getLogger(__name__)
 

@@ -10,12 +10,12 @@ from contextlib import ExitStack
 
 import pytest
 
+from agentbook.base.settings import Settings
 from agentbook.book import Book, RunInfo
 from agentbook.book import open as open_book
 from agentbook.book.audit import audit
-from agentbook.jetstream import embedded
+from agentbook.jetstream.server import embedded
 from agentbook.models.model import FORCED
-from agentbook.settings import Settings
 
 ALL_RUNS = 100_000
 _LAST_RUNS_SECONDS = 30.0

@@ -13,7 +13,7 @@ from agentbook.book import LoadedRun
 from agentbook.book.loop_thread import process_kind
 from agentbook.crashlab.faults import Fault, failpoints, place
 from agentbook.views import tables
-from agentbook.views.timeline import Timeline
+from agentbook.views.timeline.run_timeline import Timeline
 
 _COLUMNS = ("fault", "point", "run", "executed", "invariant")
 _FAULTS = {"crash": "killed", "stall": "stalled"}

@@ -1,4 +1,4 @@
-"""Calls that survive a crash: steps, waits, sagas and the tool calls of a turn (durable/README.md).
+"""Durable execution: the journal, the calls that it records, and the lifecycle of runs.
 
 This package is internal. Import public names from `agentbook`.
 """

@@ -4,7 +4,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from agentbook.errors import MissingExtra
+from agentbook.base.errors import MissingExtra
 
 if TYPE_CHECKING:
     from agentbook.gateway.application import app

@@ -20,11 +20,15 @@ from fastapi.exceptions import RequestValidationError
 from pydantic import JsonValue, ValidationError
 from pydantic_core import to_json
 
-from agentbook import codec
+from agentbook.base import codec
+from agentbook.base.codec.schemas import is_for_staff
+from agentbook.base.errors import AgentbookError, ConfigError, OperationRejected, RunNotFound
+from agentbook.base.ids import check_run_id, is_own_reply, run_of, text_token
 from agentbook.book import Book, event_stream, operations
 from agentbook.book.outcome import until, until_done_or_asking
-from agentbook.codec.schemas import is_for_staff
-from agentbook.errors import AgentbookError, ConfigError, OperationRejected, RunNotFound
+from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, approval_id
+from agentbook.durable.runs import inputs, storage
+from agentbook.durable.runs.snapshots import AGENT_STEP
 from agentbook.gateway import bodies, resources
 from agentbook.gateway.authentication import LAST_EVENT
 from agentbook.gateway.authorization import MayChat, TheBook, require
@@ -32,11 +36,7 @@ from agentbook.gateway.bodies import Pending, RunState
 from agentbook.gateway.problems import Refused, for_end_user, problem_of
 from agentbook.gateway.streams import Chunks, EventStream
 from agentbook.gateway.tokens import Grant, Right
-from agentbook.ids import check_run_id, is_own_reply, run_of, text_token
-from agentbook.journal.approval_requests import APPROVAL_PREFIX, approval_id
 from agentbook.models.messages import Image
-from agentbook.runs import inputs, storage
-from agentbook.runs.snapshots import AGENT_STEP
 from agentbook.views.events import StreamEvent
 
 router = APIRouter(route_class=bodies.JsonRoute)

@@ -10,18 +10,18 @@ from fastapi import APIRouter, Depends, Path, Query, Response
 from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import PlainTextResponse
 
+from agentbook.base.errors import RunEnded
 from agentbook.book import Run, metrics, operations
 from agentbook.book.export import exported
 from agentbook.book.options import ResumeFilters
 from agentbook.book.typed_answers import TypedText
-from agentbook.errors import RunEnded
+from agentbook.durable.runs.snapshots import Status
 from agentbook.gateway import bodies, resources, tokens
 from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, MayTalk, TheBook, one_per_app, require
 from agentbook.gateway.bodies import InputState, RunState, Wait, seconds
 from agentbook.gateway.problems import Refused, refusals
 from agentbook.gateway.resources import execute
-from agentbook.runs.snapshots import Status
-from agentbook.views.graph_formats import Direction, Format
+from agentbook.views.graph.formats import Direction, Format
 
 router = APIRouter(route_class=bodies.JsonRoute)
 

@@ -10,11 +10,12 @@ from starlette.middleware.body_limit import RequestBodyLimitMiddleware
 from starlette.middleware.cors import CORSMiddleware
 
 import agentbook
+from agentbook.base.errors import ConfigError
 from agentbook.book import Book
-from agentbook.errors import ConfigError
-from agentbook.gateway import agui, api, bridge, docs, mcp, page, streams
+from agentbook.gateway import agui, api, docs, mcp, page, streams
 from agentbook.gateway.authentication import Guard, host_of, origin_of
 from agentbook.gateway.authorization import check_closed
+from agentbook.gateway.bridge import routes as bridge
 from agentbook.gateway.problems import answer_with_problems
 
 MAX_BODY = 16 * 2**20

@@ -16,8 +16,8 @@ from pydantic import HttpUrl, ValidationError
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from agentbook.base.errors import AgentbookError, ConfigError
 from agentbook.book import Book
-from agentbook.errors import AgentbookError, ConfigError
 from agentbook.gateway import tokens
 from agentbook.gateway.authorization import no_token
 from agentbook.gateway.problems import Refused, response_to, stopping, too_large

@@ -15,11 +15,11 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
 from agentbook.book.options import NewLimits, Options
+from agentbook.durable.journal.records import Record
+from agentbook.durable.runs import inputs
+from agentbook.durable.runs.pending import WaitingKind
+from agentbook.durable.runs.snapshots import Status, WhatKind
 from agentbook.gateway.problems import Refused
-from agentbook.journal.records import Record
-from agentbook.runs import inputs
-from agentbook.runs.pending import WaitingKind
-from agentbook.runs.snapshots import Status, WhatKind
 
 LONGEST_WAIT = 50.0
 """The maximum duration of a long poll, in seconds. Proxies commonly time out at 60."""

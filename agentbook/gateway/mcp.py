@@ -13,16 +13,16 @@ from pydantic import Field
 from starlette.types import Message, Receive, Scope, Send
 
 import agentbook
+from agentbook.base.errors import AgentbookError
 from agentbook.book import Book, operations
 from agentbook.book.typed_answers import TypedText
-from agentbook.errors import AgentbookError
+from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX
+from agentbook.durable.runs.snapshots import Status, WhatKind
 from agentbook.gateway import bodies, resources
 from agentbook.gateway.authorization import MayRead, one_per_app, require
 from agentbook.gateway.bodies import LONGEST_WAIT, Name, Remark, RunState
 from agentbook.gateway.problems import Refused, problem_of
 from agentbook.gateway.tokens import Grant, Right
-from agentbook.journal.approval_requests import APPROVAL_PREFIX
-from agentbook.runs.snapshots import Status, WhatKind
 
 if TYPE_CHECKING:
     from mcp.server.mcpserver import MCPServer

@@ -18,27 +18,28 @@ from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import FileResponse
 from pydantic import BaseModel, Field
 
-from agentbook.authoring.agents import BaseAgent, SubAgent
+from agentbook.agents.authoring.agents import BaseAgent, SubAgent
+from agentbook.base.errors import AgentbookError
 from agentbook.book import Book
-from agentbook.errors import AgentbookError
-from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, TheBook, one_per_app, require
-from agentbook.gateway.bodies import JsonRoute, check_values
-from agentbook.gateway.problems import Refused, problem_of
-from agentbook.gateway.resources import handle
-from agentbook.gateway.streams import Chunks, EventStream, encode_event
-from agentbook.gateway.tokens import Right
-from agentbook.live.chat_actions import act, act_on_book, sample
-from agentbook.live.followers import LiveRuns
-from agentbook.live.fork_actions import compare_tries, edit_or_fork
-from agentbook.live.presenters import (
+from agentbook.book.live.chat_actions import act, act_on_book, sample
+from agentbook.book.live.followers import LiveRuns
+from agentbook.book.live.fork_actions import compare_tries, edit_or_fork
+from agentbook.book.live.presenters import (
     CardPresenter,
     DashboardPresenter,
     RunViews,
     Send,
     read_now,
 )
-from agentbook.runs import storage
-from agentbook.views import chat_display, widget_sources
+from agentbook.durable.runs import storage
+from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, TheBook, one_per_app, require
+from agentbook.gateway.bodies import JsonRoute, check_values
+from agentbook.gateway.problems import Refused, problem_of
+from agentbook.gateway.resources import handle
+from agentbook.gateway.streams import Chunks, EventStream, encode_event
+from agentbook.gateway.tokens import Right
+from agentbook.views import widget_sources
+from agentbook.views.chat import display as chat_display
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.html import stylesheet
 from agentbook.views.messages import Message
@@ -76,7 +77,7 @@ class Watched(BaseModel):
 
 
 class ViewMessage(BaseModel, extra="allow"):
-    """A message from a view; see `views/chat_display.py` and `views/timeline_slider.py`."""
+    """A message from a view; see `views/chat/display.py` and `views/timeline/slider.py`."""
 
     type: str
     id: str

@@ -15,11 +15,11 @@ from pydantic import BaseModel, Field
 from starlette.exceptions import HTTPException
 from starlette.types import Scope
 
-from agentbook import errors
+from agentbook.base import errors
+from agentbook.base.notices import one_message, printable, redacted
 from agentbook.book.options import MalformedOptions
 from agentbook.gateway.tokens import CALLER
-from agentbook.jetstream.refusals import ApiError, ShortRead, Undecided
-from agentbook.notices import one_message, printable, redacted
+from agentbook.jetstream.client.refusals import ApiError, ShortRead, Undecided
 
 log = logging.getLogger(__name__)
 

@@ -13,23 +13,23 @@ from urllib.parse import quote
 
 from fastapi.concurrency import run_in_threadpool
 
-from agentbook import codec
-from agentbook.authoring import WorkflowFunction
+from agentbook.agents.authoring import WorkflowFunction
+from agentbook.agents.worker.forks import ForkChange
+from agentbook.base import codec
+from agentbook.base.errors import InvalidInput, NotFound, RunNotFound
+from agentbook.base.ids import check_any_run_id, root_of
 from agentbook.book import Book, Input, Run, operations, outcome
 from agentbook.book.book import listed
 from agentbook.book.typed_answers import json_or_text
-from agentbook.errors import InvalidInput, NotFound, RunNotFound
-from agentbook.experiments.forks import ForkChange
+from agentbook.durable.journal.payloads import filled_to_show, unspilled
+from agentbook.durable.journal.reader import read_journal
+from agentbook.durable.runs import inputs, storage
+from agentbook.durable.runs.budgets import Budget
+from agentbook.durable.runs.pending import Waiting, list_pending, waiting_in
+from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.gateway import bodies
 from agentbook.gateway.bodies import InputState, JournalPage, Pending, RunPage, RunState
-from agentbook.ids import check_any_run_id, root_of
-from agentbook.jetstream.connection import Connection
-from agentbook.journal.payloads import filled_to_show, unspilled
-from agentbook.journal.reader import read_journal
-from agentbook.runs import inputs, storage
-from agentbook.runs.budgets import Budget
-from agentbook.runs.pending import Waiting, list_pending, waiting_in
-from agentbook.runs.snapshots import RunSnapshot
+from agentbook.jetstream.client.connection import Connection
 
 T = TypeVar("T")
 P = ParamSpec("P")

@@ -15,12 +15,12 @@ import uvicorn
 from fastapi import FastAPI
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from agentbook.clock import SystemClock
-from agentbook.errors import ConfigError
+from agentbook.base.clock import SystemClock
+from agentbook.base.errors import ConfigError
+from agentbook.base.notices import redacted
+from agentbook.durable.journal.records import timestamp
 from agentbook.gateway.authentication import host_of, is_loopback, origin_of
 from agentbook.gateway.tokens import CALLER, masked
-from agentbook.journal.records import timestamp
-from agentbook.notices import redacted
 
 _LINGER_SECONDS = 1.0
 _STOP_SECONDS = 2

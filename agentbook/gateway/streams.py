@@ -18,15 +18,15 @@ from starlette.datastructures import QueryParams
 from starlette.routing import Match
 from starlette.types import Scope, Send
 
-from agentbook import codec
+from agentbook.base import codec
+from agentbook.base.errors import AgentbookError
 from agentbook.book import Book, event_stream
-from agentbook.errors import AgentbookError
+from agentbook.durable.journal.payloads import filled_to_show, references
 from agentbook.gateway import resources
 from agentbook.gateway.api import RunId, Step
 from agentbook.gateway.authorization import MayRead, TheBook
 from agentbook.gateway.bodies import record_json
 from agentbook.gateway.problems import problem_of
-from agentbook.journal.payloads import filled_to_show, references
 from agentbook.views.events import StreamEvent
 
 router = APIRouter(tags=["journal"])

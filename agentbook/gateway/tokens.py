@@ -16,11 +16,11 @@ from typing import Literal
 
 from pydantic import BaseModel
 
-from agentbook.errors import ConfigError
-from agentbook.ids import check_name, check_run_id, root_of, text_token
-from agentbook.jetstream.connection import Connection
-from agentbook.jetstream.refusals import STREAM_NOT_FOUND, ApiError, WrongLastSequence
-from agentbook.jetstream.streams import ACCESS, ensure, not_served
+from agentbook.base.errors import ConfigError
+from agentbook.base.ids import check_name, check_run_id, root_of, text_token
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.refusals import STREAM_NOT_FOUND, ApiError, WrongLastSequence
+from agentbook.jetstream.client.streams import ACCESS, ensure, not_served
 
 Right = Literal["chat", "read", "talk", "run", "work"]
 

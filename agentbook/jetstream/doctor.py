@@ -14,13 +14,13 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Literal, cast
 
-from agentbook import system
-from agentbook.clock import SystemClock
-from agentbook.errors import AgentbookError, FormatVersion, ServerError
-from agentbook.jetstream import embedded
-from agentbook.jetstream.connection import Connection, check_version, connect, parse
-from agentbook.jetstream.messages import Target
-from agentbook.jetstream.refusals import (
+from agentbook.base import system
+from agentbook.base.clock import SystemClock
+from agentbook.base.errors import AgentbookError, FormatVersion, ServerError
+from agentbook.base.settings import Settings
+from agentbook.jetstream.client.connection import Connection, check_version, connect, parse
+from agentbook.jetstream.client.messages import Target
+from agentbook.jetstream.client.refusals import (
     ELECTION_ADVICE,
     GRANT,
     SERVER_ADVICE,
@@ -32,8 +32,7 @@ from agentbook.jetstream.refusals import (
     StreamFull,
     Undecided,
 )
-from agentbook.jetstream.server import MIN_FREE_BYTES, Folder, explain, find_server, server_version
-from agentbook.jetstream.streams import (
+from agentbook.jetstream.client.streams import (
     ACCESS,
     JOURNAL,
     REPLICAS,
@@ -43,7 +42,8 @@ from agentbook.jetstream.streams import (
     mismatches,
     not_served,
 )
-from agentbook.settings import Settings
+from agentbook.jetstream.server import embedded
+from agentbook.jetstream.server.nats_server import MIN_FREE_BYTES, Folder, explain, find_server, server_version
 
 Verdict = Literal["ok", "warn", "fail"]
 

@@ -3,6 +3,7 @@
 Importing this module needs the ``models`` extra.
 """
 
+from agentbook.base.usage import usage_of
 from agentbook.models.context_window import MAX_RESULT_CHARACTERS, truncated
 from agentbook.models.messages import arguments_of
 from agentbook.models.plain_values import readable
@@ -16,7 +17,6 @@ from agentbook.models.provider_messages import (
     sent_of,
     text_of,
 )
-from agentbook.usage import usage_of
 
 __all__ = [
     "MAX_RESULT_CHARACTERS", "arguments_of", "check_complete", "content_of", "on_this_loop", "own_key",

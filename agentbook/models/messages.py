@@ -23,9 +23,9 @@ from pydantic import (
 )
 from pydantic_core import from_json
 
-from agentbook import codec
-from agentbook.errors import ConfigError, ModelError
-from agentbook.journal.records import ErrorInfo, Interruption
+from agentbook.base import codec
+from agentbook.base.errors import ConfigError, ModelError
+from agentbook.durable.journal.records import ErrorInfo, Interruption
 
 T = TypeVar("T")
 

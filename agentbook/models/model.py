@@ -14,9 +14,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 
-from agentbook.durable.tool_call_types import ToolCall, function_name, is_async, without_partial
-from agentbook.errors import ConfigError
-from agentbook.journal.redaction import Redactor
+from agentbook.base.errors import ConfigError
+from agentbook.durable.calls.tool_call_types import ToolCall, function_name, is_async, without_partial
+from agentbook.durable.journal.redaction import Redactor
 from agentbook.models.messages import ModelReply, ModelRequest, ToolRequest, reject_truncated, well_formed
 from agentbook.models.plain_values import as_read
 from agentbook.models.provider import ProviderModel, is_provided
@@ -24,7 +24,7 @@ from agentbook.models.provider import ProviderModel, is_provided
 if TYPE_CHECKING:
     from pydantic_ai.models import Model as PydanticAIModel
 
-    from agentbook.durable.gate import Interceptor
+    from agentbook.durable.calls.gate import Interceptor
 
 Answer = ModelReply | str | ToolCall | Sequence[ToolCall]
 

@@ -20,10 +20,10 @@ from typing import Any, cast
 from pydantic import JsonValue
 from pydantic_core import to_json, to_jsonable_python
 
-from agentbook import codec
-from agentbook.codec import arrow_and_images
-from agentbook.errors import JournalError, UsageError
-from agentbook.journal.model_requests import HasParts, RequestPart, without_credentials
+from agentbook.base import codec
+from agentbook.base.codec import arrow_and_images
+from agentbook.base.errors import JournalError, UsageError
+from agentbook.durable.journal.model_requests import HasParts, RequestPart, without_credentials
 from agentbook.models.messages import (
     IMAGE_KINDS,
     Image,

@@ -7,10 +7,10 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, cast
 
-from agentbook.errors import ConfigError, MissingExtra
+from agentbook.base.errors import ConfigError, MissingExtra
+from agentbook.durable.runs.retries import RetryPolicy
 from agentbook.models.api_keys import keys
 from agentbook.models.messages import ModelReply, ModelRequest
-from agentbook.runs.retries import RetryPolicy
 
 if TYPE_CHECKING:
     from agentbook.models.provider_client import Client

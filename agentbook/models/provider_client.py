@@ -21,7 +21,7 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.providers import Provider, infer_provider
 from pydantic_ai.settings import ModelSettings
 
-from agentbook.errors import ConfigError, MissingExtra, ModelError
+from agentbook.base.errors import ConfigError, MissingExtra, ModelError
 from agentbook.models.api_keys import MIN_KEY_LENGTH, bare, keys, without_keys
 from agentbook.models.messages import ModelReply, ModelRequest
 from agentbook.models.provider_messages import messages_of, parameters_of, reply_of, text_of

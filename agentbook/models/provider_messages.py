@@ -36,8 +36,9 @@ from pydantic_ai.settings import ModelSettings
 from pydantic_ai.tools import ToolDefinition
 from pydantic_core import to_json
 
-from agentbook.codec import encode
-from agentbook.errors import ModelError
+from agentbook.base.codec import encode
+from agentbook.base.errors import ModelError
+from agentbook.base.usage import usage_of
 from agentbook.models.messages import (
     PYDANTIC_AI,
     UNKNOWN_CALL,
@@ -56,7 +57,6 @@ from agentbook.models.messages import (
     well_formed,
 )
 from agentbook.models.plain_values import Sent, as_json, as_text, readable, without_images
-from agentbook.usage import usage_of
 
 CALL = "call"
 """In a stored response part, the key that holds the index of the matching entry in `ModelReply.tool_calls`."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from agentbook.errors import ModelError
-from agentbook.journal.records import FailedRequest
+from agentbook.base.errors import ModelError
+from agentbook.durable.journal.records import FailedRequest
+from agentbook.durable.runs.retries import RetryPolicy
 from agentbook.models.model import Model
-from agentbook.runs.retries import RetryPolicy
 
 
 class Next(NamedTuple):

@@ -9,8 +9,8 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from typing import cast
 
-from agentbook.durable.tool_call_types import ToolCall
-from agentbook.errors import ConfigError
+from agentbook.base.errors import ConfigError
+from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.models.messages import ModelReply, ModelRequest
 from agentbook.models.model import Answer, as_reply, collect_reply
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agentbook.errors import MissingExtra
+from agentbook.base.errors import MissingExtra
 
 if TYPE_CHECKING:
     from IPython.core.interactiveshell import InteractiveShell

@@ -11,13 +11,13 @@ import asyncio
 import threading
 from collections.abc import Callable
 
+from agentbook.base.errors import RunNotFound
 from agentbook.book import Book, Run
-from agentbook.errors import RunNotFound
-from agentbook.experiments.batch import Batch
-from agentbook.experiments.batch_card import BatchCard
+from agentbook.book.batches.batch import Batch
+from agentbook.book.batches.card import BatchCard
 from agentbook.notebook.widgets import RunTableWidget
-from agentbook.views.graph import of_batch
-from agentbook.views.timeline import Timeline
+from agentbook.views.graph.run_graph import of_batch
+from agentbook.views.timeline.run_timeline import Timeline
 
 _FIRST_ROWS = 10
 _MORE_ROWS = 100

@@ -7,19 +7,19 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from agentbook import codec
+from agentbook.agents.worker.forks import fork_id
+from agentbook.base import codec
+from agentbook.base.ids import CELL_REQUEST
 from agentbook.book import Book, Run
 from agentbook.book.notebook_origin import acting_for
-from agentbook.experiments.forks import fork_id
-from agentbook.history.calls import Call
-from agentbook.ids import CELL_REQUEST
+from agentbook.durable.runs import control, inputs, storage
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.notebook.cell_requests import CellRequest
 from agentbook.notebook.widgets import Edit, RunCard
-from agentbook.runs import control, inputs, storage
 from agentbook.views import words
-from agentbook.views.chat_types import Mode
-from agentbook.views.exchanges import OPENING
+from agentbook.views.chat.exchanges import OPENING
+from agentbook.views.chat.types import Mode
+from agentbook.views.history.calls import Call
 
 
 @dataclass(frozen=True, slots=True)

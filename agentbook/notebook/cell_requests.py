@@ -11,13 +11,13 @@ from typing import Any
 from IPython.core.getipython import get_ipython
 from pydantic import BaseModel
 
+from agentbook.agents.worker.forks import fork_prefix
+from agentbook.base.errors import UsageError
+from agentbook.base.ids import CELL_RECEIPTS, CELL_REQUEST, text_token
 from agentbook.book import Book, Run
 from agentbook.book.notebook_origin import here, whose
-from agentbook.errors import UsageError
-from agentbook.experiments.forks import fork_prefix
-from agentbook.ids import CELL_RECEIPTS, CELL_REQUEST, text_token
-from agentbook.runs import storage
-from agentbook.runs.snapshots import Origin, RunSnapshot
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.snapshots import Origin, RunSnapshot
 
 trail: list[str] = [""]
 """One digest per executed cell, covering the cell's text and that of all cells executed before it."""

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from IPython.core import completer as ipython
 
 import agentbook
-from agentbook.authoring import BaseAgent
-from agentbook.authoring.runnables import declared_in
+from agentbook.agents.authoring import BaseAgent
+from agentbook.agents.authoring.runnables import declared_in
+from agentbook.base.errors import AgentbookError
 from agentbook.book import Book, Run
 from agentbook.book.book import STATUSES, listed, open_books
 from agentbook.crashlab import failpoints
-from agentbook.errors import AgentbookError
 
 if TYPE_CHECKING:
     from IPython.core.interactiveshell import InteractiveShell

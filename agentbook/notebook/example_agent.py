@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from agentbook.authoring import Agent, tool
+from agentbook.agents.authoring import Agent, tool
 from agentbook.crashlab import Fault
-from agentbook.durable.tool_call_types import ToolCall
+from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.models import ModelRequest, ScriptedModel
 
 DECLARATIONS = {"unsafe": "unsafe", "safe": "safe", "keyed": "safe, with an idempotency key"}

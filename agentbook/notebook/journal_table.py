@@ -7,7 +7,7 @@ from typing import Any
 
 from pydantic_core import to_jsonable_python
 
-from agentbook.journal.records import ErrorInfo
+from agentbook.durable.journal.records import ErrorInfo
 from agentbook.views import tables, words
 from agentbook.views.untrusted_text import visible
 

@@ -12,16 +12,16 @@ from dataclasses import replace
 from typing import Any
 
 import agentbook
-from agentbook.authoring import BaseAgent
+from agentbook.agents.authoring import BaseAgent
+from agentbook.base.errors import AgentbookError, RunNotFound
+from agentbook.base.ids import new_run_id
+from agentbook.base.notices import echo
 from agentbook.book import Book, Run, operations
 from agentbook.book.run import execute
 from agentbook.crashlab import Fault, HolderProcess, failpoints, holder
 from agentbook.crashlab.faults import place
 from agentbook.crashlab.processes import joining, temporary_file
-from agentbook.errors import AgentbookError, RunNotFound
-from agentbook.ids import new_run_id
-from agentbook.notices import echo
-from agentbook.runs.snapshots import TERMINAL
+from agentbook.durable.runs.snapshots import TERMINAL
 from agentbook.views.untrusted_text import visible
 
 _START_SECONDS = 30.0

@@ -8,11 +8,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
 from html import escape
 
-from agentbook.authoring import BaseAgent
+from agentbook.agents.authoring import BaseAgent
+from agentbook.base.errors import UsageError
 from agentbook.book import Book
 from agentbook.crashlab import Fault, failpoints
 from agentbook.crashlab.processes import temporary_file
-from agentbook.errors import UsageError
 from agentbook.notebook.example_agent import DECLARATIONS, ClerkExperiment, Goals, clerk, example_clerk
 from agentbook.notebook.laboratory import Experiment
 from agentbook.notebook.widgets import CardWidget, RunCard

@@ -6,11 +6,12 @@ from __future__ import annotations
 import traitlets
 
 from agentbook.book.export import LoadedRun
-from agentbook.live.timeline_presenter import TableRequest
+from agentbook.book.live.timeline_presenter import TableRequest
 from agentbook.notebook.widgets import LiveWidget
-from agentbook.views import chat_display, html, messages
-from agentbook.views.call_panel import Panel
-from agentbook.views.timeline_slider import Past, present
+from agentbook.views import html, messages
+from agentbook.views.chat import display as chat_display
+from agentbook.views.chat.call_panel import Panel
+from agentbook.views.timeline.slider import Past, present
 
 
 class LoadedRunWidget(LiveWidget):

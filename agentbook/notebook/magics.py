@@ -17,23 +17,27 @@ from IPython.core.error import UsageError
 from IPython.core.magic import Magics, cell_magic, line_cell_magic, line_magic, magics_class, no_var_expand
 
 import agentbook
-from agentbook.authoring import BaseAgent
-from agentbook.authoring.runnables import declared_in
+from agentbook.agents.authoring import BaseAgent
+from agentbook.agents.authoring.runnables import declared_in
+from agentbook.agents.worker.forks import fork_id
+from agentbook.agents.worker.who_executes_a_run import ask_owner
+from agentbook.base.errors import AgentbookError, ConfigError, RunNotFound
+from agentbook.base.ids import text_token
+from agentbook.base.notices import echo
 from agentbook.book import Book, Run, operations
 from agentbook.book.book import open_books
+from agentbook.book.forks.compare import compare_named
 from agentbook.book.loop_thread import detached, interrupted
 from agentbook.book.notebook_origin import here, whose
 from agentbook.book.options import ResumeFilters, TypedFork
+from agentbook.book.recordings.recording import Models
 from agentbook.book.run import execute
 from agentbook.book.typed_answers import json_or_text
 from agentbook.crashlab import Exploration, explore, failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install, place
 from agentbook.crashlab.processes import discard_empty_book
-from agentbook.errors import AgentbookError, ConfigError, RunNotFound
-from agentbook.experiments.compare import compare_named
-from agentbook.experiments.forks import fork_id
-from agentbook.ids import text_token
-from agentbook.jetstream import embedded
+from agentbook.durable.runs import storage
+from agentbook.jetstream.server import embedded
 from agentbook.notebook.cell_messages import CellMessage, answer_in, continue_here, past_exchange
 from agentbook.notebook.cell_requests import CellRequest, executing_cell, last_run, trail, tries_of
 from agentbook.notebook.example_agent import clerk
@@ -45,11 +49,7 @@ from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turn_magic import TurnCell
 from agentbook.notebook.variables import expand
 from agentbook.notebook.widgets import RunCard, settle
-from agentbook.notices import echo
-from agentbook.recordings.recording import Models
-from agentbook.runs import storage
-from agentbook.views.chat_types import Mode
-from agentbook.worker.who_executes_a_run import ask_owner
+from agentbook.views.chat.types import Mode
 
 _SHOWN_SECONDS = 5.0
 _TICK_SECONDS = 0.1

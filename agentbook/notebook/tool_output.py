@@ -16,10 +16,10 @@ from typing import Any, TextIO
 
 from wrapt import register_post_import_hook
 
+from agentbook.base.notices import is_notice
 from agentbook.book.loop_thread import on_our_loops
-from agentbook.durable.call_output import CallOutput
+from agentbook.durable.calls.call_output import CallOutput
 from agentbook.models.messages import Image
-from agentbook.notices import is_notice
 
 _MAX_WRITES = 200
 

@@ -12,11 +12,11 @@ from typing import Any, cast
 
 from IPython import display
 
+from agentbook.base.errors import UsageError
+from agentbook.base.notices import echo
 from agentbook.book import Book
-from agentbook.errors import UsageError
 from agentbook.models.messages import Image
 from agentbook.models.plain_values import as_text, check_prompt, readable, without_images
-from agentbook.notices import echo
 
 Part = str | Image
 

@@ -20,30 +20,32 @@ import anywidget
 import traitlets
 from IPython.display import display
 
-from agentbook import system
+from agentbook.base import system
+from agentbook.base.errors import RunNotFound, UsageError
 from agentbook.book import Book, Run, front_end
 from agentbook.book.base import BookBase
 from agentbook.book.book import WaitingList
 from agentbook.book.export import LoadedRun
-from agentbook.errors import RunNotFound, UsageError
-from agentbook.journal.records import timestamp
-from agentbook.live.chat_actions import act, act_on_book, sample
-from agentbook.live.followers import LiveRuns, report
-from agentbook.live.fork_actions import compare_tries, edit_or_fork
-from agentbook.live.presenters import (
+from agentbook.book.live.chat_actions import act, act_on_book, sample
+from agentbook.book.live.followers import LiveRuns, report
+from agentbook.book.live.fork_actions import compare_tries, edit_or_fork
+from agentbook.book.live.presenters import (
     CardPresenter,
     DashboardPresenter,
     RunViews,
     read_now,
 )
-from agentbook.runs import storage
-from agentbook.views import chat_display, graph, messages, words
+from agentbook.durable.journal.records import timestamp
+from agentbook.durable.runs import storage
+from agentbook.views import messages, words
 from agentbook.views.card import Found, Frame, TabName, for_execution
 from agentbook.views.cell_changes import CellFacts
+from agentbook.views.chat import display as chat_display
+from agentbook.views.chat.exchanges import OPENING, exchange_of
 from agentbook.views.dashboard import RunQuery
-from agentbook.views.exchanges import OPENING, exchange_of
+from agentbook.views.graph import run_graph as graph
 from agentbook.views.html import stylesheet
-from agentbook.views.timeline import Timeline
+from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.widget_sources import module
 
 _LONG_RUN = 2000  # records

@@ -1,6 +1,6 @@
 """Renders a journal as rows, text, HTML and graphs, without I/O and independently of any front end.
 
-Attributes such as ``views.timeline`` are imported lazily, so a process that only runs agents does not load them.
+Attributes such as ``views.costs`` are imported lazily, so a process that only runs agents does not load them.
 
 This package is internal. Import public names from `agentbook`.
 """
@@ -11,38 +11,38 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from agentbook.views import (
-        agent_outline,
-        call_list,
-        chat,
-        chat_types,
-        costs,
-        dashboard,
-        events,
-        forms,
-        graph,
-        run_facts,
-        tables,
-        timeline,
-    )
+    from agentbook.views import call_list, costs, dashboard, events, run_facts, tables
+    from agentbook.views.chat import forms, transcript
+    from agentbook.views.chat import types as chat_types
+    from agentbook.views.graph import agent_outline, run_graph
+    from agentbook.views.timeline import run_timeline
 
 __all__ = [
     "agent_outline",
     "call_list",
-    "chat",
     "chat_types",
     "costs",
     "dashboard",
     "events",
     "forms",
-    "graph",
     "run_facts",
+    "run_graph",
+    "run_timeline",
     "tables",
-    "timeline",
+    "transcript",
 ]
+
+_IN_SUBPACKAGES = {
+    "agent_outline": "graph.agent_outline",
+    "chat_types": "chat.types",
+    "forms": "chat.forms",
+    "run_graph": "graph.run_graph",
+    "run_timeline": "timeline.run_timeline",
+    "transcript": "chat.transcript",
+}
 
 
 def __getattr__(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module 'agentbook.views' has no attribute {name!r}")
-    return import_module(f"agentbook.views.{name}")
+    return import_module(f"agentbook.views.{_IN_SUBPACKAGES.get(name, name)}")

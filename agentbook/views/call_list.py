@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, overload
 
-from agentbook.errors import MissingExtra, UsageError
-from agentbook.history.calls import Call
-from agentbook.usage import read_usage
-from agentbook.views import html, timeline_html, timeline_text, words
-from agentbook.views.timeline_table import of_calls
+from agentbook.base.errors import MissingExtra, UsageError
+from agentbook.base.usage import read_usage
+from agentbook.views import html, words
+from agentbook.views.history.calls import Call
+from agentbook.views.timeline import html as timeline_html
+from agentbook.views.timeline import text as timeline_text
+from agentbook.views.timeline.table import of_calls
 from agentbook.views.untrusted_text import visible
 
 if TYPE_CHECKING:

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from agentbook.runs.snapshots import TERMINAL
+from agentbook.durable.runs.snapshots import TERMINAL
 from agentbook.views import words
 from agentbook.views.cell_changes import CellFacts
-from agentbook.views.timeline import Timeline
+from agentbook.views.timeline.run_timeline import Timeline
 
 Found = Literal["new", "taken_up", "finished", "purged"]
 """The state in which an execution of a cell found its run."""

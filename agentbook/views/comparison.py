@@ -1,4 +1,4 @@
-"""Differences between two texts, and the display of two runs side by side. `experiments/compare.py` supplies the rows.
+"""Differences between two texts, and the display of two runs side by side. `book/forks/compare.py` supplies the rows.
 
 The text form needs no colour: it marks ``[-removed-]`` and ``{+added+}`` words, as ``git diff --word-diff`` does.
 """

@@ -28,9 +28,9 @@ from itertools import compress
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
-from agentbook.runs.snapshots import BATCH_LABEL, CODE_LABEL, JUDGE_TITLE, TERMINAL, RunSnapshot
+from agentbook.durable.runs.snapshots import BATCH_LABEL, CODE_LABEL, JUDGE_TITLE, TERMINAL, RunSnapshot
 from agentbook.views import tables, words
-from agentbook.views.chat_types import Ask
+from agentbook.views.chat.types import Ask
 from agentbook.views.messages import Message
 from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.words import Tone, instant, left_to_check, plural, waiting

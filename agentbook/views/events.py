@@ -7,9 +7,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Literal
 
-from agentbook.history.calls import Call, Event
-from agentbook.history.run_history import History
-from agentbook.journal.records import (
+from agentbook.base.notices import one_message, printable
+from agentbook.durable.journal.records import (
     Answer,
     Claim,
     Commit,
@@ -26,7 +25,8 @@ from agentbook.journal.records import (
     Stopped,
     TimerFired,
 )
-from agentbook.notices import one_message, printable
+from agentbook.views.history.calls import Call, Event
+from agentbook.views.history.run_history import History
 
 Kind = Literal[
     "turn_started", "token", "model_failed", "model_ended", "tool_started", "tool_emitted", "tool_ended",

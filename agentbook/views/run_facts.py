@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from pydantic import JsonValue
 
-from agentbook.runs.snapshots import Fork, RunSnapshot, Status, StepSnapshot
+from agentbook.durable.runs.snapshots import Fork, RunSnapshot, Status, StepSnapshot
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime
 
-from agentbook.history.calls import Call, Event
-from agentbook.history.run_history import History
-from agentbook.journal.records import Claim, Commit, Pause, Stopped
+from agentbook.base.notices import what_happened
+from agentbook.base.usage import Spent, spent_by
+from agentbook.durable.journal.records import Claim, Commit, Pause, Stopped
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.notices import what_happened
-from agentbook.usage import Spent, spent_by
 from agentbook.views import words
+from agentbook.views.history.calls import Call, Event
+from agentbook.views.history.run_history import History
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.words import Tone, plural

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from html import escape
 
-from agentbook.notices import printable
+from agentbook.base.notices import printable
 from agentbook.views.html import SCOPE, css, stylesheet
 
 _FOLDED = 400

@@ -10,7 +10,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from agentbook.notices import ESCAPES, printable
+from agentbook.base.notices import ESCAPES, printable
 
 _LABEL = 80
 _whole: ContextVar[bool] = ContextVar("whole", default=False)

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple, cast
 from pydantic import JsonValue
 from pydantic_core import to_json
 
-from agentbook import codec
-from agentbook.codec.arrow_and_images import RichPart, StoredTable, outline
-from agentbook.errors import JournalError
-from agentbook.journal.payloads import is_blob
+from agentbook.base import codec
+from agentbook.base.codec.arrow_and_images import RichPart, StoredTable, outline
+from agentbook.base.errors import JournalError
+from agentbook.durable.journal.payloads import is_blob
 from agentbook.models.messages import Image, with_detected_type
 from agentbook.models.plain_values import as_text, readable
 from agentbook.views.untrusted_text import PROSE, prose, sentence

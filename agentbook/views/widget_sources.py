@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 
 import agentbook
-from agentbook.errors import ConfigError
+from agentbook.base.errors import ConfigError
 
 _IMPORT = re.compile(r'^import \{[^}]*\} from "\./([\w-]+\.js)";\n', re.MULTILINE)
 _EXPORT = re.compile(r"^export (?!default\b)", re.MULTILINE)

@@ -27,14 +27,14 @@ from agentbook.book.base import BookBase
 from agentbook.book.run_blocks import CellRun
 from agentbook.cli.app import app as command_line
 from agentbook.crashlab import pytest_plugin
-from agentbook.durable.saga import Saga
-from agentbook.durable.tool_call_types import ToolOutcome
-from agentbook.history.model_requests import Request
-from agentbook.journal.records import Envelope, Record
+from agentbook.durable.calls.saga import Saga
+from agentbook.durable.calls.tool_call_types import ToolOutcome
+from agentbook.views.history.model_requests import Request
+from agentbook.durable.journal.records import Envelope, Record
 from agentbook.notebook.magics import MAGICS
-from agentbook.proofs.verification import Proof
-from agentbook.runs.pending import Waiting
-from agentbook.tutorial import fence
+from agentbook.book.proofs.verification import Proof
+from agentbook.durable.runs.pending import Waiting
+from agentbook.crashlab.tutorial import fence
 from agentbook.views.events import StreamEvent
 
 SECTIONS = {
@@ -128,7 +128,7 @@ def api() -> Iterator[str]:
             sections[title].append(autodoc("agentbook", name, value))
     sections["Returned objects"] = [autodoc(value.__module__, value.__name__, value) for value in RETURNED]
     sections["agentbook.gateway"] = [".. autofunction:: agentbook.gateway.app"]
-    sections["agentbook.hooks"] = [autodoc("agentbook.hooks", name, getattr(hooks, name)) for name in hooks.__all__]
+    sections["agentbook.hooks"] = [autodoc(hooks.__name__, name, getattr(hooks, name)) for name in hooks.__all__]
     for title, entries in sections.items():
         if entries:
             yield from (heading(title), *entries)
@@ -148,10 +148,10 @@ def testing() -> Iterator[str]:
     yield heading("agentbook.crashlab")
     for name in crashlab.__all__:
         yield autodoc("agentbook.crashlab", name, getattr(crashlab, name))
-    yield heading("agentbook.tutorial")
-    yield ".. autofunction:: agentbook.tutorial.quiz"
+    yield heading("agentbook.crashlab.tutorial")
+    yield ".. autofunction:: agentbook.crashlab.tutorial.quiz"
     for name in ("check", "grade", "Grade", "Rejected"):
-        yield autodoc("agentbook.tutorial.fence", name, getattr(fence, name))
+        yield autodoc("agentbook.crashlab.tutorial.fence", name, getattr(fence, name))
     yield heading("Failpoints")
     failpoints = crashlab.failpoints().items()
     yield table(("Failpoint", "State at that point"), ((f"``{name}``", plain(text)) for name, text in failpoints))

@@ -14,8 +14,8 @@ from deadlines import DEADLINE
 from pydantic import TypeAdapter
 
 import agentbook
+from agentbook.base.settings import Settings
 from agentbook.crashlab.faults import Fault, install
-from agentbook.settings import Settings
 from agents.billing import agent
 
 

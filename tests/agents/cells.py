@@ -12,9 +12,9 @@ import sys
 from pydantic import TypeAdapter
 
 from agentbook import Task
+from agentbook.base.settings import Settings
 from agentbook.book import open as open_book
 from agentbook.crashlab.faults import Fault, install
-from agentbook.settings import Settings
 from agents.ledger import note
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 
-from agentbook import Agent, ScriptedModel, ToolCall, system, tool
-from agentbook.durable.reconcilers import happened
+from agentbook import Agent, ScriptedModel, ToolCall, tool
+from agentbook.base import system
+from agentbook.durable.calls.reconcilers import happened
 from agents.fleet import note
 
 

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from deadlines import NEVER
 
-from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, system, tool, workflow
+from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, tool, workflow
+from agentbook.base import system
 
 PAUSE = 1.5
 """Seconds that the waits of the crash tests take."""

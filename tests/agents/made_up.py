@@ -9,7 +9,7 @@ from pathlib import Path
 from made_up_programs import perform
 
 from agentbook import workflow
-from agentbook.durable.reconcilers import did_not_happen, happened
+from agentbook.durable.calls.reconcilers import did_not_happen, happened
 from agents.ledger import Ledger, note
 
 

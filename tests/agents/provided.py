@@ -6,7 +6,7 @@ import asyncio
 import os
 
 from agentbook import Agent, ProviderModel, ToolCall, tool
-from agentbook.failpoints import FAILPOINTS
+from agentbook.base.failpoints import FAILPOINTS
 from agents.ledger import note, write_log
 
 write_log()

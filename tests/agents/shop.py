@@ -17,7 +17,7 @@ from pathlib import Path
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow
-from agentbook.errors import JournalUnavailable
+from agentbook.base.errors import JournalUnavailable
 from agents.fleet import note
 
 PAYMENTS = range(4)

@@ -23,7 +23,7 @@ SETUP = """
 %load_ext agentbook
 import asyncio, json, time
 import agentbook
-from agentbook.durable.reconcilers import did_not_happen
+from agentbook.durable.calls.reconcilers import did_not_happen
 
 book = agentbook.open("{url}")
 

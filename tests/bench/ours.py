@@ -17,11 +17,11 @@ import work
 
 import agentbook
 from agentbook import handler
-from agentbook.durable.claiming import JournalRequest, Limits, open_journal
-from agentbook.jetstream import embedded
-from agentbook.jetstream.connection import Connection, connect
-from agentbook.journal.fenced_writer import Place
-from agentbook.journal.reader import FoldCache, read_fold
+from agentbook.durable.calls.claiming import JournalRequest, Limits, open_journal
+from agentbook.durable.journal.fenced_writer import Place
+from agentbook.durable.journal.reader import FoldCache, read_fold
+from agentbook.jetstream.client.connection import Connection, connect
+from agentbook.jetstream.server import embedded
 
 STATE = {"text": "x" * 300}
 

@@ -9,7 +9,7 @@ import work
 
 import agentbook
 from agentbook import ToolCall, handler, workflow
-from agentbook.durable.reconcilers import did_not_happen
+from agentbook.durable.calls.reconcilers import did_not_happen
 
 REPLAY = os.environ.get("AGENTBOOK_BENCH_REPLAY", "unsafe")
 """An unsafe step is two records, one before its function and one after; a safe step is one, after it."""

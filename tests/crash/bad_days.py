@@ -27,8 +27,8 @@ from crash.outages import OF_THE_DISK, OUTAGES, Site
 from processes import ROOT, environment
 
 import agentbook
-from agentbook.journal.records import Pause
-from agentbook.settings import Settings
+from agentbook.base.settings import Settings
+from agentbook.durable.journal.records import Pause
 
 
 @dataclass(frozen=True)

@@ -21,8 +21,8 @@ from nats_servers import NatsServer
 
 from agentbook import Agent, ToolCall, tool
 from agentbook import open as open_book
-from agentbook.jetstream.streams import layout
-from agentbook.settings import Settings
+from agentbook.base.settings import Settings
+from agentbook.jetstream.client.streams import layout
 
 PARTS = 5
 AT_ONCE = 25

@@ -26,9 +26,9 @@ from providers.script import Answer, Call
 from providers.server import ModelServer
 
 import agentbook
-from agentbook import system
+from agentbook.base import system
 from agentbook.crashlab import fork_server
-from agentbook.jetstream import embedded
+from agentbook.jetstream.server import embedded
 
 
 def published(pattern: str) -> str:

@@ -23,7 +23,7 @@ from providers.server import ModelServer
 
 import agentbook
 from agentbook.crashlab import fork_server
-from agentbook.jetstream import embedded
+from agentbook.jetstream.server import embedded
 
 
 @dataclass

@@ -29,7 +29,7 @@ from providers.server import ModelServer
 
 import agentbook
 from agentbook.crashlab import fork_server
-from agentbook.jetstream import embedded
+from agentbook.jetstream.server import embedded
 
 PAYER = ROOT / "tests" / "agents" / "payer.py"
 WAYS = ("script", "stream", "worker")

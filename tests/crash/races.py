@@ -17,11 +17,11 @@ from pathlib import Path
 
 from nats_servers import Cluster, NatsServer
 
-from agentbook.errors import JournalUnavailable
-from agentbook.jetstream.connection import Connection, connect, parse
-from agentbook.jetstream.refusals import PublishError, Undecided
-from agentbook.jetstream.streams import JOURNAL
-from agentbook.settings import Settings
+from agentbook.base.errors import JournalUnavailable
+from agentbook.base.settings import Settings
+from agentbook.jetstream.client.connection import Connection, connect, parse
+from agentbook.jetstream.client.refusals import PublishError, Undecided
+from agentbook.jetstream.client.streams import JOURNAL
 
 WIDTH = 32
 """Subjects that are raced for at once."""

@@ -18,10 +18,10 @@ from pathlib import Path
 from agents import fleet
 
 from agentbook import crashlab
+from agentbook.base.settings import Settings
 from agentbook.book import open as open_book
 from agentbook.crashlab import Fault, HolderProcess
-from agentbook.jetstream.embedded import Lease
-from agentbook.settings import Settings
+from agentbook.jetstream.server.embedded import Lease
 from agentbook.testing import audit
 
 WIDTH = 8

@@ -37,9 +37,9 @@ from processes import wait_until
 from tiers import EXHAUSTIVE
 
 from agentbook import crashlab
+from agentbook.base.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook
 from agentbook.crashlab import Fault
 from agentbook.crashlab.fork_server import preload
-from agentbook.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook
 
 
 def setup_module():

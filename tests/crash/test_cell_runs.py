@@ -14,12 +14,13 @@ from agents.ledger import Ledger
 from deadlines import DEADLINE
 from processes import wait_until
 
-from agentbook import ResumeHalt, system
+from agentbook import ResumeHalt
+from agentbook.base import system
+from agentbook.base.errors import HeldElsewhere
+from agentbook.base.settings import Settings
 from agentbook.crashlab import Fault, HolderProcess
 from agentbook.crashlab.fork_server import fork
-from agentbook.errors import HeldElsewhere
-from agentbook.journal.records import Claim, StepAttempt
-from agentbook.settings import Settings
+from agentbook.durable.journal.records import Claim, StepAttempt
 
 pytestmark = [pytest.mark.anyio]
 

@@ -16,7 +16,7 @@ from processes import environment, python, wait_until
 
 import agentbook
 from agentbook import workflow
-from agentbook.runs.retention import Ages
+from agentbook.durable.runs.retention import Ages
 
 pytestmark = [pytest.mark.skipif(not WORKS, reason="sets clocks on Linux, x86")]
 

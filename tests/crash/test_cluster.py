@@ -14,10 +14,10 @@ from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook import open as open_book
-from agentbook.errors import ServerError
+from agentbook.base.errors import ServerError
+from agentbook.base.settings import Settings
+from agentbook.jetstream.client.streams import ACCESS, JOURNAL, ensure, layout
 from agentbook.jetstream.doctor import doctor
-from agentbook.jetstream.streams import ACCESS, JOURNAL, ensure, layout
-from agentbook.settings import Settings
 
 
 @pytest.fixture(scope="module")

@@ -17,8 +17,8 @@ from crash.test_waits import count, events, start
 from deadlines import DEADLINE
 from processes import wait_until
 
-from agentbook.jetstream.streams import HISTORY, TASKS, TIMERS
-from agentbook.journal.records import Claim
+from agentbook.durable.journal.records import Claim
+from agentbook.jetstream.client.streams import HISTORY, TASKS, TIMERS
 
 
 class Standing(NamedTuple):

@@ -8,7 +8,7 @@ from agents.planted_bugs import BUGS, clerk, payments, plain, transfer
 from tiers import EXHAUSTIVE
 
 from agentbook import Failure, crashlab, happened, workflow
-from agentbook.errors import ConfigError, UsageError
+from agentbook.base.errors import ConfigError, UsageError
 
 
 @pytest.fixture(autouse=True)

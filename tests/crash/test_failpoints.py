@@ -11,11 +11,12 @@ from crash.side_by_side import beginning, cell
 from deadlines import DEADLINE
 from processes import wait_until
 
-from agentbook import SagaAborted, system
+from agentbook import SagaAborted
+from agentbook.base import system
+from agentbook.base.errors import OperationRejected, RunHalted
+from agentbook.base.failpoints import INPUT_FAILPOINTS, SAGA_FAILPOINTS, STEP_FAILPOINTS, WAIT_FAILPOINTS
 from agentbook.book.starting import first_snapshot
-from agentbook.errors import OperationRejected, RunHalted
-from agentbook.failpoints import INPUT_FAILPOINTS, SAGA_FAILPOINTS, STEP_FAILPOINTS, WAIT_FAILPOINTS
-from agentbook.journal.records import Claim
+from agentbook.durable.journal.records import Claim
 
 REACHED_BY = {
     "after_pause": "flaky",

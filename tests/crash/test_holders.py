@@ -12,10 +12,11 @@ import pytest
 from agents import billing, dying, held
 from agents.ledger import Ledger
 from deadlines import DEADLINE, NEVER
-from live.durable.test_halt_messages import short_message
+from live.durable.calls.test_halt_messages import short_message
 from processes import wait_until
 
-from agentbook import crashlab, system
+from agentbook import crashlab
+from agentbook.base import system
 from agentbook.crashlab import Fault
 
 ROOT = Path(__file__).parents[2]

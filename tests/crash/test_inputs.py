@@ -11,8 +11,8 @@ from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook.book.starting import first_snapshot
-from agentbook.journal.records import InputPlaced
-from agentbook.runs import inputs
+from agentbook.durable.journal.records import InputPlaced
+from agentbook.durable.runs import inputs
 
 
 def start(book, name, run="r"):

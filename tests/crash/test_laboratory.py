@@ -12,10 +12,11 @@ from agents import billing
 from agents.ledger import Ledger
 from deadlines import NEVER
 
-from agentbook import crashlab, failpoints
-from agentbook.errors import ConfigError
+from agentbook import crashlab
+from agentbook.base import failpoints
+from agentbook.base.errors import ConfigError
+from agentbook.base.system import is_suspended
 from agentbook.notebook.example_agent import ClerkExperiment, Goals, example_clerk
-from agentbook.system import is_suspended
 
 
 def test_two_holders_of_one_run_and_the_fence_refuses_what_the_first_one_writes(new_book, tmp_path, monkeypatch):

@@ -32,10 +32,10 @@ from crash.side_by_side import Place, beginning, cell
 from deadlines import DEADLINE
 
 from agentbook import RunHalted, crashlab
+from agentbook.base.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook
 from agentbook.crashlab import Fault
-from agentbook.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook
-from agentbook.history.crash_prediction import predict
-from agentbook.history.run_history import History
+from agentbook.views.history.crash_prediction import predict
+from agentbook.views.history.run_history import History
 
 CELLS = [
     pytest.param(failpoint, turn, id=f"{failpoint}-{name}")

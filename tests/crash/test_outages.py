@@ -15,10 +15,10 @@ from nats_servers import deadlines_expire
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
-from agentbook.durable.tool_call_types import PreparedCall
-from agentbook.jetstream.connection import connect
-from agentbook.jetstream.streams import HISTORY, JOURNAL, PAYLOADS, TASKS
-from agentbook.runs.engine import DURABLE, MAX_DELIVERED
+from agentbook.durable.calls.tool_call_types import PreparedCall
+from agentbook.durable.runs.engine import DURABLE, MAX_DELIVERED
+from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.client.streams import HISTORY, JOURNAL, PAYLOADS, TASKS
 
 pytestmark = [pytest.mark.anyio]
 
@@ -150,7 +150,7 @@ async def test_results_wait_for_room(books, caplog):
 
 @pytest.mark.rule("outages-are-waited-out")
 async def test_who_is_back_first_leaves_the_others_their_runs(own_server, books, monkeypatch):
-    monkeypatch.setattr("agentbook.jetstream.outages._SHORTEST_GRACE", NEVER)
+    monkeypatch.setattr("agentbook.jetstream.client.outages._SHORTEST_GRACE", NEVER)
     async with Line(own_server.target) as line:
         late, first = await books(line.url), await books()
         await asyncio.to_thread(late.start, order, 1, run_id="r")
@@ -189,7 +189,7 @@ async def test_a_task_that_comes_again_under_the_same_number_fences_nobody(books
 @pytest.mark.rule("outages-are-waited-out")
 async def test_a_closed_book_stores_its_results_when_it_can(own_server, books, monkeypatch):
     monkeypatch.setattr("agentbook.book.book._STOP_SECONDS", 0.5)
-    monkeypatch.setattr("agentbook.worker.worker._STOP_SECONDS", 0.3)
+    monkeypatch.setattr("agentbook.agents.worker.worker._STOP_SECONDS", 0.3)
     book = await books()
     work = {"a": (order, LARGE), "b": (clerk, "go")}
     for name, what in work.items():

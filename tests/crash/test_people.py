@@ -12,7 +12,7 @@ from processes import wait_until
 from agentbook import crashlab
 from agentbook.book.starting import first_snapshot
 from agentbook.crashlab import Fault
-from agentbook.journal.records import Answer, Pause, Question, ToolIntent, ToolResult
+from agentbook.durable.journal.records import Answer, Pause, Question, ToolIntent, ToolResult
 
 ASKED = "approve:r.agent.0.1"
 COLOUR = "r.agent.0.2/question"

@@ -14,9 +14,9 @@ from tiers import EXHAUSTIVE
 
 from agentbook import AgentbookError, crashlab
 from agentbook import open as open_book
+from agentbook.base.errors import OperationRejected
 from agentbook.book.starting import first_snapshot
 from agentbook.crashlab import Fault
-from agentbook.errors import OperationRejected
 from agentbook.testing import audit
 
 RUNS, KILLS = (150, 20) if EXHAUSTIVE else (40, 8)

@@ -18,10 +18,10 @@ from deadlines import DEADLINE
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool
-from agentbook.jetstream import embedded
-from agentbook.jetstream.refusals import PublishError
-from agentbook.jetstream.streams import JOURNAL
-from agentbook.settings import Settings
+from agentbook.base.settings import Settings
+from agentbook.jetstream.client.refusals import PublishError
+from agentbook.jetstream.client.streams import JOURNAL
+from agentbook.jetstream.server import embedded
 
 SIZE = 96 * 2**20
 

@@ -14,9 +14,9 @@ from deadlines import DEADLINE
 from providers.script import Answer, Call, Held, Refusal
 
 from agentbook import crashlab
+from agentbook.agents.worker import agent_loop
+from agentbook.base.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS
 from agentbook.crashlab import Fault, fork_server
-from agentbook.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS
-from agentbook.worker import agent_loop
 
 BOTH = Answer("I see to it.", (Call("search", {"q": "ada"}), Call("refund", {"order": 42})))
 FAILPOINTS = [*TURN_FAILPOINTS, *MODEL_FAILPOINTS]

@@ -12,10 +12,10 @@ from deadlines import DEADLINE
 from tiers import EXHAUSTIVE
 
 from agentbook import SagaAborted, crashlab
+from agentbook.base.errors import RunHalted, RunNotFound
+from agentbook.base.ids import root_of
 from agentbook.book.starting import first_snapshot
 from agentbook.crashlab import Fault
-from agentbook.errors import RunHalted, RunNotFound
-from agentbook.ids import root_of
 
 EVERY = 1 if EXHAUSTIVE else 6
 """How many writes lie between two kills: 1 is the whole sweep, as the nightly run has it."""

@@ -7,10 +7,10 @@ from agents import sagas
 from deadlines import DEADLINE
 
 from agentbook import SagaAborted, crashlab
+from agentbook.base.errors import RunCancelledError, RunHalted
 from agentbook.book.starting import first_snapshot
 from agentbook.crashlab import Fault
-from agentbook.errors import RunCancelledError, RunHalted
-from agentbook.journal.records import SagaCompensated, SagaFailed
+from agentbook.durable.journal.records import SagaCompensated, SagaFailed
 
 WHAT = {"flow": sagas.flow, "agent": sagas.agent}
 

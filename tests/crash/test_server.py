@@ -9,9 +9,10 @@ from deadlines import DEADLINE, NEVER
 from processes import alive, wait_until
 
 import agentbook
-from agentbook import Agent, ScriptedModel, ToolCall, crashlab, system, tool
-from agentbook.jetstream import embedded
-from agentbook.settings import Settings
+from agentbook import Agent, ScriptedModel, ToolCall, crashlab, tool
+from agentbook.base import system
+from agentbook.base.settings import Settings
+from agentbook.jetstream.server import embedded
 from agentbook.testing import audit
 
 GRACE = 2.0
@@ -27,7 +28,9 @@ def folder(tmp_path, monkeypatch):
 @pytest.mark.rule("a-killed-server-loses-nothing")
 @pytest.mark.parametrize("where", ["model", "tool"])
 def test_the_supervisor_brings_a_killed_server_back_and_the_turn_goes_on(folder, monkeypatch, where):
-    monkeypatch.setattr("agentbook.worker.worker._IDLE_SECONDS", NEVER)  # only the reconnect renews the worker's fetch
+    monkeypatch.setattr(
+        "agentbook.agents.worker.worker._IDLE_SECONDS", NEVER
+    )  # only the reconnect renews the worker's fetch
     reached, go_on = threading.Event(), threading.Event()
     starts = []
 

@@ -10,8 +10,8 @@ import pytest
 from faulty_network import FATES, faulty
 from live.journal_steps import Step, outcome
 
-from agentbook.durable.tool_call_types import PreparedCall, ToolCall
-from agentbook.journal.records import Commit
+from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall
+from agentbook.durable.journal.records import Commit
 
 pytestmark = [pytest.mark.anyio]
 

@@ -19,8 +19,8 @@ from processes import wait_until
 
 from agentbook import crashlab
 from agentbook.crashlab import Fault
-from agentbook.jetstream.streams import HISTORY, JOURNAL, TASKS
-from agentbook.journal.records import Commit
+from agentbook.durable.journal.records import Commit
+from agentbook.jetstream.client.streams import HISTORY, JOURNAL, TASKS
 
 
 @pytest.fixture
@@ -165,7 +165,7 @@ def test_a_commit_whose_holder_died_before_it_said_so_wins_its_race_with_the_tim
         new_book(clock=clock, ack_wait=NEVER)  # the only engine
         timed_out = datetime.now(UTC) + timedelta(seconds=NEVER + 1)
         if first == "the time-out":
-            monkeypatch.setattr("agentbook.failpoints._hook", stall_after_save)
+            monkeypatch.setattr("agentbook.base.failpoints._hook", stall_after_save)
             clock.set(timed_out)
             assert saved.wait(DEADLINE)  # the engine has saved the second attempt and told nobody
             assert run._snapshot().step.attempt == 2

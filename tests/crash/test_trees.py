@@ -15,8 +15,8 @@ from tiers import EXHAUSTIVE
 from agentbook import crashlab
 from agentbook.book.starting import first_snapshot
 from agentbook.crashlab import Fault
-from agentbook.journal.records import Claim, ToolIntent
-from agentbook.runs import storage
+from agentbook.durable.journal.records import Claim, ToolIntent
+from agentbook.durable.runs import storage
 
 EVERY = 1 if EXHAUSTIVE else 4
 """How many writes lie between two kills: 1 is the whole sweep, as the nightly run has it."""

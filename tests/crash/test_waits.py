@@ -16,9 +16,9 @@ from tiers import times
 from agentbook import Budget, LimitReached, crashlab, handler
 from agentbook import open as open_book
 from agentbook.book.starting import first_snapshot
-from agentbook.jetstream.streams import HISTORY, TASKS, TIMERS
-from agentbook.journal.records import Claim, ModelResponse, Pause
-from agentbook.runs.events import decode
+from agentbook.durable.journal.records import Claim, ModelResponse, Pause
+from agentbook.durable.runs.events import decode
+from agentbook.jetstream.client.streams import HISTORY, TASKS, TIMERS
 
 
 def start(book, name, run="r", **more):

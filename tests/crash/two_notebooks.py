@@ -17,8 +17,8 @@ from pathlib import Path
 
 from kernels import Kernel
 
-from agentbook.jetstream import embedded
-from agentbook.settings import Settings
+from agentbook.base.settings import Settings
+from agentbook.jetstream.server import embedded
 
 SETUP = '''
 %load_ext agentbook

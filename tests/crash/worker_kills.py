@@ -15,7 +15,7 @@ from pathlib import Path
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.book.starting import first_snapshot
-from agentbook.journal.records import Claim
+from agentbook.durable.journal.records import Claim
 
 PAYMENTS = 5
 

@@ -15,9 +15,9 @@ from playwright.sync_api import expect
 from prerequisites import require_node
 
 from agentbook.views import widget_sources
-from agentbook.views.graph import of_batch
+from agentbook.views.graph.run_graph import of_batch
 from agentbook.views.html import stylesheet
-from agentbook.views.timeline import build
+from agentbook.views.timeline.run_timeline import build
 
 RUNS = {
     "1-turn": partial(graph_runs.turns, count=1),

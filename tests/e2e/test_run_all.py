@@ -10,9 +10,9 @@ from deadlines import DEADLINE
 from nbclient import NotebookClient
 from playwright.sync_api import expect
 
-from agentbook.jetstream import embedded
+from agentbook.base.settings import Settings
+from agentbook.jetstream.server import embedded
 from agentbook.notebook.magics import MAGICS
-from agentbook.settings import Settings
 
 AGENTS = """
 %load_ext agentbook

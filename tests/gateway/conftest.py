@@ -6,7 +6,7 @@ import pytest
 from gateways import serving
 
 import agentbook
-from agentbook.settings import Settings
+from agentbook.base.settings import Settings
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ from shop_agents import AGENTS, refunded
 
 from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, tool, workflow
 from agentbook.gateway import tokens
-from agentbook.jetstream.streams import INPUTS
+from agentbook.jetstream.client.streams import INPUTS
 
 WIDGETS = Path(__file__).parents[2] / "widgets"
 

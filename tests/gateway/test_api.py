@@ -13,9 +13,9 @@ from pydantic_ai.models.test import TestModel
 from reasons import raises_reason
 
 import agentbook
-from agentbook.errors import OperationRejected
+from agentbook.base.errors import OperationRejected
+from agentbook.durable.runs import control
 from agentbook.gateway.bodies import seconds
-from agentbook.runs import control
 
 
 @pytest.fixture(scope="module")

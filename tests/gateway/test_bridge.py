@@ -16,12 +16,12 @@ from nats_servers import deadlines_expire
 from processes import wait_until
 
 import agentbook
-from agentbook import codec
-from agentbook.durable.gate import Halt, Use
-from agentbook.errors import JournalError, LimitReached, RunFailed, RunHalted
-from agentbook.jetstream.streams import JOURNAL
-from agentbook.runs.storage import note_remote_agent
-from agentbook.settings import Settings
+from agentbook.base import codec
+from agentbook.base.errors import JournalError, LimitReached, RunFailed, RunHalted
+from agentbook.base.settings import Settings
+from agentbook.durable.calls.gate import Halt, Use
+from agentbook.durable.runs.storage import note_remote_agent
+from agentbook.jetstream.client.streams import JOURNAL
 from agentbook.testing import audit
 
 ASK = {"request": {"messages": [{"role": "user", "content": "refund order 42"}]}}

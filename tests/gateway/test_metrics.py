@@ -19,10 +19,10 @@ from typer.testing import CliRunner
 
 import agentbook
 from agentbook import Agent, ModelReply, ScriptedModel, tool, workflow
+from agentbook.base.errors import JournalUnavailable, OutcomeUnknown
 from agentbook.book.metrics import METRICS, MetricsReader
 from agentbook.cli.app import app
-from agentbook.durable.step_roles import model_step
-from agentbook.errors import JournalUnavailable, OutcomeUnknown
+from agentbook.durable.calls.step_roles import model_step
 from agentbook.gateway.server import Server
 
 USAGE = {"input_tokens": 10, "output_tokens": 3, "cost": 0.25}

@@ -15,8 +15,8 @@ from processes import wait_until
 from pydantic_ai.models.test import TestModel
 
 from agentbook import Agent, ScriptedModel, sub_agent, workflow
+from agentbook.durable.runs import inputs
 from agentbook.gateway import app, page
-from agentbook.runs import inputs
 
 
 @workflow()

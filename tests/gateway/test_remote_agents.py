@@ -14,8 +14,8 @@ from processes import wait_until
 
 import agentbook
 from agentbook import Agent, ScriptedModel
-from agentbook.errors import RunHalted, UsageError
-from agentbook.settings import Settings
+from agentbook.base.errors import RunHalted, UsageError
+from agentbook.base.settings import Settings
 from agentbook.testing import audit
 
 FOLDER = Path(agentbook.__file__).parent / "gateway"

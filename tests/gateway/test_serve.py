@@ -28,7 +28,7 @@ async def where(run, _):
 HALTING = """
 import os
 from agentbook import Agent, workflow
-from agentbook.errors import OutcomeUnknown
+from agentbook.base.errors import OutcomeUnknown
 
 def pay():
     raise OutcomeUnknown("the line went dead")

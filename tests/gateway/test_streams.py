@@ -15,9 +15,9 @@ from gateways import serve_command
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, workflow
+from agentbook.book.live.followers import LiveChat, LiveRun
 from agentbook.gateway.streams import encode_event
-from agentbook.jetstream.streams import JOURNAL
-from agentbook.live.followers import LiveChat, LiveRun
+from agentbook.jetstream.client.streams import JOURNAL
 
 PATHS = {"journal": "/runs/{}/steps/main/journal?from=1&follow=1", "events": "/runs/{}/events"}
 
@@ -63,7 +63,7 @@ def consumers(book):
 @pytest.mark.parametrize("kind", PATHS)
 @pytest.mark.parametrize("cuts", [10, pytest.param(100, marks=pytest.mark.slow)])
 def test_a_stream_cut_many_times_has_each_record_once_in_order(gateway, monkeypatch, kind, cuts):
-    monkeypatch.setattr("agentbook.jetstream.reading._INACTIVE", NEVER)  # the gateway must delete its consumers
+    monkeypatch.setattr("agentbook.jetstream.client.reading._INACTIVE", NEVER)  # the gateway must delete its consumers
     run, chance = waiting(gateway, [10] * 150), random.Random(7)
     path, got = PATHS[kind].format(run.id), []
     run.answer("go", True)

@@ -13,7 +13,7 @@ import pytest
 
 import agentbook
 from agentbook import Agent, Failure, InvalidProof, RunFailed, ScriptedModel, Task, ToolCall, tool, workflow
-from agentbook.proofs.tlog import InclusionProof
+from agentbook.book.proofs.tlog import InclusionProof
 
 RUNS = int(os.environ.get("RUNS") or 100)
 SEED = int(os.environ.get("SEED") or random.randrange(10**6))

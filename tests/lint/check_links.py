@@ -1,8 +1,8 @@
 """References lead somewhere: whatever a document, a docstring, a comment or a notebook names is there.
 
 A file is named from the folder of whoever names it, from the repository's, or from that of the package or the tests:
-``journal/README.md`` in a docstring is `agentbook/journal/README.md`. A heading comes after the name, in parentheses:
-``(journal/README.md, Append)``.
+``durable/journal/README.md`` in a docstring is `agentbook/durable/journal/README.md`. A heading comes after the name, in parentheses:
+``(durable/journal/README.md, Append)``.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ def functions(file: str) -> set[str]:
 @pytest.mark.parametrize(
     ("text", "named"),
     [
-        ("see journal/README.md, Append", ["journal/README.md"]),
+        ("see durable/journal/README.md, Append", ["durable/journal/README.md"]),
         ("`../README.md`.", ["../README.md"]),
         ("https://example.org/a/b.md and *.py", []),
         ("run.json of tests/x.json", []),

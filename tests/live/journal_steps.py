@@ -7,14 +7,14 @@ import itertools
 
 from deadlines import DEADLINE
 
-from agentbook.durable.claiming import JournalRequest, Limits, open_journal
-from agentbook.jetstream.connection import connect
-from agentbook.jetstream.streams import JOURNAL
-from agentbook.journal.check import check
-from agentbook.journal.fenced_writer import Place, Writer
-from agentbook.journal.fold import Fold
-from agentbook.journal.reader import read_journal
-from agentbook.journal.redaction import Redactor
+from agentbook.durable.calls.claiming import JournalRequest, Limits, open_journal
+from agentbook.durable.journal.check import check
+from agentbook.durable.journal.fenced_writer import Place, Writer
+from agentbook.durable.journal.fold import Fold
+from agentbook.durable.journal.reader import read_journal
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.client.streams import JOURNAL
 
 LIMITS = Limits(append_deadline=DEADLINE)
 _runs = itertools.count()

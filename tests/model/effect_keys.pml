@@ -1,6 +1,6 @@
 /* The protocol of effect keys: one key, its ledger entry, the journals of three runs, and a service.
  *
- * It models agentbook/durable/effect_keys.py and agentbook/journal/effect_ledger.py. To check it, run
+ * It models agentbook/durable/calls/effect_keys.py and agentbook/durable/journal/effect_ledger.py. To check it, run
  * `make soak NAME=effect-keys-model`.
  *
  * Every read, write and effect is a separate transition. A successor may claim a run at any moment, while the old

@@ -7,8 +7,8 @@ from agents.ledger import Ledger
 from ipykernels import INSTALLED, path_of
 from kernels import Kernel
 
-from agentbook.jetstream import embedded
-from agentbook.settings import Settings
+from agentbook.base.settings import Settings
+from agentbook.jetstream.server import embedded
 
 SETUP = '''
 %load_ext agentbook
@@ -59,7 +59,7 @@ WITH_CLOCK = """
 from datetime import UTC, datetime, timedelta
 
 import agentbook
-from agentbook.clock import SettableClock
+from agentbook.base.clock import SettableClock
 
 clock = SettableClock(datetime.now(UTC))
 agentbook.open(clock=clock)

@@ -77,7 +77,7 @@ def test_invalid_crash_arguments_arm_nothing(kernel, line, said):
     assert (
         kernel.value(
             "__import__('agentbook.notebook.laboratory', fromlist=['x']).laboratory.armed, "
-            "__import__('agentbook.failpoints', fromlist=['x'])._hook"
+            "__import__('agentbook.base.failpoints', fromlist=['x'])._hook"
         )
         == "(None, None)"
     )

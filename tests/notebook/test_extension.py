@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from kernels import Kernel
 
-from agentbook.jetstream import embedded
-from agentbook.settings import Settings
+from agentbook.base.settings import Settings
+from agentbook.jetstream.server import embedded
 
 MAGICS = [
     "agentbook",

@@ -46,7 +46,7 @@ UNKNOWN = {
 }
 
 WRITTEN = """
-from agentbook.jetstream.streams import INPUTS, JOURNAL, RUNS, TASKS
+from agentbook.jetstream.client.streams import INPUTS, JOURNAL, RUNS, TASKS
 [book.service.call(book.connection.info, name)["state"]["last_seq"] for name in (INPUTS, JOURNAL, RUNS, TASKS)]
 """
 

@@ -14,8 +14,8 @@ import pytest
 from distributions import ROOT, build
 from packaging.requirements import Requirement
 
-from agentbook.jetstream import embedded
-from agentbook.settings import Settings
+from agentbook.base.settings import Settings
+from agentbook.jetstream.server import embedded
 
 BINDER = ROOT / "binder"
 

@@ -12,8 +12,8 @@ import pytest
 from distributions import ROOT, build
 from kernels import WIDGET, Kernel
 
-from agentbook.jetstream import embedded
-from agentbook.settings import Settings
+from agentbook.base.settings import Settings
+from agentbook.jetstream.server import embedded
 
 pytestmark = [pytest.mark.timeout(400)]
 

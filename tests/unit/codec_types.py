@@ -20,7 +20,7 @@ from pydantic import (
 )
 from pydantic_core import from_json, to_json
 
-from agentbook.codec import decode, encode
+from agentbook.base.codec import decode, encode
 
 
 class Color(enum.Enum):

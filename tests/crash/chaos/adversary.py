@@ -19,12 +19,12 @@ from nats_servers import Cluster, NatsServer
 
 from agentbook import crashlab
 from agentbook import open as open_book
+from agentbook.base.errors import JournalFull, JournalUnavailable, ServerError
+from agentbook.base.settings import Settings
 from agentbook.crashlab import HolderProcess
-from agentbook.errors import JournalFull, JournalUnavailable, ServerError
-from agentbook.jetstream import embedded
-from agentbook.jetstream.refusals import ApiError
-from agentbook.jetstream.streams import HISTORY, JOURNAL, RUNS, TASKS
-from agentbook.settings import Settings
+from agentbook.jetstream.client.refusals import ApiError
+from agentbook.jetstream.client.streams import HISTORY, JOURNAL, RUNS, TASKS
+from agentbook.jetstream.server import embedded
 
 Servers = NatsServer | Cluster | Site
 

@@ -16,13 +16,13 @@ from crash.chaos.adversary import AWAY
 from crash.chaos.weather import Report, Times
 
 from agentbook import RunCancelledError, SagaAborted
+from agentbook.base.errors import AgentbookError, RunEnded
 from agentbook.book import Run
 from agentbook.book.starting import first_snapshot
-from agentbook.errors import AgentbookError, RunEnded
-from agentbook.jetstream.streams import JOURNAL
-from agentbook.journal.records import Claim, Record, StepAttempt, StepError, StepValue, ToolIntent, ToolResult
-from agentbook.runs import storage
-from agentbook.runs.pending import Waiting, waiting_in
+from agentbook.durable.journal.records import Claim, Record, StepAttempt, StepError, StepValue, ToolIntent, ToolResult
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.pending import Waiting, waiting_in
+from agentbook.jetstream.client.streams import JOURNAL
 
 STUCK = 240.0
 """Seconds without a blow after which a run that has not ended never will. Two lost timers can take 180."""

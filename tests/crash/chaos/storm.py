@@ -15,7 +15,7 @@ from crash.outages import Site
 from nats_servers import Cluster, NatsServer
 
 from agentbook import open as open_book
-from agentbook.settings import Settings
+from agentbook.base.settings import Settings
 
 
 def storm(weather: Weather, folder: Path) -> Report:

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 from deadlines import DEADLINE
 from live.adapters.test_pydantic_ai_durable import Shop
-from live.durable.test_plain_python import asked, result_or_halt
+from live.durable.calls.test_plain_python import asked, result_or_halt
 
 from agentbook import (
     Agent,

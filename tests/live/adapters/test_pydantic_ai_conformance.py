@@ -9,7 +9,7 @@ from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 
 import agentbook
 from agentbook import Durable, Settings
-from agentbook.journal.records import StepAttempt, StepError, StepValue
+from agentbook.durable.journal.records import StepAttempt, StepError, StepValue
 
 
 class Engine:

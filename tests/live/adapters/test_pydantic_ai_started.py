@@ -27,11 +27,11 @@ from agentbook import (
     sub_agent,
     workflow,
 )
+from agentbook.agents.worker.registry import startables_in
 from agentbook.book.starting import check_startable
 from agentbook.crashlab.processes import portable
 from agentbook.models.provider_client import maker_of
 from agentbook.testing import assert_replays
-from agentbook.worker.registry import startables_in
 
 
 @pytest.fixture(autouse=True)

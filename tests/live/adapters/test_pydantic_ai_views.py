@@ -13,7 +13,7 @@ from pydantic_ai.models.test import TestModel
 from pydantic_ai.usage import RequestUsage
 
 from agentbook import Agent, Durable, ModelReply, OutcomeUnknown, ResumeHalt, ScriptedModel, tool
-from agentbook.live.chat_actions import act
+from agentbook.book.live.chat_actions import act
 from agentbook.models import ToolRequest
 
 pytestmark = [pytest.mark.anyio]

@@ -15,8 +15,8 @@ from reasons import raises_reason
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool
+from agentbook.base.errors import ConfigError, OperationRejected, RunNotFound, UsageError, ValueNotJournalable
 from agentbook.book import Run
-from agentbook.errors import ConfigError, OperationRejected, RunNotFound, UsageError, ValueNotJournalable
 
 HELLO = "Hello."
 

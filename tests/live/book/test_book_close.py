@@ -11,8 +11,8 @@ from deadlines import DEADLINE, NEVER
 from processes import environment
 
 from agentbook import Agent, ScriptedModel, Settings, ToolCall, handler, tool
-from agentbook.errors import UsageError
-from agentbook.jetstream.refusals import NotConnected
+from agentbook.base.errors import UsageError
+from agentbook.jetstream.client.refusals import NotConnected
 
 
 class Blocker:
@@ -67,7 +67,7 @@ def blocker():
 def patient_close(monkeypatch):
     """Make `close` wait until its tasks are released, however slow the machine is."""
     monkeypatch.setattr("agentbook.book.book._STOP_SECONDS", NEVER)
-    monkeypatch.setattr("agentbook.worker.worker._STOP_SECONDS", NEVER)
+    monkeypatch.setattr("agentbook.agents.worker.worker._STOP_SECONDS", NEVER)
 
 
 def agent_of(blocker, name, replay="safe"):

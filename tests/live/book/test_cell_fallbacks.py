@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 from deadlines import NEVER
 
-from agentbook.errors import StepMismatch
+from agentbook.base.errors import StepMismatch
 
 pytestmark = [pytest.mark.anyio]
 

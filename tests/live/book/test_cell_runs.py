@@ -1,4 +1,4 @@
-"""Durable code in a cell: the book holds the run, and each named step executes once (durable/README.md)."""
+"""Durable code in a cell: the book holds the run, and each named step executes once (durable/calls/README.md)."""
 
 import asyncio
 import enum
@@ -13,7 +13,7 @@ from reasons import raises_reason
 
 import agentbook
 from agentbook import Agent, Fenced, ResumeHalt, SagaAborted, ScriptedModel, Task
-from agentbook.errors import (
+from agentbook.base.errors import (
     CancelSignal,
     ConfigError,
     HeldElsewhere,
@@ -24,9 +24,9 @@ from agentbook.errors import (
     StepMismatch,
     UsageError,
 )
-from agentbook.jetstream.streams import TASKS
-from agentbook.journal.records import Claim, StepError, StepValue
-from agentbook.runs.periodic_repair import Reconciler
+from agentbook.durable.journal.records import Claim, StepError, StepValue
+from agentbook.durable.runs.periodic_repair import Reconciler
+from agentbook.jetstream.client.streams import TASKS
 
 pytestmark = [pytest.mark.anyio]
 

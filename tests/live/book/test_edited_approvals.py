@@ -15,7 +15,7 @@ from pydantic_ai.models.function import FunctionModel
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow
-from agentbook.errors import OperationRejected, OutcomeUnknown, RunCancelledError, SagaAborted, UsageError
+from agentbook.base.errors import OperationRejected, OutcomeUnknown, RunCancelledError, SagaAborted, UsageError
 
 ASKED = {"order": 42, "cents": 900}
 APPROVED = {"order": 42, "cents": 590}

@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 import agentbook
 from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, crashlab, tool, workflow
+from agentbook.base.errors import ConfigError, OutcomeUnknown
 from agentbook.cli.app import app
-from agentbook.errors import ConfigError, OutcomeUnknown
 
 
 @tool(replay="unsafe", on_unknown="halt")

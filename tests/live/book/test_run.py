@@ -8,8 +8,7 @@ from deadlines import DEADLINE, NEVER
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
-from agentbook.cli.runs import table
-from agentbook.errors import (
+from agentbook.base.errors import (
     Failure,
     LimitReached,
     ModelError,
@@ -19,6 +18,7 @@ from agentbook.errors import (
     RunHalted,
     RunNotFound,
 )
+from agentbook.cli.runs import table
 from agentbook.models import ModelReply, ToolRequest
 
 DONE = "done"

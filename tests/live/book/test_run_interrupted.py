@@ -9,8 +9,8 @@ import pytest
 from deadlines import DEADLINE
 from processes import suspend
 
-from agentbook.jetstream.connection import connect
-from agentbook.jetstream.streams import RUNS
+from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.client.streams import RUNS
 
 pytestmark = [pytest.mark.anyio]
 

@@ -1,4 +1,4 @@
-"""Agents and runs that a run's code starts are its children (durable/README.md, Sub-agents)."""
+"""Agents and runs that a run's code starts are its children (durable/calls/README.md, Sub-agents)."""
 
 import asyncio
 import threading
@@ -11,7 +11,7 @@ from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import Agent, Failure, ScriptedModel, ToolCall, handler, tool, workflow
-from agentbook.errors import OutcomeUnknown, ResumeHalt, RunFailed, RunHalted
+from agentbook.base.errors import OutcomeUnknown, ResumeHalt, RunFailed, RunHalted
 
 CHILD = "r~main~agent~pay"
 

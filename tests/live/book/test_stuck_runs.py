@@ -19,8 +19,8 @@ from agentbook import Budget, crashlab, handler
 from agentbook.book.code_loading import load_source
 from agentbook.book.stuck_runs import why_stuck
 from agentbook.cli.app import app
-from agentbook.runs import storage
-from agentbook.runs.engine import Engine
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.engine import Engine
 
 PLACEHOLDERS = {"VALUE": "blue", "TEXT": "Go on.", "N": "10", "FILE": "stuck_desk.py"}
 

@@ -24,8 +24,7 @@ from typer.testing import CliRunner
 
 import agentbook
 from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, sub_agent, tool, workflow
-from agentbook.cli.app import app
-from agentbook.errors import (
+from agentbook.base.errors import (
     ConfigError,
     Failure,
     JournalError,
@@ -35,7 +34,8 @@ from agentbook.errors import (
     RunHalted,
     RunWaiting,
 )
-from agentbook.journal.reader import look_at_fold
+from agentbook.cli.app import app
+from agentbook.durable.journal.reader import look_at_fold
 
 HALF = "caf\udce9"
 awkward = pytest.mark.parametrize("text", ["ü" * 600_000, HALF], ids=["large", "half"])
@@ -83,7 +83,7 @@ def test_any_text_goes_through_a_workflow_and_its_replay(new_book, tmp_path, tex
     look_at(run)
     loaded = agentbook.load(run.export(tmp_path / "r.jsonl"))
     assert os.name == "nt" or (tmp_path / "r.jsonl").stat().st_mode & 0o777 == 0o600
-    assert agentbook.codec.decode(loaded.snapshot.input) == text
+    assert agentbook.base.codec.decode(loaded.snapshot.input) == text
 
 
 @awkward

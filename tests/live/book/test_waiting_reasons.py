@@ -29,7 +29,7 @@ from agentbook import (
 )
 from agentbook.book import waiting_reasons
 from agentbook.book.starting import first_snapshot
-from agentbook.runs import liveness
+from agentbook.durable.runs import liveness
 
 ENVIRONMENT = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 

@@ -9,11 +9,11 @@ from live.journal_steps import through_proxy
 
 from agentbook.book import outcome
 from agentbook.book.outcome import until
-from agentbook.jetstream.connection import connect
-from agentbook.jetstream.streams import RUNS
-from agentbook.runs import storage
-from agentbook.runs.control import cancel
-from agentbook.runs.idempotent_start import start
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.control import cancel
+from agentbook.durable.runs.idempotent_start import start
+from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.client.streams import RUNS
 
 pytestmark = [pytest.mark.anyio]
 

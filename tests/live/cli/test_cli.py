@@ -18,13 +18,13 @@ from processes import environment, wait_until
 
 import agentbook
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, handler, tool, workflow
-from agentbook.authoring import Handler
+from agentbook.agents.authoring import Handler
+from agentbook.base.errors import Failure, JournalError, RunNotFound
+from agentbook.base.settings import Settings
 from agentbook.cli.app import app
 from agentbook.cli.output import short_duration
-from agentbook.errors import Failure, JournalError, RunNotFound
-from agentbook.jetstream import embedded
-from agentbook.jetstream.streams import JOURNAL
-from agentbook.settings import Settings
+from agentbook.jetstream.client.streams import JOURNAL
+from agentbook.jetstream.server import embedded
 
 DONE = "all done"
 COMMAND = [sys.executable, "-m", "agentbook"]

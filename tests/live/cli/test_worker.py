@@ -15,12 +15,12 @@ from live.project.test_documented_code import blocks
 from processes import wait_until
 from tiers import slow
 
+from agentbook.base.errors import ConfigError, UsageError
 from agentbook.book.code_loading import load_source
 from agentbook.book.starting import first_snapshot
-from agentbook.errors import ConfigError, UsageError
-from agentbook.jetstream.streams import HISTORY, TASKS
-from agentbook.journal.records import Claim
-from agentbook.runs.engine import Engine
+from agentbook.durable.journal.records import Claim
+from agentbook.durable.runs.engine import Engine
+from agentbook.jetstream.client.streams import HISTORY, TASKS
 
 SOURCE = textwrap.dedent("""
     import asyncio, os
@@ -299,7 +299,7 @@ def test_worker_that_cannot_pull_exits_with_the_reason(new_book, folder):
 
 
 def test_dead_letter_is_listed_and_requeued(book, monkeypatch):
-    monkeypatch.setattr("agentbook.runs.engine.MAX_DELIVERED", 4)  # the backoff doubles with each delivery
+    monkeypatch.setattr("agentbook.durable.runs.engine.MAX_DELIVERED", 4)  # the backoff doubles with each delivery
     event = b'{"v":99,"type":"step.continue","run":"r","step":"agent","iteration":0,"attempt":1}'
     history = book.connection.names.history("r")
     book.service.call(book.connection.publish, history, event)

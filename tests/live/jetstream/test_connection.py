@@ -10,10 +10,11 @@ from compose_runs import until
 from deadlines import DEADLINE
 from nats_servers import NatsServer, deadlines_expire
 
-from agentbook.errors import JournalUnavailable, ServerError
-from agentbook.jetstream.connection import connect
-from agentbook.jetstream.messages import Target
-from agentbook.jetstream.refusals import (
+from agentbook.base.errors import JournalUnavailable, ServerError
+from agentbook.base.settings import Settings
+from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.client.messages import Target
+from agentbook.jetstream.client.refusals import (
     NoResponders,
     NotConnected,
     PermissionDenied,
@@ -24,8 +25,7 @@ from agentbook.jetstream.refusals import (
     Undecided,
     WrongLastSequence,
 )
-from agentbook.jetstream.streams import JOURNAL, TASKS
-from agentbook.settings import Settings
+from agentbook.jetstream.client.streams import JOURNAL, TASKS
 
 pytestmark = [pytest.mark.anyio]
 
@@ -288,8 +288,8 @@ async def test_publish_is_retried_immediately_after_a_long_outage(own_server, mo
     await until(lambda: "disconnected" in statuses)
     with monkeypatch.context() as outage:
         # A backoff or a poll that starts during the outage outlasts the test, so only the reconnect can end the wait.
-        outage.setattr("agentbook.jetstream.requests.random", SimpleNamespace(uniform=lambda *_: 10_000))
-        outage.setattr("agentbook.jetstream.requests._RECONNECT_POLL_SECONDS", DEADLINE)
+        outage.setattr("agentbook.jetstream.client.requests.random", SimpleNamespace(uniform=lambda *_: 10_000))
+        outage.setattr("agentbook.jetstream.client.requests._RECONNECT_POLL_SECONDS", DEADLINE)
         publishing = asyncio.create_task(connection.publish_decided(connection.names.journal("r", "s"), b"x"))
         await asyncio.sleep(0)
     own_server.start()

@@ -8,13 +8,13 @@ from nats_servers import NatsServer
 from processes import wait_until
 
 import agentbook
-from agentbook import system
+from agentbook.base import system
+from agentbook.base.settings import Settings
 from agentbook.book.diagnosis import examine_runs
-from agentbook.jetstream import embedded
-from agentbook.jetstream.connection import connect
+from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.client.streams import JOURNAL
 from agentbook.jetstream.doctor import doctor
-from agentbook.jetstream.streams import JOURNAL
-from agentbook.settings import Settings
+from agentbook.jetstream.server import embedded
 
 
 @pytest.fixture

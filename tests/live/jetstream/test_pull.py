@@ -7,9 +7,9 @@ import time
 import pytest
 from deadlines import DEADLINE, NEVER
 
-from agentbook.jetstream.connection import connect
-from agentbook.jetstream.refusals import ConsumerGone
-from agentbook.jetstream.streams import TASKS
+from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.client.refusals import ConsumerGone
+from agentbook.jetstream.client.streams import TASKS
 
 pytestmark = [pytest.mark.anyio]
 

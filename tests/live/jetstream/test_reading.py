@@ -8,10 +8,10 @@ import pytest
 from deadlines import DEADLINE, NEVER
 from engine_driver import eventually
 
-from agentbook.errors import JournalUnavailable
-from agentbook.jetstream.connection import connect
-from agentbook.jetstream.refusals import ApiError, ShortRead
-from agentbook.jetstream.streams import JOURNAL, RUNS
+from agentbook.base.errors import JournalUnavailable
+from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.client.refusals import ApiError, ShortRead
+from agentbook.jetstream.client.streams import JOURNAL, RUNS
 
 pytestmark = [pytest.mark.anyio]
 
@@ -186,7 +186,7 @@ async def test_journal_record_cannot_be_deleted_by_itself(connection):
 
 
 async def test_follow_catches_up_continues_and_deletes_its_consumer(connection, monkeypatch):
-    monkeypatch.setattr("agentbook.jetstream.reading._INACTIVE", NEVER)
+    monkeypatch.setattr("agentbook.jetstream.client.reading._INACTIVE", NEVER)
     subject = connection.names.journal("r", "s")
     written = await fill(connection, subject, 700)
     await fill(connection, connection.names.journal("r", "other"), 5)
@@ -242,7 +242,7 @@ async def test_follow_misses_and_repeats_nothing_over_a_restart_of_the_server(ow
 
 
 async def test_follow_continues_after_its_consumer_is_deleted(connection, monkeypatch):
-    monkeypatch.setattr("agentbook.jetstream.reading._HEARTBEAT", 0.2)
+    monkeypatch.setattr("agentbook.jetstream.client.reading._HEARTBEAT", 0.2)
     subject = connection.names.journal("r", "s")
     await fill(connection, subject, 1)
     stream = connection.names.stream(JOURNAL)

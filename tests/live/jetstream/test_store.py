@@ -20,16 +20,16 @@ from reasons import raises_reason
 from typer.testing import CliRunner
 
 import agentbook
-from agentbook import system
+from agentbook.base import system
+from agentbook.base.errors import RunWaiting, ServerError
+from agentbook.base.settings import Settings
 from agentbook.cli.app import app
-from agentbook.errors import RunWaiting, ServerError
-from agentbook.jetstream import embedded
-from agentbook.jetstream.connection import connect
-from agentbook.jetstream.messages import Target
-from agentbook.jetstream.refusals import Ack, StreamFull, Undecided
-from agentbook.jetstream.server import Folder, Login, hangs, users_of
-from agentbook.jetstream.streams import JOURNAL
-from agentbook.settings import Settings
+from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.client.messages import Target
+from agentbook.jetstream.client.refusals import Ack, StreamFull, Undecided
+from agentbook.jetstream.client.streams import JOURNAL
+from agentbook.jetstream.server import embedded
+from agentbook.jetstream.server.nats_server import Folder, Login, hangs, users_of
 
 
 def refused(folder):
@@ -236,7 +236,7 @@ def test_folder_whose_supervisor_does_not_answer(tmp_path, monkeypatch):
     code = """
 import sys, time
 from pathlib import Path
-from agentbook.jetstream.server import Folder
+from agentbook.jetstream.server.nats_server import Folder
 folder = Folder(Path(sys.argv[1]))
 folder.prepare()
 folder.lock()

@@ -5,7 +5,7 @@ import pytest
 import agentbook
 from agentbook import Agent, ScriptedModel, testing
 from agentbook.crashlab.pytest_plugin import agentbook_server  # noqa: F401 - overrides the fixture of that name in this module
-from agentbook.jetstream.streams import JOURNAL
+from agentbook.jetstream.client.streams import JOURNAL
 
 
 def test_book_is_open_on_the_sessions_server(book, request):

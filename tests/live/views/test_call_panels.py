@@ -12,8 +12,8 @@ import pytest
 from pydantic_ai.models.test import TestModel as CallsEveryTool
 
 from agentbook import Agent, Durable, Image, ModelReply, ScriptedModel, ToolCall, UsageError, tool, workflow
-from agentbook.codec import encode
-from agentbook.durable.call_output import CallOutput
+from agentbook.base.codec import encode
+from agentbook.durable.calls.call_output import CallOutput
 from agentbook.views import values
 
 HOSTILE = "<script>alert(1)</script>"

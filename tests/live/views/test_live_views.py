@@ -9,8 +9,8 @@ from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import Agent, Image, ScriptedModel, ToolCall, handler, sub_agent, tool
+from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline
 from agentbook.book.live_facts import facts_now
-from agentbook.live.followers import LiveChat, LiveRun, LiveTimeline
 
 
 @handler("ends")

@@ -19,7 +19,7 @@ from tiers import EXHAUSTIVE
 
 from agentbook import Durable, workflow
 from agentbook.book.run_blocks import InCells
-from agentbook.journal.check import check
+from agentbook.durable.journal.check import check
 
 AGENTS = int(os.environ.get("GENERATED_AGENTS") or (20 if EXHAUSTIVE else 0))
 """The number of agents besides those that have found a difference, which cover every host."""

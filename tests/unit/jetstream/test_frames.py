@@ -7,8 +7,8 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agentbook.jetstream.messages import Message, decode_headers, encode_headers
-from agentbook.jetstream.transport import Frames
+from agentbook.jetstream.client.messages import Message, decode_headers, encode_headers
+from agentbook.jetstream.client.transport import Frames
 
 TAKEN, OTHERS = 1, 2
 

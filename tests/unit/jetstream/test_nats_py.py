@@ -13,10 +13,10 @@ from nats.aio.subscription import Subscription
 from nats.aio.transport import TcpTransport
 
 import agentbook
-from agentbook.jetstream.transport import NATS_PY_PRIVATE
+from agentbook.jetstream.client.transport import NATS_PY_PRIVATE
 
 PACKAGE = Path(agentbook.__file__).parent
-TRANSPORT, LOADER = PACKAGE / "jetstream/transport.py", PACKAGE / "jetstream/nats_py.py"
+TRANSPORT, LOADER = PACKAGE / "jetstream/client/transport.py", PACKAGE / "jetstream/client/nats_py.py"
 
 
 @cache

@@ -1,12 +1,12 @@
-"""Classification of publish errors (journal/README.md, Append), and parsing of ack subjects."""
+"""Classification of publish errors (durable/journal/README.md, Append), and parsing of ack subjects."""
 
 import pytest
 from reasons import raises_reason
 
-from agentbook.errors import ServerError
-from agentbook.jetstream.connection import check_version
-from agentbook.jetstream.reading import ack_numbers
-from agentbook.jetstream.refusals import (
+from agentbook.base.errors import ServerError
+from agentbook.jetstream.client.connection import check_version
+from agentbook.jetstream.client.reading import ack_numbers
+from agentbook.jetstream.client.refusals import (
     PublishError,
     StreamFull,
     SubjectFull,

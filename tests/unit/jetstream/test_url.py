@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from agentbook.errors import ConfigError
-from agentbook.jetstream.connection import parse
+from agentbook.base.errors import ConfigError
+from agentbook.jetstream.client.connection import parse
 
 
 @pytest.mark.parametrize(
@@ -72,11 +72,11 @@ def test_target_does_not_show_its_credentials():
 
 def test_websocket_url_without_aiohttp_names_the_package(monkeypatch):
     monkeypatch.setitem(sys.modules, "aiohttp", None)
-    monkeypatch.setattr("agentbook.jetstream.connection.find_spec", lambda name: None)
+    monkeypatch.setattr("agentbook.jetstream.client.connection.find_spec", lambda name: None)
     with pytest.raises(ConfigError, match="pip install aiohttp"):
         parse("ws://h:8080")
 
 
 def test_websockets_with_aiohttp_keep_their_path(monkeypatch):
-    monkeypatch.setattr("agentbook.jetstream.connection.find_spec", lambda name: object())
+    monkeypatch.setattr("agentbook.jetstream.client.connection.find_spec", lambda name: object())
     assert parse("wss://bob:secret@h/nats").url == "wss://h:443/nats"

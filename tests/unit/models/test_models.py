@@ -5,10 +5,10 @@ from functools import partial
 import pytest
 from pydantic import TypeAdapter, ValidationError
 
-from agentbook.durable.tool_call_types import ToolCall
-from agentbook.errors import ConfigError
-from agentbook.journal.model_requests import digest_of
-from agentbook.journal.records import ErrorInfo, Interruption
+from agentbook.base.errors import ConfigError
+from agentbook.durable.calls.tool_call_types import ToolCall
+from agentbook.durable.journal.model_requests import digest_of
+from agentbook.durable.journal.records import ErrorInfo, Interruption
 from agentbook.models import (
     AssistantMessage,
     Message,

@@ -12,9 +12,10 @@ from providers.script import Answer, Call, Cut, Refusal
 from providers.server import KEY
 from pydantic_ai.models.test import TestModel
 
-from agentbook import Agent, codec
-from agentbook.errors import ConfigError, ModelError
-from agentbook.journal.records import ErrorInfo, Interruption
+from agentbook import Agent
+from agentbook.base import codec
+from agentbook.base.errors import ConfigError, ModelError
+from agentbook.durable.journal.records import ErrorInfo, Interruption
 from agentbook.models import Image, ModelRequest, ProviderModel, ToolMessage, ToolSpec, UserMessage
 
 CHAT, ANTHROPIC, RESPONSES = "openai-chat:some-local-model", "anthropic:claude-sonnet-5-5", "openai:gpt-6.1-terra"

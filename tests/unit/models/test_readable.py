@@ -17,7 +17,8 @@ import pytest
 from pydantic import BaseModel, Field
 from pydantic_ai import BinaryContent, ToolReturn
 
-from agentbook import ConfigError, Image, ModelRequest, codec
+from agentbook import ConfigError, Image, ModelRequest
+from agentbook.base import codec
 from agentbook.models import ToolMessage, as_model
 from agentbook.models.model import ask
 from agentbook.models.provider_messages import messages_of

@@ -3,7 +3,7 @@
 import pytest
 
 from agentbook import ProviderModel, RetryPolicy, ScriptedModel
-from agentbook.journal.records import ErrorInfo, FailedRequest
+from agentbook.durable.journal.records import ErrorInfo, FailedRequest
 from agentbook.models.retries_and_fallbacks import exhausted_error, following
 
 POLICY = RetryPolicy(max_attempts=3, delay=1, max_delay=10)

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 from deadlines import NEVER
 
-from agentbook.durable.tool_call_types import ToolCall
-from agentbook.errors import ConfigError
+from agentbook.base.errors import ConfigError
+from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.models import AssistantMessage, ModelReply, ModelRequest, ScriptedModel, UserMessage, as_model
 from agentbook.models.model import ask
 

@@ -20,15 +20,17 @@ from views_stories import (
     two_attempts,
 )
 
-from agentbook import Image, codec
-from agentbook.journal.records import Answer, ErrorInfo, FailedRequest, Question, StepValue, Wait
-from agentbook.runs.inputs import StoredInput
-from agentbook.runs.snapshots import StepSnapshot
-from agentbook.views import chat_display, markdown
+from agentbook import Image
+from agentbook.base import codec
+from agentbook.durable.journal.records import Answer, ErrorInfo, FailedRequest, Question, StepValue, Wait
+from agentbook.durable.runs.inputs import StoredInput
+from agentbook.durable.runs.snapshots import StepSnapshot
+from agentbook.views import markdown
 from agentbook.views.card import for_execution
-from agentbook.views.chat import SIGNS, build, written
-from agentbook.views.chat_display import Chat
-from agentbook.views.chat_types import Ask, InputStatus
+from agentbook.views.chat import display as chat_display
+from agentbook.views.chat.display import Chat
+from agentbook.views.chat.transcript import SIGNS, build, written
+from agentbook.views.chat.types import Ask, InputStatus
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.words import input_status
 

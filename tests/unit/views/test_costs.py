@@ -7,10 +7,10 @@ import views_stories as stories
 from views_stories import Story
 
 from agentbook.book.export import frame
-from agentbook.journal.fold import Fold
-from agentbook.journal.records import ErrorInfo, FailedRequest, ModelResponse, Role, StepValue
+from agentbook.durable.journal.fold import Fold
+from agentbook.durable.journal.records import ErrorInfo, FailedRequest, ModelResponse, Role, StepValue
 from agentbook.views.costs import Costs, RequestCosts, costs
-from agentbook.views.timeline import build
+from agentbook.views.timeline.run_timeline import build
 
 
 def spent(story: Story, **usage: object) -> Costs:

@@ -10,9 +10,9 @@ from IPython.core.formatters import DisplayFormatter
 
 from agentbook.book.book import RunList, WaitingList
 from agentbook.book.outcome import RunInfo
-from agentbook.journal.records import ErrorInfo, Wait
-from agentbook.runs.pending import Waiting
-from agentbook.runs.snapshots import Final, RunSnapshot, StepSnapshot
+from agentbook.durable.journal.records import ErrorInfo, Wait
+from agentbook.durable.runs.pending import Waiting
+from agentbook.durable.runs.snapshots import Final, RunSnapshot, StepSnapshot
 from agentbook.views import dashboard as messages
 from agentbook.views.dashboard import NO_RUNS, Dashboard, RunLine, RunQuery, dashboard, line_of, order
 

@@ -2,7 +2,15 @@
 
 from views_stories import Story, before_the_kill, given_up, killed_in_the_unsafe_tool, two_attempts
 
-from agentbook.journal.records import Answer, Question, Resolution, StepAttempt, StepError, StepValue, ToolPartial
+from agentbook.durable.journal.records import (
+    Answer,
+    Question,
+    Resolution,
+    StepAttempt,
+    StepError,
+    StepValue,
+    ToolPartial,
+)
 from agentbook.views.events import EventTranslator
 
 

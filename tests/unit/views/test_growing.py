@@ -10,8 +10,7 @@ from tiers import times
 from views_stories import Story
 
 from agentbook import RetryPolicy
-from agentbook.history.run_history import History
-from agentbook.journal.records import (
+from agentbook.durable.journal.records import (
     Answer,
     FailedRequest,
     Question,
@@ -25,10 +24,12 @@ from agentbook.journal.records import (
     TimerFired,
     ToolIntent,
 )
-from agentbook.runs.snapshots import StepSnapshot
-from agentbook.views import chat, timeline
-from agentbook.views.chat import Transcript
+from agentbook.durable.runs.snapshots import StepSnapshot
+from agentbook.views.chat import transcript as chat
+from agentbook.views.chat.transcript import Transcript
+from agentbook.views.history.run_history import History
 from agentbook.views.run_facts import RefusedWrite, RunFacts
+from agentbook.views.timeline import run_timeline as timeline
 
 BOOM = {"type": "Boom", "message": "no"}
 

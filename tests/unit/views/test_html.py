@@ -9,7 +9,7 @@ import views_stories as stories
 from views_stories import Story
 
 from agentbook.views.html import SCOPE, css, stylesheet
-from agentbook.views.timeline import build
+from agentbook.views.timeline.run_timeline import build
 
 VOID = {"br", "img", "hr", "wbr"}
 

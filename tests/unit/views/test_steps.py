@@ -3,11 +3,11 @@
 import pytest
 import views_stories as stories
 
-from agentbook.journal.records import Claim, Commit, ErrorInfo, Wait
-from agentbook.runs.retries import RetryPolicy
-from agentbook.runs.snapshots import Final, RunSnapshot, StepSnapshot
+from agentbook.durable.journal.records import Claim, Commit, ErrorInfo, Wait
+from agentbook.durable.runs.retries import RetryPolicy
+from agentbook.durable.runs.snapshots import Final, RunSnapshot, StepSnapshot
 from agentbook.views.run_facts import RunFacts, facts_of
-from agentbook.views.timeline import build
+from agentbook.views.timeline.run_timeline import build
 from agentbook.views.words import waiting
 
 

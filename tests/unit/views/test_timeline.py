@@ -12,7 +12,7 @@ import views_stories as stories
 from rich.cells import cell_len
 from views_stories import Story
 
-from agentbook.journal.records import (
+from agentbook.durable.journal.records import (
     Answer,
     ErrorInfo,
     Resolution,
@@ -23,12 +23,12 @@ from agentbook.journal.records import (
     Wait,
     timestamp,
 )
-from agentbook.runs.retries import RetryPolicy
-from agentbook.runs.snapshots import StepSnapshot
+from agentbook.durable.runs.retries import RetryPolicy
+from agentbook.durable.runs.snapshots import StepSnapshot
 from agentbook.views.run_facts import RefusedWrite, RunFacts
-from agentbook.views.timeline import Timeline, build
-from agentbook.views.timeline_slider import PAGE, Past, present
-from agentbook.views.timeline_table import shortened
+from agentbook.views.timeline.run_timeline import Timeline, build
+from agentbook.views.timeline.slider import PAGE, Past, present
+from agentbook.views.timeline.table import shortened
 from agentbook.views.untrusted_text import whole
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from prerequisites import require_node
 
-from agentbook.errors import ConfigError
+from agentbook.base.errors import ConfigError
 from agentbook.views.widget_sources import module
 
 WIDGETS = Path(__file__).parents[3] / "widgets"

@@ -1,0 +1,4 @@
+"""How agents, tools and workflows are declared, and the worker that executes them.
+
+This package is internal. Import public names from `agentbook`.
+"""

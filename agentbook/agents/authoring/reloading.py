@@ -1,0 +1,114 @@
+"""Make ``%autoreload`` update tools, agents and workflows, and detect an agent that holds an outdated tool.
+
+``%autoreload`` patches functions in place, and leaves other objects alone. A definition must not be patched: it is
+immutable, because its digest identifies the code of the runs that it started. So the *variables* that hold a reloaded
+definition are assigned the new one, as if their cell had run again. A run in flight keeps its object until the user
+resumes it, and is then replayed against its journal as after any other change.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import sys
+from collections.abc import Iterator
+from enum import EnumType
+from functools import cached_property
+from typing import Any
+
+from pydantic import BaseModel
+
+from agentbook.agents.authoring.agents import Agent, BaseAgent, SubAgent
+from agentbook.base.codec.class_names import user_modules
+from agentbook.durable.calls.code_fingerprints import Declared
+from agentbook.durable.calls.provenance import provenance_of
+
+Namespace = dict[str, Any]
+
+
+class Reloader:
+    """Reassigns the variables of a notebook and of its modules after ``%autoreload`` has reloaded a file."""
+
+    def __init__(self, shell: Any) -> None:
+        self._shell = shell
+        self._seen: list[tuple[Namespace, object, str, object]] = []
+        """Each definition in a module: the module's globals and spec, the variable, and its value."""
+
+    def after_cell(self, _: object) -> None:
+        if "IPython.extensions.autoreload" not in sys.modules:
+            return
+        self.update()
+        # Callbacks run in the order of registration, and this one must follow that of `%autoreload`.
+        if self.update in self._shell.events.callbacks["pre_run_cell"]:
+            self._shell.events.unregister("pre_run_cell", self.update)
+        self._shell.events.register("pre_run_cell", self.update)
+
+    def update(self, _: object = None) -> None:
+        modules = [vars(module) for module in user_modules()]
+        replaced = self._reloaded()
+        for namespace in [*modules, self._shell.user_ns] if replaced else ():
+            namespace.update({name: _renewed(value, replaced) for name, value in _definitions(namespace)})
+        self._seen = [(module, module.get("__spec__"), *found) for module in modules for found in _definitions(module)]
+
+    def _reloaded(self) -> dict[int, Any]:
+        """Return the new definitions by the id of their predecessor. One with two possible successors has none."""
+        known, successors = {id(old) for *_, old in self._seen}, dict[int, set[object]]()
+        for module, spec, name, old in self._seen:
+            # A reload gives a module a new spec. Any other assignment to its variables is the program's own business.
+            new = module.get(name) if module.get("__spec__") is not spec else old
+            if id(new) not in known and _is_definition(new) and _name(new) == _name(old):
+                successors.setdefault(id(old), set()).add(new)
+        return {old: new.pop() for old, new in successors.items() if len(new) == 1}
+
+
+def follow_autoreload() -> None:
+    """Install a `Reloader` if this process is an IPython session."""
+    if (shell := getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()) is not None:
+        shell.events.register("post_run_cell", Reloader(shell).after_cell)
+
+
+def _definitions(namespace: Namespace) -> list[tuple[str, object]]:
+    return [(name, value) for name, value in list(namespace.items()) if _is_definition(value)]
+
+
+def _is_definition(value: object) -> bool:
+    """Return whether a value is a definition, or a class whose instances are stored under its name."""
+    kind = type(value)  # not `isinstance`: that would wake lazy proxies
+    is_dataclass = issubclass(kind, type) and dataclasses.is_dataclass(value)
+    return is_dataclass or issubclass(kind, (Declared, EnumType, type(BaseModel)))
+
+
+def _name(definition: Any) -> str:
+    is_class = isinstance(definition, type)
+    return f"{definition.__module__}:{definition.__qualname__}" if is_class else definition.name
+
+
+def _renewed(old: Any, replaced: dict[int, Any]) -> Any:
+    """Return the reloaded form of a definition. An agent with reloaded tools is copied, and added to `replaced`."""
+    if id(old) not in replaced:
+        if isinstance(old, SubAgent) and (agent := _renewed(old.agent, replaced)) is not old.agent:
+            replaced[id(old)] = _copy_with(old, agent=agent)
+        elif isinstance(old, Agent) and (tools := tuple(_renewed(tool, replaced) for tool in old.tools)) != old.tools:
+            replaced[id(old)] = _copy_with(old, tools=tools)
+    return replaced.get(id(old), old)
+
+
+def _copy_with(old: Declared, **changes: object) -> Declared:
+    new = copy.copy(old)
+    for name in [name for name in vars(new) if isinstance(getattr(type(new), name, None), cached_property)]:
+        del vars(new)[name]
+    vars(new).update(changes)
+    return new
+
+
+def outdated_tools(agent: BaseAgent) -> Iterator[str]:
+    """Yield the tools of an agent and its sub-agents that were defined again, with other code, after it was created."""
+    for tool in agent.tools:
+        if isinstance(tool, SubAgent):
+            yield from outdated_tools(tool.agent)
+            continue
+        module = sys.modules.get(getattr(tool.function, "__module__", ""))
+        newest = getattr(module, "__dict__", {}).get(getattr(tool.function, "__qualname__", ""), tool)
+        is_newer = newest is not tool and type(newest) is type(tool) and newest.name == tool.name
+        if is_newer and provenance_of(newest).stored != provenance_of(tool).stored:
+            yield tool.name

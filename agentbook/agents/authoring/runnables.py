@@ -1,0 +1,39 @@
+"""What a run can execute: an agent, a handler or a workflow."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, cast
+
+from agentbook.agents.authoring.agents import BaseAgent, SubAgent, WrappedAgent
+from agentbook.agents.authoring.workflows import Handler, WorkflowFunction
+from agentbook.base.wrappers import try_wrap_foreign
+from agentbook.durable.journal.redaction import Redactor
+
+Runnable = BaseAgent | Handler[Any] | WorkflowFunction
+
+
+def declared_in(namespace: Mapping[str, object]) -> dict[str, Runnable]:
+    """Return the agents, handlers and workflows of a module or notebook, by variable name.
+
+    A Pydantic AI agent resolves to its `PydanticAgent` wrapper if the namespace has exactly one.
+    """
+    values = dict(namespace)
+    wrappers = {
+        wrapper for name, wrapper in values.items() if isinstance(wrapper, WrappedAgent) and not name.startswith("_")
+    }
+    found: dict[str, Runnable] = {}
+    for variable, value in values.items():
+        made = [wrapper for wrapper in wrappers if wrapper.agent is value]
+        what = made[0] if len(made) == 1 else try_wrap_foreign(value)
+        if isinstance(what, BaseAgent | Handler | WorkflowFunction):
+            found[variable] = cast("Runnable", what)
+    return found
+
+
+def prepare(what: Runnable, redactor: Redactor) -> None:
+    if isinstance(what, BaseAgent):
+        what.prepare(redactor)
+        for tool in what.tools:
+            if isinstance(tool, SubAgent):
+                prepare(tool.agent, redactor)

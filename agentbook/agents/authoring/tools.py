@@ -1,0 +1,556 @@
+"""`@tool`: declares a function that a model may call, and what happens to an interrupted call after a crash."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import sys
+import typing
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import Any, Generic, ParamSpec, TypeVar, cast, get_args
+
+from pydantic import JsonValue, TypeAdapter, ValidationError
+from pydantic.errors import PydanticUserError
+from pydantic_core import to_json
+
+from agentbook.base import codec
+from agentbook.base.codec.annotations import result_type_error
+from agentbook.base.codec.scalars import escape_surrogates
+from agentbook.base.errors import ConfigError, InvalidInput, OutcomeUnknown
+from agentbook.base.failpoints import substituted
+from agentbook.base.ids import check_name
+from agentbook.durable.calls.code_execution import is_replayed_code
+from agentbook.durable.calls.code_fingerprints import Declared
+from agentbook.durable.calls.effect_naming import Effect, Once, check_once, effect_of
+from agentbook.durable.calls.reconcilers import fence_argument
+from agentbook.durable.calls.step_functions import (
+    Reconcile,
+    refuse_keyed_compensation,
+    returns,
+    routine_of,
+    typed_arguments,
+)
+from agentbook.durable.calls.step_functions import call as call_function
+from agentbook.durable.calls.tool_call_types import ToolCall, function_name, without_partial
+from agentbook.durable.journal.records import OnUnknown, Replay
+
+P = ParamSpec("P")
+R = TypeVar("R", covariant=True)
+
+_CHOOSE = (
+    'Choose what happens to {name} after a crash: @tool(replay="safe") or @tool(replay="unsafe").\n'
+    "safe: a call without a recorded result runs again (reads and idempotent writes). "
+    "unsafe: a call is never repeated automatically (payments, emails)."
+)
+
+Approval = bool | Callable[..., object]
+"""A bool, or a sync or async predicate of the named arguments or of the whole input."""
+
+RESULT, CALL = "result", "call"
+
+Undo = Callable[..., object]
+"""A sync or async compensation. Its parameters may be any of the tool's arguments, `result` and `call`."""
+
+T = TypeVar("T")
+
+_EXACT = 2**53
+"""A float represents every integer up to this value exactly."""
+
+_SHOWN = 80
+
+
+class Tool(Declared, Generic[P, R]):
+    """A function declared with `tool`, which documents the attributes. Calling it calls the plain function.
+
+    Attributes:
+        schema: The JSON Schema of the arguments.
+        function: The undecorated function.
+    """
+
+    def __init__(
+        self,
+        function: Callable[P, R],
+        *,
+        replay: Replay,
+        name: str | None = None,
+        description: str | None = None,
+        timeout: float | None = None,
+        on_unknown: OnUnknown = "ask",
+        approve: Approval = False,
+        reconcile: Reconcile | None = None,
+        compensate: Undo | None = None,
+        read_only: bool = False,
+        once: Once | None = None,
+    ) -> None:
+        self.function = function
+        self.name = _checked_name(function, name)
+        _check_function(function, self.name)
+        if replay not in get_args(Replay):
+            raise ConfigError(f"Invalid replay={replay!r}. " + _CHOOSE.format(name=self.name))
+        if timeout is not None and timeout <= 0:
+            raise ConfigError(f"Tool {self.name}: timeout must be a positive number of seconds, not {timeout}.")
+        if on_unknown not in get_args(OnUnknown):
+            raise ConfigError(
+                f"Tool {self.name}: invalid on_unknown={on_unknown!r}. Expected 'ask' (a repeat needs approval), "
+                "'refuse' (a repeat is denied), 'tell_model' (a repeat runs) or 'halt' (the run halts immediately)."
+            )
+        if reconcile is not None and (replay == "safe" or not callable(reconcile)):
+            raise ConfigError(
+                f"Tool {self.name}: invalid reconcile={reconcile!r} with replay={replay!r}. reconcile must be a "
+                "function of (input, key), and only unsafe tools can have one."
+            )
+        if read_only and (replay == "unsafe" or compensate is not None):
+            raise ConfigError(f"Tool {self.name}: a read-only tool has no effects. Remove replay= and compensate=.")
+        self.replay: Replay = replay
+        self.read_only = read_only
+        self.reconcile = reconcile
+        self.on_unknown: OnUnknown = on_unknown
+        self.description = inspect.cleandoc(description if description is not None else _docstring(function))
+        self.timeout = timeout
+        self._signature = Signature(function, self.name)
+        if fault := result_type_error(returns(function)):
+            raise ConfigError(
+                f"Tool {self.name}: its return type cannot be stored: {fault}. Change the return value and its "
+                "annotation."
+            )
+        arguments = self._signature.arguments
+        self.once = self._checked_once(once)
+        self._approve = approve
+        self._approve_by = _arguments_of_predicate(approve, self.name, arguments)
+        self.compensation = None if compensate is None else Compensation(compensate, self.name, function, arguments)
+        functools.update_wrapper(self, function)
+
+    def _checked_once(self, once: Once | None) -> Once | None:
+        if once is None:
+            return None
+        check_once(once, self._signature.arguments, self.name)
+        if self.replay == "safe":
+            raise ConfigError(f"Tool {self.name}: a tool with once= is unsafe. Remove replay= and read_only=.")
+        return once
+
+    def __reduce__(self) -> str | tuple[object, ...]:
+        if self._is_importable():
+            return self.function.__qualname__
+        # Validators cannot be pickled, so declare the tool again in the other process.
+        declare = partial(
+            Tool, replay=self.replay, name=self.name, description=self.description, timeout=self.timeout,
+            on_unknown=self.on_unknown, approve=self._approve, reconcile=self.reconcile,
+            compensate=self.compensation and self.compensation.undo, read_only=self.read_only, once=self.once,
+        )  # fmt: skip
+        return declare, (self.function,)
+
+    def _is_importable(self) -> bool:
+        """Return True if another process can import the tool, and with it the types in its annotations."""
+        module = getattr(self.function, "__module__", None)
+        name = getattr(self.function, "__qualname__", "")
+        return module != "__main__" and getattr(sys.modules.get(module or ""), name, None) is self
+
+    @property
+    def made_of(self) -> dict[str, object]:
+        undo = self.compensation.undo if self.compensation is not None else None
+        functions: list[object] = [self.function, self._approve, self.reconcile, undo]
+        if self.once is not None:
+            functions.append(self.once)
+        return {"name": [self.name, self.replay], "description": self.description, "code": functions}
+
+    @property
+    def transactional(self) -> bool:
+        """True if the tool is unsafe or has a compensation, so that its failure rolls back a saga run."""
+        return self.replay == "unsafe" or self.compensation is not None
+
+    @property
+    def schema(self) -> dict[str, JsonValue]:
+        return self._signature.schema
+
+    @property
+    def wants_call(self) -> bool:
+        """True if the function declares ``call: ToolCall``, through which it can ask, sleep and run steps."""
+        return self._signature.wants_call
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the function without journaling it. Raise ConfigError if it has a key, or a replay would repeat it."""
+        if self.once is not None:
+            raise self._unchecked_key()
+        if self.replay == "unsafe" and is_replayed_code():
+            raise ConfigError(
+                f"The unsafe tool {self.name} was not started: a direct call is not recorded, so a replay would repeat "
+                f"it. Use `await run.step({self.name!r}, {self.name}, …)`. If the calling code is journaled in another "
+                f"way, use {self.name}.function(…)."
+            )
+        return self.function(*args, **kwargs)
+
+    def _unchecked_key(self) -> ConfigError:
+        return ConfigError(
+            f"Tool {self.name} was not started: a direct call cannot check its effect key. Give the tool to an Agent, "
+            f"or use `await run.step({self.name!r}, {self.name}, …)`, which is `call.step` in a safe tool. To ignore "
+            f"the key, as in a unit test, use {self.name}.function(…)."
+        )
+
+    def __repr__(self) -> str:
+        return f"Tool({self.name}, replay={self.replay!r})"
+
+    def validate(self, input: JsonValue) -> dict[str, object]:  # noqa: A002 - the journal's word for it
+        return self._signature.validate(input)
+
+    def step_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:
+        return typed_arguments(self.function, args, kwargs)
+
+    def effect(self, input: JsonValue) -> Effect:  # noqa: A002 - the journal's word for it
+        assert self.once is not None, "only a tool that has a key is asked"
+        return effect_of(self.once, self.name, self._signature.typed(input))
+
+    @property
+    def approve(self) -> bool | Callable[[JsonValue], object]:
+        """False, or a function of a call's input that returns whether the call needs approval."""
+        return False if self._approve is False else self.needs_approval
+
+    async def needs_approval(self, input: JsonValue) -> object:  # noqa: A002 - the journal's word for it
+        """Return whether a call needs approval. A call with invalid arguments does not, because it never runs."""
+        try:
+            typed = self.validate(input)
+        except ValueError:
+            return False
+        if isinstance(self._approve, bool):
+            return self._approve
+        if self._approve_by is None:
+            return await call_function(self._approve, (input,), {})
+        return await call_function(self._approve, (), {name: typed[name] for name in self._approve_by if name in typed})
+
+    async def reconciled(self, input: JsonValue, key: str, fencing_token: int = 0) -> object:  # noqa: A002 - as in `run`
+        assert self.reconcile is not None, "only a tool that has one is asked"
+        reconcile = substituted(self.reconcile, self.name, role="reconcile")
+        async with asyncio.timeout(self.timeout):
+            return await call_function(reconcile, (input, key), fence_argument(reconcile, fencing_token))
+
+    async def undo(self, input: JsonValue, result: JsonValue, call: ToolCall) -> None:  # noqa: A002 - as in `run`
+        """Compensate a call, given its JSON input and serialized result. May run more than once for one call.
+
+        Raises:
+            InvalidInput: The tool no longer accepts the input.
+            TimeoutError: The compensation exceeded the tool's `timeout`.
+        """
+        assert self.compensation is not None, "only a tool that has an undo is undone"
+        async with asyncio.timeout(self.timeout):
+            # The input was accepted earlier, possibly by a less strict version.
+            await self.compensation.run(self._signature.validate(input, strict=False), result, call)
+
+    async def run(self, input: JsonValue, call: ToolCall) -> object:  # noqa: A002 - the journal's word for it
+        """Run the tool once. A synchronous function runs in a thread, with this task's context variables.
+
+        Raises:
+            InvalidInput: The input is invalid. The function did not start.
+            TimeoutError: A safe tool exceeded `timeout`. A synchronous function keeps running in its thread.
+            OutcomeUnknown: An unsafe tool exceeded `timeout`, so its effect may have happened.
+        """
+        if self.once is not None and not (call.name == self.name and call.binding and call.binding.once):
+            raise self._unchecked_key()
+        positional, keywords = self._signature.bind(self.validate(input), call)
+        on_late = call.binding.on_late if call.binding and call.name == self.name else None
+        limit = asyncio.timeout(self.timeout)
+        try:
+            async with limit:
+                return await call_function(self.function, positional, keywords, on_late)
+        except TimeoutError as error:
+            if not limit.expired():
+                raise
+            late = f"Tool {self.name} exceeded its timeout of {self.timeout:g} s"
+            if self.replay == "unsafe":
+                raise OutcomeUnknown(f"{late}, so its effect may have happened.") from error
+            raise TimeoutError(late) from error
+
+
+def tool(
+    function: Callable[..., object] | None = None,
+    /,
+    *,
+    replay: Replay | None = None,
+    name: str | None = None,
+    description: str | None = None,
+    timeout: float | None = None,
+    on_unknown: OnUnknown = "ask",
+    approve: Approval = False,
+    reconcile: Reconcile | None = None,
+    compensate: Undo | None = None,
+    read_only: bool = False,
+    once: Once | None = None,
+) -> Callable[[Callable[P, R]], Tool[P, R]]:
+    """Declare a function as a tool that a model may call.
+
+    Args:
+        function: Do not pass this. It exists so that a bare ``@tool`` raises a helpful error.
+        replay: Required without `read_only` or `once`. ``safe`` (at-least-once): a call without a recorded result runs
+            again after a crash. ``unsafe`` (at-most-once): a call is never repeated automatically.
+        name: The name that the model sees. Defaults to the function's name.
+        description: The description that the model sees. Defaults to the docstring.
+        timeout: Seconds after which a safe call fails with `TimeoutError`, and an unsafe call has an unknown outcome.
+        on_unknown: What happens after an unknown outcome: a crash during the call, or an `OutcomeUnknown`, timeout or
+            connection error from the tool. With ``ask``, the model is informed, and later calls of this tool need
+            approval until `Run.resolve` records the outcome. With ``refuse``, those calls are denied instead. With
+            ``tell_model``, the model may call the tool again. With ``halt``, the run halts until the outcome is
+            recorded.
+        approve: Whether a call needs approval (`Run.approve`, `Run.deny`) before any call of its turn starts. Either a
+            bool, or a predicate that takes some of the arguments by name, or the whole input.
+        reconcile: ``reconcile(input, key)`` looks up an unknown outcome before `on_unknown` applies, within `timeout`.
+            It returns `happened(value)`, `did_not_happen` (the call runs again) or `unknown`, which it must return if
+            the request may still be in flight. Declare a `fencing_token` parameter to lock out the old worker first.
+        compensate: Reverses a call in a run started with ``saga=True``. Its parameters may be any of the tool's
+            arguments, `result` (the return value) and `call` (a `ToolCall` whose key ends in ``.undo``). It must be
+            idempotent.
+        read_only: True if the tool has no effects. It is then safe, and runs in a fork without an approval.
+        once: The effect key: a template such as ``"refund:{order}"``, or a function that takes arguments by name. At
+            most one call with a key takes effect in the whole book. The others get its result. The tool is then unsafe,
+            and a direct call raises `ConfigError`.
+
+    Raises:
+        ConfigError: An option is missing or invalid, or the function's signature is not supported.
+
+    Example:
+        >>> @tool(replay="unsafe")
+        ... async def charge(card: str, cents: int, *, call: ToolCall) -> dict[str, str]:
+        ...     '''Charge a card.'''
+        ...     return {"charged": card, "key": call.key}
+        >>> charge.name
+        'charge'
+    """
+    if function is not None and not callable(function):
+        raise ConfigError(f"@tool must decorate a function, not {function!r}.")
+    if replay is None and read_only:
+        replay = "safe"
+    if replay is None and once is not None:
+        replay = "unsafe"
+    if replay is None:
+        raise ConfigError(_CHOOSE.format(name=name or (function_name(function) if function else "the tool")))
+    if function is not None:
+        raise ConfigError(f"tool() returns a decorator. Write tool(replay={replay!r})({function_name(function)}).")
+    return partial(
+        Tool, replay=replay, name=name, description=description, timeout=timeout, on_unknown=on_unknown,
+        approve=approve, reconcile=reconcile, compensate=compensate, read_only=read_only, once=once,
+    )  # fmt: skip
+
+
+def _checked_name(function: object, name: str | None) -> str:
+    if name is None:
+        name = function_name(function)
+        if not callable(function) and not _unbound(function):
+            raise ConfigError(f"@tool must decorate a function, not {function!r}.")
+        if name == "<lambda>" or not hasattr(cast(object, function), "__name__"):
+            raise ConfigError(f'{function!r} has no name. Pass one: @tool(..., name="…").')
+    return check_name("tool", name)
+
+
+def _docstring(function: object) -> str:
+    function = without_partial(function)
+    if inspect.isroutine(function):
+        return function.__doc__ or ""
+    return type(function).__call__.__doc__ or type(function).__doc__ or ""
+
+
+def _check_function(function: object, name: str) -> None:
+    if isinstance(function, Tool):
+        raise ConfigError(f"Tool {name} is declared twice. Use one @tool.")
+    if inspect.isclass(function):
+        raise ConfigError(
+            f"{name} is a class and cannot be a tool. Decorate a function that creates and uses an instance."
+        )
+    if _unbound(function) or _in_class_body(function):
+        raise ConfigError(
+            f"{name} is an unbound method and cannot be a tool. Decorate a function, or declare a bound method: "
+            f"tool(replay=…)(instance.{name})."
+        )
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise ConfigError(f"Tool {name} is a generator. Return one value, and send partial output with call.emit(…).")
+
+
+def _unbound(function: object) -> bool:
+    return isinstance(function, staticmethod | classmethod | property)
+
+
+def _in_class_body(function: object) -> bool:
+    if not inspect.isfunction(function):
+        return False
+    first = next(iter(inspect.signature(function).parameters), None)
+    owner = function.__qualname__.rpartition(".")[0]
+    return first in ("self", "cls") and bool(owner) and not owner.endswith("<locals>")
+
+
+def _arguments_of_predicate(approve: Approval, tool: str, arguments: Collection[str]) -> list[str] | None:
+    """Return the arguments that a tool's `approve` takes by name; None if it takes the whole input, or is a bool."""
+    if isinstance(approve, bool):
+        return None
+    if not callable(approve):
+        raise ConfigError(f"Tool {tool}: approve must be True, False or a predicate, not {approve!r}.")
+    parameters = _parameters_of(approve, f"Tool {tool}: approve=")
+    if any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
+        return list(arguments)
+    if parameters and all(name in arguments for name in parameters):
+        return list(parameters)
+    if sum(p.default is p.empty for p in parameters.values()) != 1:
+        raise ConfigError(
+            f"Tool {tool}: approve must take some of the tool's arguments by name ({', '.join(arguments) or 'none'}), "
+            f"or the whole input as its only parameter, but {approve!r} takes {', '.join(parameters) or 'nothing'}."
+        )
+    return None
+
+
+class Compensation:
+    """A tool's compensation. `undo` is the user's function, and `wanted` lists the parameters to pass to it."""
+
+    def __init__(self, undo: Undo, tool: str, function: Callable[..., object], arguments: Collection[str]) -> None:
+        if not callable(undo):
+            raise ConfigError(f"Tool {tool}: compensate must be a function, not {undo!r}.")
+        refuse_keyed_compensation(undo)
+        parameters = _parameters_of(undo, f"Tool {tool}: ").values()
+        known = {*arguments, RESULT, CALL}
+        by_name = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+        wrong = [p.name for p in parameters if p.kind not in by_name]
+        # Parameters with a default need not be supplied.
+        wrong += [p.name for p in parameters if p.name not in known and p.default is p.empty]
+        if wrong:
+            raise ConfigError(
+                f"Tool {tool}: the parameters of compensate must be among {', '.join(sorted(known))}, and passable by "
+                f"name. {function_name(undo)} also takes {', '.join(wrong)}."
+            )
+        self.undo = undo
+        self.wanted = [p.name for p in parameters if p.name in known]
+        if RESULT in arguments and RESULT in self.wanted:
+            raise ConfigError(
+                f"Tool {tool} has an argument named result, which its compensation could not tell from the return "
+                "value. Rename the argument."
+            )
+        self._returns = returns(function)
+
+    async def run(self, arguments: Mapping[str, object], result: JsonValue, call: ToolCall) -> None:
+        available = {CALL: call, **arguments}
+        if RESULT in self.wanted:
+            available[RESULT] = codec.decode(result, self._returns)
+        undo = substituted(self.undo, call.name, role="undo")
+        await call_function(undo, (), {name: available[name] for name in self.wanted})
+
+
+class Signature:
+    """Validates a tool's arguments, excluding `call`, and provides their JSON Schema."""
+
+    def __init__(self, function: Callable[..., object], name: str) -> None:
+        parameters = _parameters(function, name)
+        hints = _hints(function, name)
+        self.wants_call = hints.get(CALL) is ToolCall and CALL in parameters
+        _check_call(parameters, hints, name)
+        self._positional = [p.name for p in parameters.values() if p.kind is p.POSITIONAL_ONLY]
+        shown = [p for p in parameters.values() if not (self.wants_call and p.name == CALL)]
+
+        def collect(**arguments: object) -> dict[str, object]:
+            return arguments
+
+        # pydantic reads these two attributes. Resolved hints keep it from looking up names in this module.
+        collect.__signature__ = inspect.Signature([p.replace(kind=p.KEYWORD_ONLY) for p in shown])  # pyright: ignore[reportFunctionMemberAccess]
+        collect.__annotations__ = {p.name: hints.get(p.name, Any) for p in shown}
+        try:
+            self._adapter: TypeAdapter[dict[str, object]] = TypeAdapter(cast("type[dict[str, object]]", collect))
+            self.schema = cast(dict[str, JsonValue], self._adapter.json_schema())
+        except PydanticUserError as error:
+            raise ConfigError(f"Tool {name}: a parameter's type has no JSON Schema: {error.message}") from error
+        self._name = name
+
+    @property
+    def arguments(self) -> list[str]:
+        return list(cast(dict[str, object], self.schema.get("properties") or {}))
+
+    def validate(self, value: JsonValue, *, strict: bool = True) -> dict[str, object]:
+        if not isinstance(value, dict):
+            raise InvalidInput(
+                f"Invalid input for {self._name}: expected an object of named arguments, got {value!r:.200}"
+            )
+        try:
+            return decoded(self._adapter, value, strict=strict)
+        except ValidationError as error:
+            raise InvalidInput(f"Invalid input for {self._name}: {faults(error, self.arguments)}") from error
+
+    def typed(self, value: JsonValue) -> dict[str, object]:
+        """Return the arguments from which an effect key is built."""
+        return self.validate(value)
+
+    def bind(self, arguments: Mapping[str, object], call: ToolCall) -> tuple[list[object], dict[str, object]]:
+        keywords = {**arguments, CALL: call} if self.wants_call else dict(arguments)
+        return [keywords.pop(name) for name in self._positional], keywords
+
+
+def _parameters_of(function: Callable[..., object], prefix: str) -> dict[str, inspect.Parameter]:
+    try:
+        return dict(inspect.signature(function).parameters)
+    except (ValueError, TypeError):
+        raise ConfigError(f"{prefix}{function!r} has no readable signature. Wrap it in a function.") from None
+
+
+def _parameters(function: Callable[..., object], name: str) -> dict[str, inspect.Parameter]:
+    parameters = _parameters_of(function, f"Tool {name}: ")
+    while isinstance(function, partial):
+        # The model cannot override arguments that a partial has bound.
+        for fixed in cast(dict[str, object], function.keywords):
+            parameters.pop(fixed, None)
+        function = cast(Callable[..., object], function.func)
+    for parameter in parameters.values():
+        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            raise ConfigError(f"Tool {name}: *{parameter.name} has no schema. Name each parameter, with its type.")
+    return parameters
+
+
+def _hints(function: object, name: str) -> dict[str, Any]:
+    try:
+        return typing.get_type_hints(routine_of(function), include_extras=True)
+    except NameError as error:
+        raise ConfigError(
+            f"Tool {name}: cannot resolve the annotation {error.name!r}. Import or define it at module level, and not "
+            "only under TYPE_CHECKING."
+        ) from error
+
+
+def _check_call(parameters: Mapping[str, inspect.Parameter], hints: Mapping[str, Any], name: str) -> None:
+    for parameter in parameters.values():
+        hint = hints.get(parameter.name, parameter.empty)
+        if hint is ToolCall and parameter.name != CALL:
+            raise ConfigError(f"Tool {name}: name the ToolCall parameter `call`, not {parameter.name!r}.")
+        if hint is ToolCall and parameter.kind is parameter.POSITIONAL_ONLY:
+            raise ConfigError(f"Tool {name}: `call` is passed by keyword. Put it after a `*`.")
+        if parameter.name == CALL and hint is parameter.empty:
+            raise ConfigError(f"Tool {name}: annotate the parameter as `call: ToolCall`.")
+
+
+def decoded(adapter: TypeAdapter[T], value: JsonValue, *, strict: bool = True) -> T:
+    """Validate JSON from a model and return the typed value. Raises `ValidationError`.
+
+    Strict mode does no coercion: ``"5"`` is not a number, and 1 is not True. As in JSON Schema, 5.0 is an integer.
+    """
+    return adapter.validate_json(
+        to_json(_integral_floats_to_int(escape_surrogates(value)), inf_nan_mode="constants"), strict=strict
+    )
+
+
+def faults(error: ValidationError, known: Sequence[str] = ()) -> str:
+    """Describe all validation errors in one line. `known` lists the valid top-level field names."""
+    return "; ".join(_fault(fault, known) for fault in error.errors(include_url=False))
+
+
+def _fault(fault: Any, known: Sequence[str]) -> str:
+    where = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in fault["loc"]).lstrip(".")
+    kind = str(fault["type"])
+    if kind in ("missing", "missing_keyword_only_argument", "missing_argument"):
+        return f"{where}: required field is missing"
+    if kind in ("unexpected_keyword_argument", "extra_forbidden"):
+        valid = f" (valid fields: {', '.join(known)})" if known and len(fault["loc"]) == 1 else ""
+        return f"{where}: unknown field{valid}"
+    message = str(fault["msg"]).removeprefix("Value error, ")
+    actual = to_json(fault["input"], inf_nan_mode="constants", fallback=repr).decode("utf-8", "replace")
+    shown = actual if len(actual) <= _SHOWN else f"{actual[:_SHOWN]}…"
+    return f"{where}: {message}, not {shown}" if where else f"{message}, not {shown}"
+
+
+def _integral_floats_to_int(data: JsonValue) -> JsonValue:
+    if isinstance(data, float):
+        return int(data) if data.is_integer() and abs(data) <= _EXACT else data
+    if isinstance(data, dict):
+        return {name: _integral_floats_to_int(value) for name, value in data.items()}
+    if isinstance(data, list):
+        return [_integral_floats_to_int(value) for value in data]
+    return data

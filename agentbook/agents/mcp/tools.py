@@ -1,0 +1,235 @@
+"""`mcp_tools`, which builds agentbook tools from an MCP server's tool list."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import hashlib
+import re
+from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, cast
+
+from pydantic import JsonValue
+
+from agentbook.agents.authoring import Tool
+from agentbook.agents.authoring.tools import Signature
+from agentbook.base import codec
+from agentbook.base.codec.schemas import validation_error
+from agentbook.base.errors import ConfigError, InvalidInput, MissingExtra, NotStarted, OutcomeUnknown, ToolError
+from agentbook.durable.calls.effect_naming import Once, typed_by_schema
+from agentbook.durable.calls.tool_call_types import ToolCall
+from agentbook.durable.journal.error_outcomes import names_interruption
+from agentbook.durable.journal.records import Replay
+
+if TYPE_CHECKING:
+    from mcp_types import Tool as RemoteTool
+
+    from agentbook.agents.mcp.connecting import McpServer
+
+_UNUSABLE = re.compile(r"[^A-Za-z0-9_-]+")
+_MAX_NAME_LENGTH = 64
+_MAX_PAGES = 100
+
+
+class _SchemaSignature(Signature):
+    """Validates arguments against the server's JSON Schema and passes them on unchanged."""
+
+    def __init__(self, schema: dict[str, JsonValue], name: str) -> None:
+        self.schema = schema
+        self.wants_call = False
+        self._name = name
+
+    def validate(self, value: JsonValue, *, strict: bool = True) -> dict[str, object]:
+        del strict  # JSON Schema validation has no lax mode
+        if not isinstance(value, dict):
+            raise InvalidInput(
+                f"Invalid arguments for {self._name}: expected an object of named arguments, got {value!r}."
+            )
+        if fault := validation_error(value, self.schema):
+            raise InvalidInput(f"Invalid arguments for {self._name}: {fault}")
+        return cast("dict[str, object]", copy.deepcopy(value))
+
+    def typed(self, value: JsonValue) -> dict[str, object]:
+        return typed_by_schema(self.schema, self.validate(value))
+
+    def bind(self, arguments: Mapping[str, object], call: ToolCall) -> tuple[list[object], dict[str, object]]:
+        return [dict(arguments)], {}
+
+
+class MCPTool(Tool[..., object]):
+    """A tool of an MCP server, as returned by `mcp_tools`.
+
+    Attributes:
+        remote: The tool's name on the server, which may differ from `name`.
+    """
+
+    def __init__(
+        self,
+        server: McpServer,
+        listed: RemoteTool,
+        prefix: str,
+        replay: Replay,
+        approve: bool,
+        timeout: float | None,
+        once: Once | None,
+    ) -> None:
+        async def ask(arguments: dict[str, object]) -> object:
+            return await self._ask(arguments)
+
+        name, description = _valid_name(prefix + listed.name), listed.description or ""
+        super().__init__(ask, replay=replay, name=name, description=description, approve=approve, timeout=timeout)
+        self.read_only = replay == _default_replay(listed) == "safe"
+        self.remote = listed.name
+        self._signature = _SchemaSignature(listed.input_schema, name)
+        self.once = self._checked_once(once)
+        self._server, self._listed, self._prefix = server, listed, prefix
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return MCPTool, (self._server, self._listed, self._prefix, self.replay, self._approve, self.timeout, self.once)
+
+    @property
+    def made_of(self) -> dict[str, object]:
+        """The inputs of the tool's fingerprint. The server's address is left out, because it varies by machine."""
+        connection = object()  # may be specific to one customer, and cannot be compared
+        described = [self.remote, self.description, codec.digest(self.schema)]
+        return {"name": [self.name, self.replay], "description": described, "code": [self.once], "deps": connection}
+
+    def step_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:
+        given = args[0] if args else kwargs.get("arguments")
+        return self._signature.typed(cast("JsonValue", given))
+
+    async def _ask(self, arguments: dict[str, object]) -> object:
+        try:
+            return await self._call_server(arguments)
+        except ToolError as error:
+            if self.replay == "unsafe" and names_interruption(error.message):
+                raise OutcomeUnknown(f"{self.name} may or may not have taken effect: {error.message}") from error
+            raise
+
+    async def _call_server(self, arguments: dict[str, object]) -> object:
+        from mcp import MCPError
+
+        from agentbook.agents.mcp.connecting import ServerGone, failure, link, value_of
+
+        safe = self.replay == "safe"
+        try:
+            answer = await link(self._server).ask(lambda client: client.call_tool(self.remote, arguments), again=safe)
+        except ServerGone as gone:
+            if safe:
+                raise
+            if gone.asked:
+                raise OutcomeUnknown(f"{gone}: {self.name} may or may not have run") from gone
+            raise NotStarted(str(gone)) from gone
+        except MCPError as error:
+            raise failure([error.message], error.data) from error
+        return value_of(answer)
+
+
+def mcp_tools(
+    server: str | Sequence[str],
+    *,
+    only: Collection[str] | None = None,
+    replay: Replay | Mapping[str, Replay] | None = None,
+    approve: bool | Collection[str] = False,
+    once: Mapping[str, Once] | None = None,
+    prefix: str = "",
+    timeout: float | None = None,
+    env: Mapping[str, str] | None = None,
+    cwd: str | None = None,
+    headers: Mapping[str, str] | None = None,
+) -> list[Tool[..., object]]:
+    """Return the tools of an MCP server, for use in an agent.
+
+    The tool list is fetched immediately. The tools share one connection, which is opened on the first call, reopened if
+    the server exits, and closed with the book.
+
+    Tools that the server marks as read-only are ``safe``: they run again after a crash, and need no approval in a
+    fork. All others are ``unsafe`` (at-most-once). If you do not trust the annotations, pass ``replay="unsafe"``.
+
+    Args:
+        server: A command as a list, such as ``["npx", "some-server", "."]``, or the URL of a running server, such as
+            ``"http://127.0.0.1:8000/mcp"``.
+        only: The names of the tools to include. Defaults to all.
+        replay: Overrides the server's annotations, for all tools or per tool name.
+        approve: True to require human approval for every call, or the names of the tools that require it.
+        once: By tool name, its effect key, as for `agentbook.tool`. Such a tool is unsafe, however it is marked.
+        prefix: A prefix for the tool names, to avoid collisions between servers.
+        timeout: The time limit per call in seconds, or None for no limit.
+        env: Environment variables for the server process, in addition to basics such as PATH and HOME.
+        cwd: The working directory of the server process.
+        headers: Headers for every HTTP request, such as ``{"Authorization": …}``. They are never journaled.
+
+    Raises:
+        MissingExtra: The ``mcp`` extra is not installed.
+        ConfigError: The server is unreachable, or lacks a tool named in the arguments.
+
+    Example:
+        >>> from agentbook import Agent, mcp_tools
+        >>> files = mcp_tools(["mcp-server-files", "."], replay={"touch": "safe"})  # doctest: +SKIP
+        >>> agent = Agent("clerk", model="openai:gpt-5", tools=[*files])  # doctest: +SKIP
+    """
+    try:
+        from agentbook.agents.mcp.connecting import McpServer, ServerGone
+    except ModuleNotFoundError as missing:
+        raise MissingExtra("mcp_tools", "mcp") from missing
+    if not isinstance(cast("object", once), Mapping | None):
+        raise ConfigError(f"Invalid once={once!r:.80}: expected keys by tool name, as in {{'pay': 'pay:{{order}}'}}.")
+    keys = once or {}
+    over_http = isinstance(server, str)
+    if over_http and not server.startswith(("http://", "https://")):
+        raise ConfigError(f"{server!r} is not an HTTP URL. Pass a command as a list: mcp_tools({server.split()!r})")
+    where = McpServer(
+        command=() if over_http else tuple(server), url=server if over_http else "", cwd=cwd,
+        env=tuple((env or {}).items()), headers=tuple((name, text.strip()) for name, text in (headers or {}).items()),
+    )  # fmt: skip
+    try:
+        # Use a separate thread, because in a notebook this one already runs an event loop.
+        with ThreadPoolExecutor(1) as aside:
+            found = aside.submit(lambda: asyncio.run(_list_tools(where))).result()
+    except ServerGone as gone:
+        raise ConfigError(str(gone)) from gone
+    names = {listed.name for listed in found}
+    by_name: Mapping[str, Replay] = replay if isinstance(replay, Mapping) else {}
+    need_approval: set[str] = set() if isinstance(approve, bool) else set(approve)
+    if unknown := sorted({*(only or ()), *by_name, *need_approval, *keys} - names):
+        raise ConfigError(
+            f"Unknown tool {', '.join(unknown)}: {where.name} has {', '.join(sorted(names)) or 'no tools'}."
+        )
+    tools: list[Tool[..., object]] = []
+    for remote_tool in found:
+        if only is not None and remote_tool.name not in only:
+            continue
+        key = keys.get(remote_tool.name)
+        default = _default_replay(remote_tool) if key is None else "unsafe"
+        declared = replay if isinstance(replay, str) else by_name.get(remote_tool.name) or default
+        approved = approve if isinstance(approve, bool) else remote_tool.name in need_approval
+        tools.append(MCPTool(where, remote_tool, prefix, declared, approved, timeout, key))
+    return tools
+
+
+async def _list_tools(server: McpServer) -> list[RemoteTool]:
+    from agentbook.agents.mcp.connecting import connected
+
+    found: list[RemoteTool] = []
+    async with connected(server) as client:
+        cursor: str | None = None
+        for _ in range(_MAX_PAGES):
+            page = await client.list_tools(cursor=cursor)
+            found += page.tools
+            cursor = page.next_cursor
+            if cursor is None:
+                break
+    return found
+
+
+def _default_replay(remote_tool: RemoteTool) -> Replay:
+    return "safe" if remote_tool.annotations is not None and remote_tool.annotations.read_only_hint else "unsafe"
+
+
+def _valid_name(name: str) -> str:
+    """Return a name that is valid for models and subjects. A hash suffix keeps sanitized names distinct."""
+    usable = _UNUSABLE.sub("_", name)
+    if usable == name and len(name) <= _MAX_NAME_LENGTH:
+        return name
+    return f"{usable[: _MAX_NAME_LENGTH - 7]}_{hashlib.sha256(name.encode('utf-8', 'surrogatepass')).hexdigest()[:6]}"

@@ -1,0 +1,524 @@
+"""The standard agent loop: each turn calls the model, runs the requested tools and commits the conversation.
+
+Structured output (`Agent.output`) is validated as a call of the tool `final_answer`, even if the model replies with
+text. That way the model sees validation errors, the timeline shows them, and replay returns the same value.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import partial
+from itertools import takewhile
+from typing import Any, cast
+
+from pydantic import JsonValue
+
+from agentbook.agents.authoring import Agent, SubAgent, Tool
+from agentbook.agents.authoring.agents import Output
+from agentbook.agents.worker.attempt import how_to_restart
+from agentbook.agents.worker.forks import instructions_in, reviewer_note
+from agentbook.agents.worker.history_hook import edited_history
+from agentbook.agents.worker.stopping import end_stopped, original_stop, record_stop
+from agentbook.agents.worker.sub_agents import SubAgents
+from agentbook.agents.worker.turn import Turn
+from agentbook.agents.worker.usage_tally import Tally
+from agentbook.base import codec
+from agentbook.base.errors import (
+    AnswerStopped,
+    HaltSignal,
+    InputsQueued,
+    InvalidOutput,
+    ModelError,
+    OutcomeUnknown,
+    ToolError,
+    UsageError,
+    ValueNotJournalable,
+)
+from agentbook.base.halt_messages import DETAIL, handle_code
+from agentbook.base.ids import root_of
+from agentbook.durable.calls.approval_edits import with_note
+from agentbook.durable.calls.call_path import ms_since
+from agentbook.durable.calls.effect_naming import Effect
+from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall, ToolFunction, ToolOutcome, function_name
+from agentbook.durable.calls.turn_journal import TurnJournal
+from agentbook.durable.journal.approval_requests import denial_of
+from agentbook.durable.journal.fold import Fold, PastCall
+from agentbook.durable.journal.payloads import filled
+from agentbook.durable.journal.reader import read_journal
+from agentbook.durable.journal.records import ErrorInfo, FailedRequest, ToolIntent, timestamp
+from agentbook.durable.journal.tool_results import as_written
+from agentbook.durable.journal.workflow_records import NamedRecords
+from agentbook.durable.runs.inputs import MODES, Placed
+from agentbook.models import (
+    AssistantMessage,
+    Message,
+    Model,
+    ModelReply,
+    ModelRequest,
+    ProviderModel,
+    ToolMessage,
+    UserMessage,
+)
+from agentbook.models.context_window import truncated
+from agentbook.models.messages import FINAL_ANSWER, ToolRequest, TruncatedReply, from_state, to_state
+from agentbook.models.model import ToolOrigin, answering, report_reply, requesting_for
+from agentbook.models.model import ask as ask_model
+from agentbook.models.plain_values import Sent, of_stored
+from agentbook.models.retries_and_fallbacks import exhausted_error, following
+from agentbook.views.history.run_history import History
+
+_INVALID = "Invalid final answer: "
+_EMPTY = "Your reply was empty. Answer the last message, or call a tool."
+
+
+async def agent_turn(ctx: Turn, agent: Agent, sub_agents: SubAgents) -> None:
+    """Execute one turn of an agent. The checkpoint is the conversation: ``{"messages": [...]}``."""
+    journal = await ctx.journal()
+    journal.tool_names = agent.toolbox
+    if ctx.saga and (failed := journal.writer.fold.facts.failed.get(None)) is not None:
+        await _fail_saga(ctx, failed.cause)
+        return
+    messages, removed = _conversation(journal.writer.fold, ctx.input)
+    answered = is_answer(agent, messages[-1])
+    # After a final answer, only a follow-up can have started this turn.
+    messages += _as_messages(await ctx.place_inputs(*(MODES if answered else ("steer",))))
+    if answered and is_answer(agent, last := messages[-1]):  # the message was withdrawn
+        await _end_with_answer(ctx, messages, removed, last.text if isinstance(last, AssistantMessage) else None)
+        return
+    live = journal.position not in journal.writer.fold.attempt(ctx.attempt).calls
+    stop = original_stop(journal)
+    stopping = ctx.task.stop is not None or stop is not None
+    if live and (ctx.task.stop is not None or (stop is not None and not stop.replied)):
+        await _end_with_stop(ctx, messages, removed, interrupted=True)
+        return
+    if live and (cause := _too_many_empty_replies(ctx.run, agent, messages, journal.writer.fold)) is not None:
+        raise await journal.block([HaltSignal(ctx.run, cause)])
+    if (edited := await edited_history(agent, journal, messages, live=live)) is not messages:
+        removed += sum(each.role == "assistant" for each in messages) - sum(each.role == "assistant" for each in edited)
+        messages = edited
+    output = None if agent.output is None else agent.output.spec.name
+    instructions = instructions_in(ctx.task.snapshot.fork, ctx.run, agent.instructions)
+    request = ModelRequest.model_construct(  # validating the whole conversation again would slow down every turn
+        system=instructions, messages=[*messages], tools=agent.specs(), output=output, removed_replies=removed
+    )
+    reply = await _ask_within_budget(ctx, agent, journal, request, live=live)
+    if not (calls_of(agent, reply) or (reply.text or "").strip()):
+        # The empty reply itself is left out, because some providers reject a message without content.
+        await _continue(ctx, [*messages, UserMessage(content=_EMPTY, source="note")], removed + 1, stopping=stopping)
+        return
+    messages.append(reply.message())
+    calls = calls_of(agent, reply)
+    if not calls:
+        await _end_with_answer(ctx, messages, removed, reply.text)
+        return
+    await _halt_for_missing_tools(ctx, agent, journal, request, calls)
+    alone = len(calls) == 1
+    origin = partial(ToolOrigin, ctx.run, ctx.redactor, lambda: request)
+    prepared = [
+        replace(_prepared(ctx, agent, sub_agents, tool_call, alone=alone), origin=origin(index))
+        for index, tool_call in enumerate(calls)
+    ]
+    failed = (lambda: _failure_of_saga(agent, journal.writer.fold, ctx.attempt) is not None) if ctx.saga else None
+    first_position = journal.position
+    outcomes = await journal.tools(prepared, limit=agent.max_concurrency, failed=failed)
+    if ctx.saga and (cause := _failure_of_saga(agent, journal.writer.fold, ctx.attempt)) is not None:
+        await NamedRecords(journal.writer).fail_saga(cause)
+        await _fail_saga(ctx, cause)
+        return
+    if agent.output is not None and _is_valid_answer(calls, outcomes):
+        messages += [ToolMessage(call_id=call.id, name=call.name, output="accepted") for call in reply.tool_calls]
+        await _end_with_answer(ctx, messages, removed, outcomes[0].output, typed=True)
+        return
+    if reply.final:
+        messages.append(_retry_prompt(outcomes[0]))
+    else:
+        for position, (tool_call, outcome) in enumerate(zip(calls, outcomes, strict=True), first_position):
+            noted = _with_reviewer_note(journal, position, outcome)
+            messages.append(_tool_message(agent, tool_call.id, noted))
+    if agent.output is not None and not stopping and (refusals := _retries_exhausted(ctx, agent, messages)):
+        raise await journal.block([HaltSignal(ctx.run, refusals)])
+    await _continue(ctx, messages, removed, stopping=stopping)
+
+
+async def _continue(ctx: Turn, messages: list[Message], removed: int, *, stopping: bool) -> None:
+    """End a turn that has no final answer."""
+    if stopping:
+        await _end_with_stop(ctx, messages, removed, interrupted=False)
+        return
+    # A failed attempt may have reached a final answer and already placed the inputs that followed.
+    _checkpoint(ctx, [*messages, *_as_messages(await ctx.left_inputs())], removed)
+    await ctx.continue_()
+
+
+async def _end_with_stop(ctx: Turn, messages: list[Message], removed: int, *, interrupted: bool) -> None:
+    """End a stopped answer. If the model's reply was `interrupted`, the conversation keeps its streamed text."""
+    text = (await record_stop(ctx)).text
+    steers = _as_messages([*await ctx.place_inputs("steer"), *await ctx.left_inputs()])
+    partial_reply = [AssistantMessage(text=text)] if interrupted and text.strip() else []
+    note = UserMessage(content=AnswerStopped.note, source="stop")
+    _checkpoint(ctx, [*messages, *steers, *partial_reply, note], removed)
+    await end_stopped(ctx)
+
+
+async def _ask_within_budget(
+    ctx: Turn, agent: Agent, journal: TurnJournal, request: ModelRequest, *, live: bool
+) -> ModelReply:
+    """Return the model's reply. A new request must fit the budgets of the run and its parents."""
+    if ctx.task.log is not None and not live:
+        ctx.task.log.requests[ctx.run] = request
+    tally = await ctx.tally(agent.budget)
+    before = journal.writer.fold.spent.model_calls
+    with ExitStack() as in_flight:
+        if live:
+            try:
+                in_flight.enter_context(tally.request())
+            except HaltSignal as exhausted:
+                raise await journal.block([exhausted]) from None
+        reply = await reply_to(journal, agent.model, request, ctx.stream, tally)
+    if live and journal.writer.fold.spent.model_calls != before:  # a fork's original answers for free
+        tally.add(reply.usage)
+    return reply
+
+
+async def _halt_for_missing_tools(
+    ctx: Turn, agent: Agent, journal: TurnJournal, request: ModelRequest, calls: Sequence[ToolRequest]
+) -> None:
+    """Halt the run if the model called a tool that has since been removed. An invented tool is only a tool error."""
+    fold, known = journal.writer.fold, {spec.name for spec in request.tools}
+    missing = {place: call.name for place, call in enumerate(calls, journal.position) if call.name not in known}
+    if not missing or not journal.replayed:
+        return
+    ended = {call.position for call in fold.attempt(ctx.attempt).tool_calls() if call.result is not None}
+    needed = {name for place, name in missing.items() if place not in ended}
+    if needed and (removed := needed & await _offered_tools(ctx)):
+        root = root_of(ctx.run)
+        alternative = f"\nTo repeat the model request without that tool, use `agentbook retry {root}`."
+        cause = (
+            f"The model called the tool {', '.join(map(repr, sorted(removed)))}, which was removed from agent "
+            f"{agent.name!r}.\nAdd it to tools=[…] again, and {how_to_restart(ctx.root)}."
+            f"{alternative if root == ctx.run else ''}"
+        )
+        raise await journal.block([HaltSignal(ctx.run, cause)])
+
+
+async def _offered_tools(ctx: Turn) -> set[str]:
+    records = await read_journal(ctx.connection, ctx.run, ctx.step)
+    history = History([await filled(ctx.connection, record) for record in records])
+    request = next(call.request for call in reversed(history.calls) if call.kind == "model" and call.step is None)
+    return set() if request is None else {tool.name for tool in request.tools}
+
+
+async def _fail_saga(ctx: Turn, cause: ErrorInfo) -> None:
+    """Fail a saga run. The engine then rolls it back under a new claim."""
+    await ctx.fail(ToolError(cause.type, cause.message), retriable=False)
+
+
+async def _end_with_answer(
+    ctx: Turn, messages: list[Message], removed: int, answer: object, *, typed: bool = False
+) -> None:
+    """End a turn that produced a final answer. Queued inputs start another turn; otherwise the run completes or waits.
+
+    `typed` is True if the answer is structured output, which the conversation's text does not contain.
+    """
+    queued = _as_messages(await ctx.place_inputs(*MODES))
+    _checkpoint(ctx, [*messages, *queued], removed)
+    ctx.answered = bool(queued) or ctx.conversation
+    if queued:
+        await ctx.continue_()
+    elif not ctx.conversation:
+        await ctx.complete(answer)
+    else:
+        try:
+            await ctx.continue_(until_input=True, answer=answer if typed or ctx.finishes else None)
+        except InputsQueued:
+            await ctx.continue_()  # the next turn places what was queued meanwhile
+
+
+def _as_messages(placed: Sequence[Placed]) -> list[UserMessage]:
+    return [UserMessage(content=codec.encode(item.content, "input"), source=item.mode) for item in placed]
+
+
+def _conversation(fold: Fold, run_input: object) -> tuple[list[Message], int]:
+    """Return the messages of a checkpoint, and the number of replies that were removed from them."""
+    if fold.state is None:
+        return [UserMessage(content=codec.encode(run_input, "input"))], 0
+    fields = cast("dict[str, Any]", fold.state)
+    return from_state(fields["messages"], fold.decoded), fields.get("removed", 0)
+
+
+def _checkpoint(ctx: Turn, messages: list[Message], removed: int) -> None:
+    ctx.checkpoint_serialized({"messages": to_state(messages), **({"removed": removed} if removed else {})})
+
+
+def _within_limit(agent: Agent, value: JsonValue) -> JsonValue:
+    """Return a serialized result unchanged, or the part of it that the model may read."""
+    if agent.max_result_characters is None or not isinstance(value, str | list | dict):
+        return value
+    short = truncated(full := of_stored(value), agent.max_result_characters)
+    return value if short is full else codec.encode(short, "result")
+
+
+def _with_reviewer_note(journal: TurnJournal, position: int, outcome: ToolOutcome) -> ToolOutcome:
+    """Put the arguments that a reviewer has changed before an outcome, or the model would report its own."""
+    fold = journal.writer.fold
+    call = fold.attempt(journal.writer.place.attempt).calls.get(position)
+    if not isinstance(call, PastCall) or call.result is None:
+        return outcome
+    started = fold.intents.get(call.result.intent)  # in an earlier attempt, if the result is reused
+    note = started and reviewer_note(journal, started.key)
+    if not note:
+        return outcome
+    if outcome.error is not None:
+        error = ErrorInfo(type=outcome.error.type, message=f"{note}\n{outcome.error.message}")
+        return replace(outcome, error=error)
+    if outcome.interrupted is not None:
+        interrupted = outcome.interrupted.model_copy(update={"cause": f"{note}\n{outcome.interrupted.cause}"})
+        return replace(outcome, interrupted=interrupted)
+    return replace(outcome, output=with_note(outcome.output, note) or [note, outcome.output])
+
+
+def _tool_message(agent: Agent, call_id: str, outcome: ToolOutcome) -> ToolMessage:
+    fields: dict[str, object] = {"call_id": call_id, "name": outcome.name}
+    if outcome.error is not None:
+        fields["error"] = {"type": outcome.error.type, "message": outcome.error.message}
+    elif outcome.interrupted is not None:
+        emitted = _within_limit(agent, outcome.interrupted.partial)
+        parts = emitted if isinstance(emitted, list) else [emitted]
+        fields["interrupted"] = {"cause": outcome.interrupted.cause, "partial": parts}
+    else:
+        fields["output"] = _within_limit(agent, codec.encode(outcome.output, f"{outcome.name} result"))
+    return ToolMessage.model_validate(fields)
+
+
+def _prepared(ctx: Turn, agent: Agent, sub_agents: SubAgents, request: ToolRequest, *, alone: bool) -> PreparedCall:
+    call = ToolCall(request.name, request.input, request.id or None)
+    if agent.output is not None and request.name == agent.output.spec.name:
+        return _validating_call(ctx, agent.output, call, alone=alone)
+    tool = agent.toolbox.get(request.name)
+    if isinstance(tool, SubAgent):
+        return PreparedCall(call, "safe", sub_agents.runs(tool), child=True, durable=False)
+    if tool is None:
+        # Nothing runs for an unknown name, so the call is safe; the model reads the error.
+        return PreparedCall(call, "safe", _unknown(agent), durable=False, read_only=True)
+    reconcile = tool.reconciled if tool.reconcile is not None else None
+    in_saga = ctx.saga and tool.transactional
+    return PreparedCall(
+        call, tool.replay, _contained(tool), "halt" if in_saga else tool.on_unknown,
+        approve=tool.approve, reconcile=reconcile, transactional=in_saga, durable=tool.wants_call,
+        function=function_name(tool.function), read_only=tool.read_only, parameters=tool.schema,
+        effect=None if tool.once is None else partial(_effect, ctx, tool),
+    )  # fmt: skip
+
+
+def _effect(ctx: Turn, tool: Tool[..., object], tool_input: JsonValue) -> Effect:
+    """Return the effect of a call with a key, and the saga that may still compensate it."""
+    effect = tool.effect(tool_input)
+    if tool.compensation is None:
+        return effect
+    agent_step = ctx.step_in_saga()
+    return effect._replace(in_saga=ctx.saga or agent_step is not None, agent_step=agent_step)
+
+
+def _contained(tool: Tool[..., object]) -> ToolFunction:
+    """Wrap a tool so that a `CancelledError` raised by the tool itself ends only that call, not the whole turn."""
+
+    async def run(call: ToolCall) -> object:
+        try:
+            return await tool.run(call.input, call)
+        except asyncio.CancelledError as error:
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise
+            if tool.replay == "unsafe":
+                raise OutcomeUnknown(f"{tool.name} raised CancelledError; it may have happened.") from error
+            raise RuntimeError("The tool raised CancelledError.") from error
+
+    return run
+
+
+def _unknown(agent: Agent) -> ToolFunction:
+    async def refuse(call: ToolCall) -> object:
+        known = ", ".join(sorted(agent.toolbox)) or "none"
+        raise LookupError(f"Unknown tool {call.name!r}. Available tools: {known}.")
+
+    return refuse
+
+
+async def reply_to(
+    journal: TurnJournal, model: Model, request: ModelRequest, on_text: Callable[[str], None], tally: Tally
+) -> ModelReply:
+    """Return the recorded reply at this position, or request one. `on_text` receives streamed text.
+
+    A failed request is recorded before its backoff. The worker checks its claim before each request, so a holder that
+    was fenced during the backoff does not pay for another one.
+
+    Raises:
+        ModelError: Every model failed.
+        Fenced: Another worker has claimed the run.
+    """
+    model = answering(model)
+    seed = f"{journal.writer.place.run}.{journal.writer.place.iteration}"
+    while True:
+        failed = journal.failed_requests()
+        due = following(model, failed, seed)
+        if due is None:
+            raise exhausted_error(failed)
+        if failed:
+            await asyncio.sleep(_remaining_backoff(failed[-1], due.pause, journal.writer.clock.now()))
+        schemas = await due.model.schemas_for(request) if isinstance(due.model, ProviderModel) else {}
+        started, sent = time.perf_counter(), Sent(request, getattr(due.model, "settings", None), schemas)
+        try:
+            with requesting_for(journal.writer.place.run, journal.writer.redactor):
+                response = await journal.model(
+                    partial(_ask_model, due.model, request, on_text), name=due.model.name, sent=sent, usage=_usage
+                )
+        except ModelError as error:
+            message, run = as_written(error), journal.writer.place.run
+            if isinstance(error, TruncatedReply) and run != root_of(run):
+                message += f" Steer the sub-agent, book.get({run!r}), and resume its root, {root_of(run)}."
+            failure = FailedRequest(
+                position=journal.position, model=due.model.name, error=ErrorInfo(type="ModelError", message=message),
+                retriable=error.retriable, retry_after=error.retry_after, ms=ms_since(started),
+                **journal.writer.fold.request_fields(sent.stored_parts()),
+            )  # fmt: skip
+            if isinstance(error, TruncatedReply):
+                cut_off = codec.encode(error.reply.model_dump(), "response")
+                failure = failure.model_copy(update={"response": cut_off, "usage": error.reply.usage})
+                tally.add(error.reply.usage)
+                report_reply(run, journal.writer.redactor, due.model, request, error.reply)
+            after = following(model, [*failed, failure], seed)
+            retry_at = None if after is None else timestamp(journal.writer.clock.now() + timedelta(seconds=after.pause))
+            await journal.request_failed(failure.model_copy(update={"again": retry_at}))
+        else:
+            reply = ModelReply.model_validate(response)
+            report_reply(journal.writer.place.run, journal.writer.redactor, due.model, request, reply)
+            return reply
+
+
+def _remaining_backoff(failure: FailedRequest, pause: float, now: datetime) -> float:
+    if failure.again is None:
+        return pause  # the previous code had no fallback model left
+    return min(pause, max(0.0, (datetime.fromisoformat(failure.again) - now).total_seconds()))
+
+
+async def _ask_model(model: Model, request: ModelRequest, on_text: Callable[[str], None]) -> JsonValue:
+    return cast("JsonValue", (await ask_model(model, request, on_text)).model_dump())
+
+
+def _usage(response: object) -> dict[str, JsonValue] | None:
+    return ModelReply.model_validate(response).usage
+
+
+def calls_of(agent: Agent, reply: ModelReply) -> list[ToolRequest]:
+    """Return the tool calls in a reply. With structured output, a text reply counts as a `final_answer` call."""
+    if agent.output is None or not reply.final:
+        return reply.tool_calls
+    return [ToolRequest(id="", name=FINAL_ANSWER, input=agent.output.of_text(reply.text or ""))]
+
+
+def _validating_call(ctx: Turn, output: Output, call: ToolCall, *, alone: bool) -> PreparedCall:
+    async def check(call: ToolCall) -> object:
+        if not alone:
+            raise UsageError("Do not call final_answer together with other tools. Read their results first.")
+        answer = output.read(call.input)
+        try:
+            codec.encode(answer, "the model's answer")
+        except ValueNotJournalable as error:
+            # Not the model's fault, so there is no new request. The reply is validated again once the type is fixed.
+            cause = f"{error}\nFix the agent's output= type or its validators.\nThen {how_to_restart(ctx.root)}."
+            raise HaltSignal(ctx.run, cause) from error
+        return answer
+
+    return PreparedCall(call, "safe", check, durable=False, read_only=True)
+
+
+def _is_valid_answer(calls: Sequence[ToolRequest], outcomes: Sequence[ToolOutcome]) -> bool:
+    return len(calls) == 1 and calls[0].name == FINAL_ANSWER and outcomes[0].error is None
+
+
+def _retry_prompt(outcome: ToolOutcome) -> UserMessage:
+    assert outcome.error is not None, "a rejected answer has an error"
+    prompt = f"{_INVALID}{outcome.error.message}. Call {FINAL_ANSWER}, or reply with only JSON that matches its schema."
+    return UserMessage(content=prompt, source="note")
+
+
+def _retries_exhausted(ctx: Turn, agent: Agent, messages: Sequence[Message]) -> str | None:
+    """Return the halt reason if the model has used all its `output_retries` since the last user message."""
+    reasons: list[str] = []
+    for message in reversed(messages):
+        if isinstance(message, UserMessage) and message.source != "note":
+            break
+        if isinstance(message, UserMessage) and str(message.content).startswith(_INVALID):
+            reasons.append(str(message.content))
+        elif isinstance(message, ToolMessage) and message.name == FINAL_ANSWER and message.error is not None:
+            reasons += [message.error.message] if message.error.type == InvalidOutput.__name__ else []
+    if len(reasons) <= agent.output_retries:
+        return None
+    return (
+        f"Model {agent.model.name} gave no valid final answer in {len(reasons)} tries{DETAIL}{reasons[0]}\nRaise "
+        f"output_retries of agent {agent.name} (now {agent.output_retries}).\nThen {how_to_restart(ctx.root)}."
+    )
+
+
+def _too_many_empty_replies(run: str, agent: Agent, messages: Sequence[Message], fold: Fold) -> str | None:
+    """Return the halt reason if the model has used all its retries on empty replies. Each resume allows one more."""
+    empty = len(list(takewhile(lambda each: each.role == "user" and each.content == _EMPTY, reversed(messages))))
+    if empty <= agent.output_retries or fold.last_commit is None or fold.facts.tried > fold.last_commit.seq:
+        return None
+    return (
+        f"Model {agent.model.name} gave an empty reply, without text or a tool call (tries: {empty}).\n"
+        f"To ask again: {handle_code(run)}.resume()\n"
+        'You can first rephrase the request with .steer("…"), or change the model.'
+    )
+
+
+def is_answer(agent: Agent, message: Message) -> bool:
+    """Return True if a message ends an answer, so that the conversation continues with a follow-up."""
+    if isinstance(message, UserMessage):
+        return message.source == "stop"
+    if isinstance(message, ToolMessage):
+        return agent.output is not None and message.name == FINAL_ANSWER and message.error is None
+    return True
+
+
+def _failure_of_saga(agent: Agent, fold: Fold, attempt: int) -> ErrorInfo | None:
+    """Return the tool error that fails a saga run in this attempt, if any.
+
+    Only unsafe tools and tools with a compensation fail the run. Errors of safe tools go to the model, as do those of
+    calls that never started (unknown tool, invalid arguments, denied approval).
+    """
+    for intent, error in _errors(fold, attempt):
+        tool = agent.toolbox.get(intent.name)
+        if tool is None or not tool.transactional:
+            continue
+        if error.type == "InvalidInput" and not _accepts(tool, intent):
+            continue
+        if denial_of(fold.facts, intent) is not None or (intent.source and error.type == "Denied"):
+            continue
+        return error
+    return None
+
+
+def _errors(fold: Fold, attempt: int) -> Iterator[tuple[ToolIntent, ErrorInfo]]:
+    for call in fold.attempt(attempt).tool_calls():
+        if call.result is None:
+            continue
+        # A reused result refers to the original call.
+        original = fold.intents.get(call.result.intent)
+        if original is None or original.intent is None or original.result is None:
+            continue
+        if original.result.error is not None:
+            yield original.intent, original.result.error
+
+
+def _accepts(tool: Tool[..., object], intent: ToolIntent) -> bool:
+    try:
+        tool.validate(intent.input)
+    except ValueError:
+        return False
+    return True

@@ -1,0 +1,191 @@
+"""Call a handler, and guarantee that its turn ends with a record or a signal.
+
+This module decides what an exception in user code means. A declared `Failure` fails the run, a retry policy starts
+another attempt, and anything else halts the run until the code is fixed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import cast
+
+from agentbook.agents.worker.time_limits import in_time
+from agentbook.agents.worker.turn import Turn
+from agentbook.base.errors import (
+    AgentbookError,
+    Failure,
+    JournalError,
+    JournalFull,
+    JournalUnavailable,
+    ModelError,
+    Paused,
+    RunEnded,
+    Signal,
+    UsageError,
+)
+from agentbook.base.halt_messages import DETAIL, handle_code, how_to_resume
+from agentbook.durable.calls.code_tasks import is_cancelled
+from agentbook.durable.calls.tool_call_types import halt_for_other_run
+from agentbook.durable.journal.error_locations import place_in_user_code
+from agentbook.durable.journal.tool_results import as_written, error_info
+from agentbook.durable.runs.snapshots import BATCH_LABEL, CODE_LABEL, RunSnapshot
+
+log = logging.getLogger(__name__)
+
+
+async def attempt(context: Turn, handler: Callable[[Turn], Awaitable[None]]) -> None:
+    """Call a handler for one attempt of a turn. An exception from the handler fails the attempt or halts the run.
+
+    Raises:
+        Signal: The turn has paused, was ended from outside, or belongs to another holder.
+        JournalError: The journal cannot be written. The task is redelivered later.
+    """
+    await in_time(context, partial(_attempt, context, handler))
+
+
+async def _attempt(context: Turn, handler: Callable[[Turn], Awaitable[None]]) -> None:
+    try:
+        await _call(context, handler)
+    except (JournalUnavailable, JournalFull):
+        raise
+    except JournalError as error:
+        # A code change or an operator can resolve this, so no attempt is used up.
+        if context.claim is None:
+            raise
+        if not await _is_late(context, error):
+            await context.halt(error, _explain_journal_error(context, error))
+    except RunEnded as error:
+        # The run that ended may be this one, or another that the handler uses.
+        await context.heartbeat()
+        await end_raised(context, error)
+    except asyncio.CancelledError as error:
+        if is_cancelled():
+            raise
+        await end_raised(context, error)
+    except Signal as signal:
+        if (halt := halt_for_other_run(signal, context.run)) is None:
+            raise
+        if not await _is_late(context, signal):
+            await context.halt(signal, halt.cause, error_info(signal))
+    except BaseException as error:  # noqa: BLE001 - whatever user code raises is recorded
+        # SystemExit and KeyboardInterrupt too: they would end the loop that every other run uses.
+        await end_raised(context, error)
+    else:
+        if not await context.conclude():
+            await _end(context, UsageError("The handler returned without calling complete(), fail() or continue_()."))
+
+
+async def _call(context: Turn, handler: Callable[[Turn], Awaitable[None]]) -> None:
+    try:
+        await context.run_code(handler)
+    except BaseException as error:
+        if context.code is not None and context.code.suspended and isinstance(error, Paused):
+            raise  # nothing is in flight, and the code will resume from here
+        try:
+            if not is_cancelled() and _needs_outcomes(context, error):
+                # Cancelling an unsafe step would leave an unknown outcome for an operator to resolve.
+                await context.drain()
+        finally:
+            await context.cancel_steps()
+        raise
+
+
+async def end_raised(context: Turn, error: BaseException) -> None:
+    if not await _is_late(context, error):
+        await _end(context, error)
+
+
+async def _end(context: Turn, error: BaseException) -> None:
+    may_go_on = context.retry is None or context.attempt < context.retry.max_attempts
+    advice = await context.note_escaped(error) if may_go_on and not (_is_declared(error) or context.undoes) else ""
+    if not (advice or _halts_run(context, error)):
+        retriable = _is_retriable(error)
+        pause = error.retry_after if retriable and isinstance(error, ModelError) else None
+        await context.fail(error, retriable=retriable, retry_after=pause)
+        return
+    log.info("Run %s is halted because its code raised an exception", context.run, exc_info=error)
+    info = error_info(error)
+    where = place_in_user_code(info)
+    cause = f"{info.type}: {info.message}".removesuffix(": ")
+    if where:
+        cause += f"{DETAIL}raised at {where}"
+    advice = advice or await _how_to_fix(context, where or "")
+    await context.halt(error, f"{cause}\n{advice}", info)
+
+
+def _explain_journal_error(context: Turn, error: JournalError) -> str:
+    cause = f"{type(error).__name__}: {as_written(error)}"
+    if error.reason in ("replay_mismatch", "journal_truncated"):  # these have another way on, and name it
+        return cause
+    return f"{cause}\nOnce that is fixed, {how_to_restart(context.root)}."
+
+
+async def _how_to_fix(context: Turn, where: str) -> str:
+    # An agent keeps the functions that it was created with, so rerunning the fixed cell alone has no effect.
+    is_agent_in_cell = context.task.snapshot.what == "agent" and where.startswith("cell [")
+    again = " (also rerun the cell with `Agent(…)`)" if is_agent_in_cell else ""
+    note = "Completed calls are not repeated."
+    unread = (await context.journal()).writer.fold.unread_inputs() if context.claim is not None else ()
+    if unread:
+        note = f"If the message is the cause: {handle_code(context.run)}.withdraw({unread[-1]!r})"
+    return f"Fix the error{again}. {note}\nThen {how_to_restart(context.root)}."
+
+
+def how_to_restart(root: RunSnapshot, ordinary: str = "") -> str:
+    """Say how a halted run gets its fixed code, as an imperative clause. `book.start` refuses the id of a fork.
+
+    Args:
+        ordinary: another wording for a run that is neither a fork nor a row of a batch.
+    """
+    if CODE_LABEL in root.labels:
+        method = "map" if root.fork is None else "evaluate"
+        return f"call book.{method}() again with name={root.labels[BATCH_LABEL]!r} and keep_old=True"
+    if root.fork is None or root.driver == "cell":
+        return ordinary or how_to_resume(root.run)
+    if root.fork.of is None:  # a fork has started it, and no other process may change its code (`Book.renew`)
+        return (
+            f"book.register() the new code and call {handle_code(root.run)}.resume() in its own process, or cancel it"
+        )
+    return f"fork run {root.fork.of} again with the id {root.run}, the same change and the new code"
+
+
+def _halts_run(context: Turn, error: BaseException) -> bool:
+    """Return True if the error halts the run, so that fixed code can resume the same attempt.
+
+    In a saga every error fails the run instead, because users rely on the compensations running.
+    """
+    if isinstance(error, Signal | JournalError) or _is_declared(error) or context.undoes:
+        return False
+    retry = context.retry
+    return retry is None or (not _is_retriable(error) and context.attempt < retry.max_attempts)
+
+
+def _needs_outcomes(context: Turn, error: BaseException) -> bool:
+    """Return True if a later resume, retry or rollback needs the results of the steps in flight at this error."""
+    if halt_for_other_run(error, context.run) is not None:
+        return True
+    return not isinstance(error, Signal | JournalError) and (context.undoes or not _is_declared(error))
+
+
+def _is_retriable(error: BaseException) -> bool:
+    """Return True if another attempt may help. agentbook's own errors are deterministic."""
+    return error.retriable if isinstance(error, ModelError) else not isinstance(error, AgentbookError)
+
+
+def _is_declared(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_declared, cast("BaseExceptionGroup[BaseException]", error).exceptions))  # pyright: ignore[reportUnnecessaryCast]
+    return isinstance(error, Failure)
+
+
+async def _is_late(context: Turn, error: BaseException) -> bool:
+    """Return True if the turn ended before its code raised. The recorded ending is kept, and the error is logged."""
+    late = await context.conclude()
+    if late:
+        log.warning(
+            "Run %s: ignored an exception that the handler raised after its turn had ended: %r", context.run, error
+        )
+    return late

@@ -1,0 +1,60 @@
+"""The two event loops of a book, and the run whose code the current task is executing."""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from agentbook.agents.worker.forks import running_fork
+from agentbook.agents.worker.turn import Turn
+from agentbook.durable.journal.reader import FoldCache
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.runs.snapshots import Fork
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.outages import be_patient
+
+
+@dataclass(frozen=True, slots=True)
+class Loops:
+    """A book's two event loops, each with its own thread and connection.
+
+    The service loop pulls tasks and sends heartbeats. The user loop runs user code, so blocking code delays no
+    heartbeat.
+
+    Attributes:
+        book: The book's id, used for liveness probes.
+        cache: The folds of recently written journals. User loop only.
+        waiting: By run id, the turns whose code is suspended in this process. User loop only.
+    """
+
+    service: Connection
+    user: Connection
+    user_loop: asyncio.AbstractEventLoop
+    book: str
+    redactor: Redactor
+    cache: FoldCache = field(default_factory=FoldCache)
+    waiting: dict[str, Turn] = field(default_factory=dict[str, Turn])
+
+
+class Within(NamedTuple):
+    """The run whose code is executing (for a sub-agent, its root), and the book that executes it."""
+
+    book: str
+    run: str
+
+
+_within: ContextVar[Within | None] = ContextVar("within", default=None)
+
+
+def enter_run(book: str, run: str, fork: Fork | None) -> None:
+    _within.set(Within(book, run))
+    running_fork.set(fork and (run, fork))
+    be_patient()
+
+
+def within_run(book: str | None = None) -> Within | None:
+    """Return the run that the caller is executing in, or None. With `book`, consider only that book's runs."""
+    within = _within.get()
+    return within if within is not None and book in (None, within.book) else None

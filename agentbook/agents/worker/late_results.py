@@ -1,0 +1,143 @@
+"""Late results: what an unsafe call returns after a timeout, `cancel()` or `close()` has left its outcome unknown.
+
+Python cannot stop a thread, so a plain function may still succeed. Its value is recorded as the call's resolution,
+with the same compare-and-swap as an operator's. If the run has continued without the value, or the call was resolved
+first, nothing is written and the conflict is reported (durable/calls/README.md, Late results).
+
+Each result has a thread and a connection of its own, because its book may be closed by now.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.base.errors import AgentbookError, RunNotFound, Signal
+from agentbook.base.ids import new_claim_id, root_of
+from agentbook.base.notices import notify
+from agentbook.durable.calls.turn_journal import LateResult
+from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer
+from agentbook.durable.journal.fold import Fold, PastCall
+from agentbook.durable.journal.reader import FoldCache, read_fold
+from agentbook.durable.journal.records import Commit, Resolution
+from agentbook.durable.journal.unknown_outcomes import Call, halt_pause, open_halts, started_calls
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.answers import resume_resolved
+from agentbook.durable.runs.liveness import ask_holder
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.jetstream.client.connection import Connection, connect
+
+log = logging.getLogger(__name__)
+
+_MAX_POLL_INTERVAL = 1.0
+
+
+class _Conflict(AgentbookError):
+    """The journal has moved past the call, so its result cannot be recorded."""
+
+
+def record_late_result(connection: Connection, loop: asyncio.AbstractEventLoop, late: LateResult) -> None:
+    """Record a late result in the background.
+
+    Thread-safe. `connection` and `loop` are the turn's, and may be closed.
+    """
+
+    async def record() -> None:
+        own = await connect(connection.target, connection.settings)
+        try:
+            await own.read_clock()
+            await _record(own, loop, late)
+        finally:
+            await own.close()
+
+    def work() -> None:
+        try:
+            asyncio.run(record())
+        except (Exception, Signal) as error:  # noqa: BLE001 - this thread has no caller, so every failure is reported
+            notify(
+                log,
+                f"Conflict in run {late.start.run}: {late.start.name} returned "
+                f"{late.writer.redactor.text(repr(late.value)):.200} late, and the result was not recorded: {error}. "
+                "The call did happen: check that its effect was not repeated or left uncompensated.",
+            )
+
+    threading.Thread(target=work, name="agentbook-late-result", daemon=True).start()
+
+
+async def _record(connection: Connection, loop: asyncio.AbstractEventLoop, late: LateResult) -> None:
+    start, writer, interval = late.start, late.writer, 0.02
+    value = writer.redactor.value(codec.encode(late.value, f"the result of {start.name}"))
+    resolution = Resolution(of=start.seq, outcome="happened", value=value, by="late result")
+    while True:
+        root, run = await _snapshot(connection, root_of(start.run)), await _snapshot(connection, start.run)
+        fold = await read_fold(connection, start.run, start.step, None, FoldCache())
+        if not _needs_result(fold, start.seq, value, cancelled=root.final is not None or run.final is not None):
+            return
+        if await _is_idle(connection, root, fold, start.claim):
+            if await _append(connection, run, fold, resolution, writer):
+                return
+        elif run.driver == "cell" and fold.fence == writer.claim and not (fold.closed_by or late.in_flight()):
+            # A cell keeps its claim while a step is halted, and another writer would fence it.
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(writer.append(resolution), loop))
+            return
+        await asyncio.sleep(interval)
+        interval = min(1.5 * interval, _MAX_POLL_INTERVAL)
+
+
+async def _snapshot(connection: Connection, run: str) -> RunSnapshot:
+    if (current := await storage.load(connection, run)) is None:
+        raise RunNotFound(f"run {run} no longer exists")
+    return current.snapshot
+
+
+def _needs_result(fold: Fold, start: int, value: JsonValue, *, cancelled: bool) -> bool:
+    """Return True if the call that started at `start` is still unknown, False if it is resolved with this value.
+
+    Args:
+        cancelled: whether the run is cancelled or rolling back, so that no model reads an interrupted result.
+
+    Raises:
+        _Conflict: the call was resolved differently, or the run has continued without its result.
+    """
+    calls: list[Call] = [call for call in started_calls(fold) if call.intent and call.intent.seq == start]
+    calls += [step for step in fold.facts.steps.values() if step.marker and step.marker.seq == start]
+    if calls and (earlier := calls[0].resolution) is not None:
+        if earlier.outcome == "happened" and codec.same(earlier.value, value):
+            return False
+        raise _Conflict(f"{earlier.by} has already resolved the call differently ({earlier.outcome})")
+    model_was_told = not cancelled and any(
+        call.result if isinstance(call, PastCall) else call.interruption for call in calls
+    )
+    turn_ended = isinstance(fold.closed_by, Commit) and fold.closed_by.advancing
+    if not calls or not calls[0].outcome_unknown or model_was_told or turn_ended:
+        raise _Conflict("the run has continued without it")
+    return True
+
+
+async def _is_idle(connection: Connection, root: RunSnapshot, fold: Fold, claim: str) -> bool:
+    """Return True if no worker is using the journal or is about to. `claim` is the id of the late call's claim."""
+    if fold.closed_by is not None:
+        return root.driver == "cell" or root.status not in ("running", "rolling_back")
+    if fold.holder is not None and fold.holder.claim != claim and not root.ended:
+        return False
+    return await ask_holder(connection, root.run, root.step_name) is None
+
+
+async def _append(connection: Connection, run: RunSnapshot, fold: Fold, resolution: Resolution, old: Writer) -> bool:
+    """Append the resolution under a new claim. Return False if the journal has changed since `fold` was read."""
+    assert fold.holder is not None, "the call was made under a claim"
+    place = Place(run.run, fold.holder.step, fold.holder.iteration, fold.holder.attempt)
+    deadline = connection.settings.append_deadline
+    writer = Writer(connection, place, new_claim_id(), fold, deadline=deadline, redactor=old.redactor)
+    try:
+        stored = await writer.append_claim(resolution, what="a late result")
+    except TailMoved:
+        return False
+    assert isinstance(stored, Resolution)
+    if halt_pause(fold) is not None and not open_halts(fold) and not run.ended:
+        await resume_resolved(connection, run, stored)
+    return True

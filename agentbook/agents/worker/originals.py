@@ -1,0 +1,342 @@
+"""What a fork knows of its original: a frozen list of calls with their outcomes, read from the call tree.
+
+The list is stored once, as a large value of the fork, so the original may be purged. This module is pure.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container, Iterable, Sequence
+from functools import cached_property
+from typing import Any, Literal, cast
+
+from pydantic import BaseModel, ConfigDict, JsonValue
+
+from agentbook.base import codec
+from agentbook.base.codec import schemas
+from agentbook.base.errors import ConfigError, UsageError
+from agentbook.base.ids import call_key, outside_key, root_of, run_of
+from agentbook.durable.calls.tool_call_types import ToolCall
+from agentbook.durable.journal.approval_requests import changed_arguments, key_of_approval
+from agentbook.durable.journal.records import (
+    Answer,
+    ErrorInfo,
+    InputPlaced,
+    ModelResponse,
+    Question,
+    Role,
+    StepValue,
+    Stopped,
+    Timer,
+)
+from agentbook.models.messages import FINAL_ANSWER
+from agentbook.models.model import as_reply
+from agentbook.views.history.calls import PROMPT, Call, CallKind
+from agentbook.views.history.run_history import History
+
+_SHORT_INPUT = 300
+
+EDITED = "edited"
+"""The `Call.source` of the call at a fork's point, if the user supplied its value."""
+
+Signature = tuple[CallKind, str, str]
+"""The kind, name and digest that equal calls share. A call with an empty digest equals no other."""
+
+_CANCELLED = ("Cancelled", "CancelledError", "Stopped")
+
+
+class OriginalCall(BaseModel):
+    """One call of the original.
+
+    Attributes:
+        source: the `Call.source` of a call that it answers, such as ``order-42#2.1``.
+        place: see `place_of`.
+        ended: the sequence of its outcome.
+        input: a tool's arguments if they are short, for the card of a call that the fork holds.
+        changes: the arguments that a reviewer replaced.
+        state: ``open`` if it has no outcome that a fork may use. A sub-agent is open, because it is entered. A question
+            that timed out is ``unknown``.
+    """
+
+    model_config = ConfigDict(extra="forbid", defer_build=codec.DEFER_BUILD)
+
+    source: str
+    place: str
+    signature: Signature
+    iteration: int = 0
+    unsafe: bool = False
+    ended: int = 0
+    state: Literal["known", "unknown", "open"] = "known"
+    input: JsonValue = None
+    changes: dict[str, JsonValue] = {}
+    value: JsonValue = None
+    error: ErrorInfo | None = None
+    raised: JsonValue = None
+    printed: str = ""
+    shown: list[JsonValue] = []
+
+
+class OriginalStop(BaseModel):
+    """An answer that the user stopped. `replied` is True if the turn's model request had already returned."""
+
+    model_config = ConfigDict(extra="forbid", defer_build=codec.DEFER_BUILD)
+
+    by: str | None
+    text: str
+    replied: bool
+
+
+class Original(BaseModel):
+    """The calls of a run and of its sub-agents, in the order in which they started.
+
+    Attributes:
+        keys: the prefix of the run's idempotency keys.
+        path: the indexes of the fork's point and of the calls whose sub-agents enclose the point.
+        stops: the stops before the point, by `journal_of` and iteration. A fork stops in the same turns.
+    """
+
+    model_config = ConfigDict(extra="forbid", defer_build=codec.DEFER_BUILD)
+
+    calls: list[OriginalCall] = []
+    keys: str = ""
+    path: list[int] = []
+    stops: dict[str, OriginalStop] = {}
+
+    @property
+    def point(self) -> int:
+        """The index of the call at which the fork leaves its original; -1 if it has no point."""
+        return self.path[0] if self.path else -1
+
+    def input_like(self, key: str, prompt: str) -> JsonValue:
+        """Return the arguments of the call that an approval's call replaces: at its place, or the tool's only one."""
+        alike = [call for call in self.calls if call.input and prompt.startswith(f"May {call.signature[1]}(")]
+        alike = [call for call in alike if call.place == place_of(run_of(key), "tool", key)] or alike
+        return alike[0].input if len(alike) == 1 else None
+
+    @cached_property
+    def changes_by_source(self) -> dict[str, dict[str, JsonValue]]:
+        return {call.source: call.changes for call in self.calls if call.changes}
+
+    @cached_property
+    def by_place(self) -> dict[str, int]:
+        return {call.place: index for index, call in enumerate(self.calls)}
+
+    @cached_property
+    def by_signature(self) -> dict[Signature, list[int]]:
+        found: dict[Signature, list[int]] = {}
+        for index, call in enumerate(self.calls):
+            if call.signature[2]:
+                found.setdefault(call.signature, []).append(index)
+        return found
+
+
+def journal_of(run: str) -> str:
+    """Return the prefix of all places in the journal of a run or sub-agent."""
+    return f"{run.removeprefix(root_of(run))}|"
+
+
+def place_of(run: str, kind: str, key: str) -> str:
+    """Return a call's key without the run's id. It is the same in a fork, as long as the fork takes the same path."""
+    return journal_of(run) + {"question": "?", "sleep": "~", "input": "+"}.get(kind, "") + key.removeprefix(f"{run}.")
+
+
+def input_place(iteration: int, position: int, before: str | None) -> str:
+    return f"{iteration}.{position}" if before is None else f"@{before}"
+
+
+def model_signature(model: str, request: str) -> Signature:
+    return "model", "", request and codec.digest([model, request])
+
+
+def step_signature(asked: str, args: str, role: Role | None, given: JsonValue) -> Signature:
+    """Identify a step. The name and `args` of an adapter's step only describe its place, so its role is used."""
+    if role is not None and role.kind == "model":
+        return model_signature("" if role.form else f"{asked} {args}", role.request or "")
+    if role is not None and role.kind == "tool":
+        return "tool", role.name, codec.digest([given, role.form or args])
+    return "step", asked, "" if role else args  # nothing records what an adapter passes to an operation
+
+
+def wait_signature(run: str, kind: CallKind, name: str, prompt: object) -> Signature:
+    return kind, name.removeprefix(f"{run}.").partition("·")[0], codec.digest(str(prompt))
+
+
+def original_of(
+    histories: Sequence[History], point: Call | None, value: list[JsonValue], outdated: Container[str] = ()
+) -> Original:
+    """Freeze the calls of a run (first) and of its sub-agents, after `call_tree` has linked them.
+
+    Args:
+        value: the serialized value that replaces the point's outcome, or an empty list to make that call again.
+        outdated: the names of the calls after the point that are made again.
+    """
+    events = [event for history in histories for event in history.events]
+    calls = list(dict.fromkeys(event.call for event in sorted(events, key=lambda event: event.seq) if event.call))
+    # A turn's calls by position are those of its last attempt, or of the attempt that holds the point.
+    path = list(_ancestry(point))
+    attempts = {(call.run, call.iteration): call.attempt for call in (*calls, *path) if _is_positional(call)}
+    usable = [
+        call
+        for call in calls
+        if _refusal(call) is None and (not _is_positional(call) or attempts[call.run, call.iteration] == call.attempt)
+    ]
+    frozen = [_frozen(call, calls) for call in usable]
+    approvals = {key_of_approval(event.record.id): event.record for event in events if isinstance(event.record, Answer)}
+    for call, copy in zip(usable, frozen, strict=True):
+        copy.changes = changed_arguments(approvals.get(call.key))
+    for index in range(0 if point is None else usable.index(point), len(usable)):
+        if usable[index].name in outdated:
+            frozen[index].state = "open"
+    if point is not None:
+        fields = {"source": EDITED, "value": value[0], "state": "known"} if value else {"state": "open"}
+        frozen[usable.index(point)] = frozen[usable.index(point)].model_copy(
+            update={"error": None, "raised": None, "changes": {}, "printed": "", "shown": [], **fields}
+        )
+    claim = next(iter(histories[0].claims.values()), None)
+    keys = "" if claim is None else outside_key(claim.book, f"{claim.run}.")
+    replied = {(call.run, call.iteration) for call in usable if call.kind == "model" and _is_reusable(call)}
+    stops = {
+        f"{journal_of(stop.run)}{stop.iteration}": OriginalStop(by=stop.by, text=stop.text, replied=turn in replied)
+        for event in events
+        if isinstance(stop := event.record, Stopped) and point is not None and stop.seq < point.events[0].seq
+        if (turn := (stop.run, stop.iteration)) not in {(call.run, call.iteration) for call in path}
+    }
+    return Original(calls=frozen, keys=keys, path=[usable.index(call) for call in path], stops=stops)
+
+
+def place_of_call(call: Call) -> str:
+    return place_of(call.run, call.kind, _identity(call)[0])
+
+
+def is_answerable(call: Call) -> bool:
+    return _refusal(call) is None and call.child is None and call.name != FINAL_ANSWER
+
+
+def check_point(point: Call) -> None:
+    """Raise UsageError if a fork could never reach this call."""
+    for call in _ancestry(point):
+        if (refusal := _refusal(call)) is not None:
+            raise UsageError(f"Cannot fork at call {point.position} ({point.name}): {refusal}.")
+
+
+def stored_value(point: Call, value: object, *, of_agent: bool) -> JsonValue:
+    """Serialize the value that replaces a call's outcome. Raise UsageError if the call cannot have this value."""
+    record, role = point.events[0].record, _role(point)
+    if point.kind == "sleep":
+        raise UsageError(f"Call {point.position} is a sleep, which has no value. Omit the value to sleep again.")
+    if isinstance(record, Question) and (fault := schemas.validation_error(value, record.schema_)):
+        raise UsageError(f"Invalid answer to question {point.name!r}: {fault}")
+    if isinstance(record, InputPlaced):
+        return {**_message(record), "content": codec.encode(value, "value")}
+    if point.kind == "model" and (role.form if role else of_agent):
+        if isinstance(value, dict):  # in the form of `Call.output`
+            reply = cast("dict[str, Any]", value)
+            calls = [ToolCall(call.get("name"), call.get("input", {})) for call in reply.get("tool_calls") or ()]
+            value = calls or reply.get("text", reply)
+        try:
+            value = as_reply(value, 1000 + point.order, point.name).model_dump()
+        except ConfigError:
+            expected = "a string, a ToolCall, a list of ToolCalls, or a dict like the call's `output`"
+            raise UsageError(f"Invalid reply {value!r:.80} for call {point.position}: expected {expected}.") from None
+    return codec.encode(value, "value")
+
+
+def _ancestry(call: Call | None) -> Iterable[Call]:
+    while call is not None:
+        yield call
+        call = call.parent
+
+
+def _is_positional(call: Call) -> bool:
+    return call.step is None and call.kind in ("model", "tool")
+
+
+def _role(call: Call) -> Role | None:
+    return next(filter(None, (getattr(event.record, "role", None) for event in reversed(call.events))), None)
+
+
+def _refusal(call: Call) -> str | None:
+    """Return the reason why a call is neither answered in a fork nor a possible point; None for all other calls."""
+    record, role = call.events[0].record, _role(call)
+    if call.status == "skipped":
+        return "it was skipped. Fork at a call that was executed"
+    if call.kind == "question" and key_of_approval(call.key):
+        return "it is an approval, which a fork never reuses. Fork at the call that needed the approval"
+    if re.match(rf"{re.escape(call.run)}\.\w+\.\d+\.\d+/", call.step or call.key):
+        return "it was made inside a tool, and a fork answers a tool as a whole. Fork at that tool's call"
+    if call.kind == "input" and call.name == PROMPT:
+        return "the run's code supplies this prompt. Change it there, or pass input=…"
+    if isinstance(record, Timer) and record.limit:
+        return "it is a timeout, which starts again in every fork"
+    if role.is_bookkeeping if role else isinstance(record, StepValue) and record.made_by is None:
+        return "it only records a decision, such as the winner of a race. Fork at one of the calls before it"
+    return None
+
+
+def _message(record: InputPlaced) -> dict[str, JsonValue]:
+    return {"request_id": record.request_id, "mode": record.mode, "content": record.content, "by": record.by}
+
+
+def _frozen(call: Call, calls: Sequence[Call]) -> OriginalCall:
+    first, end, (key, signature) = call.events[0].record, call.end, _identity(call)
+    frozen = OriginalCall(
+        source=f"{root_of(call.run)}#{call.position}" if call.order else call.key,
+        place=place_of(call.run, call.kind, key), signature=signature, iteration=call.iteration,
+        unsafe=call.replay == "unsafe", ended=end.seq if end else 0,
+    )  # fmt: skip
+    if call.kind == "tool" and len(str(given := call.input)) <= _SHORT_INPUT:
+        frozen.input = given
+    if isinstance(first, InputPlaced):
+        frozen.value = _message(first)
+    elif isinstance(first, Timer):
+        frozen.value, frozen.state = first.wake_at, "known" if end or _slept_alone(first, calls) else "open"
+    elif end is None or not _is_reusable(call):
+        frozen.state = "open"
+    elif end.kind in ("interrupted", "unanswered"):
+        frozen.state, frozen.error = "unknown", end.error
+    elif isinstance(end.record, StepValue):
+        frozen.value = end.record.value  # with the payload of an adapter
+    else:
+        frozen.value, frozen.error, frozen.raised = end.value, end.error, getattr(end.record, "raised", None)
+    if end is not None and frozen.state == "known":
+        frozen.printed = end.printed
+        frozen.shown = end.shown
+    return frozen
+
+
+def _identity(call: Call) -> tuple[str, Signature]:
+    first, last = call.events[0].record, call.events[-1].record
+    given = call.start.value if call.start else None
+    if isinstance(first, InputPlaced):
+        where = input_place(first.iteration, first.position, first.before)
+        return call.key, ("input", journal_of(call.run), where)
+    if call.kind in ("question", "sleep"):
+        return call.key, wait_signature(call.run, call.kind, call.key, given if call.kind == "question" else None)
+    if call.step is not None:
+        asked, args = (_first(call, field) for field in ("asked", "args"))
+        # An adapter records a denied call as a step beside the call's own name.
+        return call.key.removesuffix("/denied"), step_signature(asked or call.step, args, _role(call), given)
+    key = call_key(call.run, first.step, call.iteration, cast("ModelResponse", first).position)
+    if call.kind == "model":
+        return key, model_signature(call.name, last.request if isinstance(last, ModelResponse) else "")
+    return key, ("tool", call.name, codec.digest(given))
+
+
+def _first(call: Call, field: str) -> str:
+    return next(filter(None, (getattr(event.record, field, None) for event in call.events)), "")
+
+
+def _is_reusable(call: Call) -> bool:
+    """Return False for an outcome that does not describe the world, or that the fork's own code must produce."""
+    end = call.end
+    if end is None or end.kind in ("unknown", "not_started") or call.child is not None:
+        return False
+    if end.error is not None and (call.kind == "model" or end.error.type in _CANCELLED):
+        return False
+    return not (call.step is None and call.name == FINAL_ANSWER)
+
+
+def _slept_alone(timer: Timer, calls: Sequence[Call]) -> bool:
+    """Return True if nothing happened during a sleep. Otherwise a sleep without a recorded end was cancelled."""
+    events = (event for call in calls if call.run == timer.run for event in call.events)
+    return not any(event.seq > timer.seq and event.at < timer.wake_at for event in events)

@@ -1,0 +1,116 @@
+"""Map each agent, handler and workflow to the functions that execute and roll back its turns."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import cast
+
+from agentbook.agents.authoring import Agent, BaseAgent, Handler, Runnable, WorkflowFunction
+from agentbook.agents.authoring.agents import WrappedAgent
+from agentbook.agents.authoring.runnables import declared_in
+from agentbook.agents.worker.agent_loop import agent_turn
+from agentbook.agents.worker.rollback import agent_undone, handler_undone, undone
+from agentbook.agents.worker.sub_agents import AgentTurn, AgentTurns, SubAgents
+from agentbook.agents.worker.task_context import TaskContext
+from agentbook.agents.worker.turn import Turn
+from agentbook.base.errors import ConfigError, SagaAborted
+from agentbook.durable.calls.tool_call_types import Reconcile
+from agentbook.durable.calls.workflow_control import WorkflowControl
+from agentbook.durable.journal.tool_results import error_info
+
+HandlerFunction = Callable[[Turn], Awaitable[None]]
+
+
+@dataclass(frozen=True, slots=True)
+class Registration:
+    """How a worker executes one agent, handler or workflow.
+
+    Attributes:
+        code: The digest of the code.
+        halting: The tools whose unknown outcomes halt the run. None if tools are declared per call, by a handler or a
+            remote worker.
+        transactional: Replaces `halting` in a saga run.
+        undo: Replaces `handler` during a rollback, and ends with an abort commit.
+        reconcile: The reconcilers, by tool name.
+    """
+
+    type: str
+    handler: HandlerFunction
+    code: str
+    halting: frozenset[str] | None = None
+    reconcile: Mapping[str, Reconcile] = field(default_factory=dict[str, Reconcile])
+    task: object = None
+    transactional: frozenset[str] = frozenset()
+    undo: HandlerFunction = Turn.abort
+
+
+def registration_of(what: Runnable) -> Registration:
+    match what:
+        case BaseAgent():
+            turn, undo = _handler_of(what, _TURNS.forward), _handler_of(what, _TURNS.back)
+            return Registration(
+                what.name, turn, what.code, what.halting, what.reconcilers, what, what.transactional, undo
+            )
+        case Handler():
+            undo = partial(handler_undone, handler=what)
+            return Registration(what.name, lambda ctx: what.function(TaskContext(ctx)), what.code, task=what, undo=undo)
+        case WorkflowFunction():
+            turn, undo = partial(workflow_turn, flow=what), partial(workflow_undone, flow=what)
+            return Registration(what.name, turn, what.code, task=what, undo=undo)
+
+
+def startables_in(namespace: Mapping[str, object]) -> dict[str, Runnable]:
+    found: dict[str, Runnable] = {}
+    foreign: dict[str, Runnable] = {}
+    for variable, startable in declared_in(namespace).items():
+        if isinstance(startable, WrappedAgent) and startable is not namespace[variable]:
+            # Another framework's agent that was not wrapped explicitly may only be meant for a tool or workflow.
+            if startable.lacks is None:
+                foreign[startable.name] = startable
+        elif found.setdefault(startable.name, startable) is not startable:
+            raise ConfigError(f"Two agents, handlers or workflows are named {startable.name}. Rename one of them.")
+    return foreign | found
+
+
+def _forward(ctx: Turn, agent: BaseAgent, sub_agents: SubAgents) -> Awaitable[None]:
+    return agent.turn(ctx) if isinstance(agent, WrappedAgent) else agent_turn(ctx, cast("Agent", agent), sub_agents)
+
+
+_TURNS = AgentTurns(_forward, agent_undone)
+
+
+def sub_agents_of(ctx: Turn, agent: BaseAgent | None = None) -> SubAgents:
+    ctx.sub_agents = sub_agents = SubAgents(ctx, agent, _TURNS)
+    return sub_agents
+
+
+def _handler_of(agent: BaseAgent, turn: AgentTurn) -> HandlerFunction:
+    return lambda ctx: turn(ctx, agent, sub_agents_of(ctx, agent))
+
+
+async def workflow_turn(ctx: Turn, flow: WorkflowFunction) -> None:
+    run = await ctx.durable_run()
+    try:
+        with WorkflowControl(run).code():
+            output = await flow.function(run, ctx.input)
+    except SagaAborted as aborted:
+        await ctx.cancel_steps()
+        if aborted.run != ctx.run or WorkflowControl(run).within_saga:
+            raise  # the remaining compensations need a separate rollback
+        await ctx.abort(error_info(aborted.__cause__ or aborted))
+        return
+    # `complete` waits for steps that the workflow started but did not await.
+    await ctx.complete(output)
+
+
+async def workflow_undone(ctx: Turn, flow: WorkflowFunction) -> None:
+    """Roll back a workflow by replaying it, so that its sagas compensate as they unwind."""
+    run = await ctx.durable_run()
+
+    async def again() -> object:
+        with WorkflowControl(run).code():
+            return await flow.function(run, ctx.input)
+
+    await undone(ctx, again)

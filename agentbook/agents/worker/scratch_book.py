@@ -1,0 +1,132 @@
+"""The storage of a dry run: the part of `Connection` that a turn uses, with every write kept in memory.
+
+A second server could not hold the copy, because records refer to each other by their sequence in the original stream.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import AsyncIterator, Mapping, Sequence
+from types import SimpleNamespace
+from typing import cast
+
+from agentbook.base.clock import Clock, ServerClock
+from agentbook.base.settings import Settings
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.refusals import Ack, Stored, WrongLastSequence
+from agentbook.jetstream.client.streams import RUNS, Names
+
+FIRST_WRITE = 2**50
+"""The sequence of a scratch book's first write, which is above any real one."""
+
+
+class ScratchBook:
+    """A book in memory. `copied` holds its initial messages, by subject."""
+
+    max_payload = 2**20
+    server_instance = ""
+
+    def __init__(self, settings: Settings, clock: Clock, copied: Mapping[str, Sequence[Stored]]) -> None:
+        self.settings = settings
+        self.names = Names(settings.namespace)
+        self.clock = clock
+        self.server_clock = ServerClock()
+        self.effect_salt = b""
+        self.api = SimpleNamespace(tries=_one_try)
+        self.blobs = SimpleNamespace(get=self._get_value, put=self._put_value, size=self._ignore)
+        self.send = self.purge = self.request = self._ignore
+        self.publish_decided = self.publish
+        self._copied = copied
+        self._written: list[Stored] = []
+        self._values: dict[str, bytes] = {}
+
+    @property
+    def connection(self) -> Connection:
+        """This book, for code that expects a server."""
+        return cast("Connection", self)
+
+    async def book_id(self) -> str:
+        return "0" * 16
+
+    async def publish(self, subject: str, data: bytes, *, expect: int | None = None, **_: object) -> Ack:
+        creates_run = expect == 0 and subject.startswith(self.names.run(""))
+        if creates_run and await self.last(RUNS, subject) is not None:
+            raise WrongLastSequence("the run exists")
+        seq = FIRST_WRITE + len(self._written)
+        self._written.append(Stored(seq, subject, data))
+        return Ack(seq)
+
+    async def last(self, stream: str, subject: str, *, rare: bool = False) -> Stored | None:
+        del stream, rare
+        messages = self._messages(subject)
+        return messages[-1] if messages else None
+
+    async def at(self, stream: str, seq: int) -> Stored | None:
+        del stream
+        messages = itertools.chain(self._written, *self._copied.values())
+        return next((stored for stored in messages if stored.seq == seq), None)
+
+    async def read(
+        self, stream: str, subject: str, *, start: int = 1, upto: int | None = None, size: int | None = None
+    ) -> AsyncIterator[Stored]:
+        del stream, size
+        for stored in self._messages(subject):
+            if stored.seq >= start and (upto is None or stored.seq <= upto):
+                yield stored
+
+    async def count(self, stream: str, subject: str) -> int:
+        del stream
+        return len(self._messages(subject))
+
+    def _messages(self, subject: str) -> list[Stored]:
+        written = [stored for stored in self._written if stored.subject == subject]
+        return [*self._copied.get(subject, ()), *written]
+
+    async def _get_value(self, name: str) -> bytes | None:
+        return self._values.get(name)
+
+    async def _put_value(self, name: str, value: bytes) -> None:
+        self._values[name] = value
+
+    async def _ignore(self, *_: object, **__: object) -> None:
+        pass
+
+
+class Overlay(ScratchBook):
+    """A scratch book on top of a live one, from which it only reads."""
+
+    def __init__(self, live: Connection) -> None:
+        super().__init__(live.settings, live.clock, {})
+        self._live = live
+        self._branched_at: dict[str, int | None] = {}
+
+    async def book_id(self) -> str:
+        return await self._live.book_id()
+
+    async def publish(self, subject: str, data: bytes, *, expect: int | None = None, **_: object) -> Ack:
+        ack = await super().publish(subject, data, expect=expect)
+        self._branched_at.setdefault(subject, expect)
+        return ack
+
+    async def last(self, stream: str, subject: str, *, rare: bool = False) -> Stored | None:
+        return await super().last(stream, subject) or await self._live.last(stream, subject, rare=rare)
+
+    async def at(self, stream: str, seq: int) -> Stored | None:
+        return await super().at(stream, seq) or await self._live.at(stream, seq)
+
+    async def read(
+        self, stream: str, subject: str, *, start: int = 1, upto: int | None = None, size: int | None = None
+    ) -> AsyncIterator[Stored]:
+        last_live = self._branched_at.get(subject, upto)  # a live worker's later records are not part of the copy
+        if start < FIRST_WRITE and (last_live is None or last_live >= start):
+            async for stored in self._live.read(stream, subject, start=start, upto=last_live, size=size):
+                yield stored
+        async for stored in super().read(stream, subject, start=start, upto=upto):
+            yield stored
+
+    async def _get_value(self, name: str) -> bytes | None:
+        return await super()._get_value(name) or await self._live.blobs.get(name)
+
+
+async def _one_try(deadline: float) -> AsyncIterator[float]:
+    yield deadline

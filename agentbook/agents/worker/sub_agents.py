@@ -1,0 +1,495 @@
+"""Sub-agents: child runs whose turns execute inside the parent turn that called them.
+
+A sub-agent has its own journal and snapshot, but no task messages, timers or events. The worker of the root run
+executes the whole tree and updates the snapshots (`ChildRuns`), so one claim on the root covers the tree
+(durable/calls/README.md, Sub-agents).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import partial
+from typing import cast
+
+from agentbook.agents.authoring import BaseAgent, SubAgent
+from agentbook.agents.authoring.runnables import prepare
+from agentbook.agents.worker.attempt import attempt
+from agentbook.agents.worker.turn import Turn, TurnTask
+from agentbook.agents.worker.usage_tally import Tally
+from agentbook.base import codec, tracing
+from agentbook.base.errors import (
+    CancelSignal,
+    Committed,
+    ConfigError,
+    HaltSignal,
+    JournalError,
+    Paused,
+    RestartLimit,
+    RunEnded,
+    RunFailed,
+    Signal,
+    UsageError,
+)
+from agentbook.base.ids import child_id, depth_of
+from agentbook.durable.calls.model_concurrency import ModelSlots
+from agentbook.durable.calls.step_functions import AgentLike
+from agentbook.durable.calls.tool_call_types import ToolCall, ToolFunction
+from agentbook.durable.calls.turn_journal import TurnJournal
+from agentbook.durable.journal.fenced_writer import Place, Writer
+from agentbook.durable.journal.fold import PastCall
+from agentbook.durable.journal.records import Commit, ErrorInfo, ToolIntent
+from agentbook.durable.journal.repeated_calls import EarlierCall
+from agentbook.durable.journal.saga_compensation import RollbackSummary
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.answers import AnswersFromInputs
+from agentbook.durable.runs.children import rollback_summaries
+from agentbook.durable.runs.control import allow_as, end
+from agentbook.durable.runs.dispatching import ensure
+from agentbook.durable.runs.events import StepEvent
+from agentbook.durable.runs.inputs import settle_committed
+from agentbook.durable.runs.snapshots import AGENT_STEP, Final, RunSnapshot, StepSnapshot
+from agentbook.durable.runs.storage import Versioned, output_of
+from agentbook.durable.runs.timers import now_of
+from agentbook.durable.runs.transitions import Accepted, advance, schedule_dispatch, with_clocks_started
+from agentbook.jetstream.client.connection import Connection
+
+_DRAIN_INTERVAL = 0.02
+"""Seconds between checks for a stopping child's unsafe calls."""
+
+AgentTurn = Callable[[Turn, BaseAgent, "SubAgents"], Awaitable[None]]
+
+
+@dataclass(frozen=True, slots=True)
+class AgentTurns:
+    """The functions that execute (`forward`) and roll back (`back`) an agent's turn."""
+
+    forward: AgentTurn
+    back: AgentTurn
+
+
+class SubAgentTurn(Turn):
+    """One turn of a sub-agent. When the turn ends, the worker updates the child's snapshot itself, not an engine."""
+
+    def __init__(self, parent: Turn, journal: TurnJournal, task: TurnTask) -> None:
+        async def held_elsewhere() -> bool:
+            # Workers claim the parent before its sub-agents, so this raises if another worker has taken over.
+            await journal.writer.confirm_tail()
+            return False
+
+        super().__init__(
+            parent.connection, task, cache=parent.cache, redactor=parent.redactor, held_elsewhere=held_elsewhere
+        )
+        self.moved: RunSnapshot | None = None
+        self.slots = ModelSlots(parent.connection.settings.model_concurrency, parent.slots)
+        self._parent_writer = journal.writer
+        self._parent = parent
+
+    @property
+    def root(self) -> RunSnapshot:
+        return self._parent.root
+
+    @property
+    def in_unsafe_call(self) -> bool:
+        works = not (self.ended or self.code is None or self.code.over or self.code.suspended)
+        return works and any(writer.fold.has_unsafe_in_flight() for writer in self.writers())
+
+    async def close_interrupted_calls(self) -> None:
+        """Record cancelled calls, and let suspended code clean up. Never writes after the turn's last record."""
+        if self.ended:
+            if self.code is not None and self.code.suspended and not self.code.over:
+                await self.cancel_waiting(CancelSignal(f"run {self.run} was cancelled"))
+        elif self._journal is not None:
+            # This turn's own cancellation must not reach the parent, which would take it for its own.
+            with suppress(Paused, Committed, CancelSignal):
+                await self._journal.writer.decide_pending()
+                if self._journal.writer.fold.closed_by is None:
+                    await super().close_interrupted_calls()
+
+    def step_in_saga(self) -> int | None:
+        assert self._parent_writer is not None, "a sub-agent has a parent"
+        for step in reversed(self._parent_writer.fold.facts.steps.values()):
+            if step.marker is not None and step.marker.child == self.run:
+                return step.marker.seq if step.marker.within else None
+        return self._parent.step_in_saga()
+
+    async def earlier_calls(self) -> list[EarlierCall]:
+        return await self._parent.earlier_calls()
+
+    def _tally_above(self) -> Tally | None:
+        return self._parent._tally
+
+    async def _publish(self, event: StepEvent, data: bytes) -> None:
+        self.moved = await ChildRuns(self.connection).move(event)
+        self.outcome = event.type
+
+
+class SubAgents:
+    """The sub-agents that one turn calls."""
+
+    def __init__(self, parent: Turn, agent: BaseAgent | None, turns: AgentTurns) -> None:
+        self._parent = parent
+        self._toolbox = {} if agent is None else agent.toolbox
+        self._turns = turns
+        self._open: dict[str, SubAgentTurn] = {}
+        self._paused: dict[str, Paused] = {}
+        self._waits: dict[str, Paused] = {}
+        self._runs = ChildRuns(parent.connection)
+
+    async def claim_open(self, journal: TurnJournal) -> None:
+        """Claim, recursively, the sub-agent journals that an earlier holder left open, which fences that holder."""
+        for call in list(journal.writer.fold.intents.values()):
+            if (intent := call.intent) is None or intent.child is None or _is_settled(call):
+                continue
+            child = await self._runs.find(intent.child)
+            if child is None or child.ended or child.step.over is not None:
+                continue
+            tool = self._toolbox.get(intent.name)
+            context = await self._context(journal, child, tool.agent if isinstance(tool, SubAgent) else None)
+            try:
+                await context.journal()
+            except Paused as signal:
+                self._paused[intent.child] = signal
+            except (Committed, RestartLimit):
+                if (halt := _at_limit(context)) is not None:
+                    self._paused[intent.child] = halt
+                continue  # the snapshot has advanced, which the next call will see
+            self._open[intent.child] = context
+
+    def runs(self, tool: SubAgent) -> ToolFunction:
+        return partial(self._run, tool)
+
+    def prepare(self, agent: AgentLike) -> None:
+        prepare(cast("BaseAgent", agent), self._parent.redactor)
+
+    async def run(self, run: str, agent: AgentLike, run_input: object) -> object:
+        return await self._drive(run, cast("BaseAgent", agent), run_input)
+
+    async def try_again(self, run: str) -> None:
+        if await self._runs.find(run) is not None:
+            await self._runs.resume(run, cancelled=True)
+
+    async def drain(self, run: str) -> None:
+        if (context := self._open.get(run)) is not None:
+            context.stop(CancelSignal(f"Run {run} was cancelled."))
+            while context.in_unsafe_call:  # noqa: ASYNC110 - rare, and spread over the journals of a tree
+                await asyncio.sleep(_DRAIN_INTERVAL)
+
+    async def cancel(self, run: str, reason: str) -> None:
+        if (context := self._open.pop(run, None)) is not None:
+            await context.close_interrupted_calls()
+        await self._runs.cancel(run, reason)
+
+    def stop(self, signal: Signal | None) -> None:
+        for context in self._open.values():
+            context.stop(signal)
+
+    def writers(self) -> list[Writer]:
+        return [writer for context in list(self._open.values()) for writer in context.writers()]
+
+    async def close_interrupted_calls(self) -> None:
+        for context in self._open.values():
+            await context.close_interrupted_calls()
+
+    async def record_known(self, *, by_stop: bool = False) -> None:
+        for context in list(self._open.values()):
+            await context.record_known(by_stop=by_stop)
+
+    async def end_left(self, journal: TurnJournal) -> None:
+        place, fold = journal.writer.place, journal.writer.fold
+        called = {call.intent.child for call in fold.attempt(place.attempt).tool_calls() if call.intent is not None}
+        for call in fold.earlier_calls(place.attempt):
+            child = call.intent.child if call.intent is not None else None
+            if child is None or child in called:
+                continue
+            why = "a later attempt of its parent did not call it again"
+            if self._parent.saga:
+                assert call.intent is not None, "it names the child"
+                await self.undo(call.intent, ErrorInfo(type="Superseded", message=why))
+            else:
+                await self._runs.cancel(child, why)
+
+    async def undo(self, intent: ToolIntent, cause: ErrorInfo) -> None:
+        """Roll back a child and its descendants, regardless of the call's result.
+
+        Raises `Paused` like `agent_undone`.
+        """
+        assert intent.child is not None, "it started a child"
+        if await self._runs.find(intent.child) is None:
+            return  # it never started
+        tool = self._toolbox.get(intent.name)
+        if not isinstance(tool, SubAgent):
+            raise ConfigError(
+                f"Cannot roll back sub-agent {intent.name}: it was removed from the tools. Restore it and resume the "
+                "run."
+            )
+        await self.roll_back(intent.child, tool.agent, cause)
+
+    async def roll_back(self, run: str, agent: AgentLike, cause: ErrorInfo) -> None:
+        if await self._runs.find(run) is None:
+            return  # it never started
+        # The child may still be claimed for the turn in which it stopped.
+        self._open.pop(run, None)
+        self._paused.pop(run, None)
+        journal, child = await self._parent.journal(), await self._runs.roll_back(run, cause)
+        while not child.ended:
+            child = await self._execute_turn(journal, child, cast("BaseAgent", agent))
+
+    async def summaries(self, run: str) -> list[RollbackSummary]:
+        return await rollback_summaries(self._parent.connection, run)
+
+    async def _run(self, tool: SubAgent, call: ToolCall) -> object:
+        """Run a child to completion and return its output.
+
+        Raises:
+            RunFailed: The child failed permanently or was cancelled.
+            Paused: The child cannot continue now, so the whole tree pauses.
+        """
+        run, journal = child_id(call.subject), await self._parent.journal()
+        self._check_limits(run, journal)
+        return await self._drive(run, tool.agent, tool.validate(call.input)["input"], call)
+
+    async def _drive(self, run: str, agent: BaseAgent, run_input: object, call: ToolCall | None = None) -> object:
+        if (signal := self._waits.get(run)) is not None and await self._runs.still_waits(run):
+            raise _for_parent(signal)
+        self._waits.pop(run, None)
+        journal = await self._parent.journal()
+        first = self._first(run, agent, run_input)
+        child = await self._runs.begin(first)
+        if child.status == "halted":
+            await allow_as(self._parent.connection, first)
+        if call is not None and _failed_before(child, call):
+            child = await self._runs.resume(run)
+        with tracing.span(f"invoke_agent {agent.name}", {"agentbook.run": run}, self._parent.redactor.text):
+            while not child.ended:
+                child = await self._execute_turn(journal, child, agent)
+        self._open.pop(run, None)
+        if child.status != "completed":
+            raise _failure(child)
+        return await output_of(self._parent.connection, child)
+
+    async def _execute_turn(self, journal: TurnJournal, child: RunSnapshot, agent: BaseAgent) -> RunSnapshot:
+        step = child.step
+        if step.waits_for == "retry" and step.wait is not None and step.wait.until is not None:
+            # Wait in place: backoffs are short, and no engine wakes a sub-agent.
+            await self._parent.connection.clock.wait_until(datetime.fromisoformat(step.wait.until))
+        if (signal := self._paused.pop(child.run, None)) is not None:
+            raise _for_parent(signal)
+        child = await self._runs.resume(child.run)
+        if child.ended:
+            return child
+        if child.status == "halted" and self._parent.task.stop is not None:
+            return (await end(self._parent.connection, child.run, "the answer was stopped")).snapshot
+        if child.status == "halted":
+            raise _halt_signal(child)
+        context = self._open.get(child.run)
+        if context is None or context.ended or context.claim is None:  # unclaimed: it halted while it was claiming
+            fresh = await self._context(journal, child, agent)
+            if context is None or not await context.resume(fresh.task, lambda _: None):
+                context = self._open[child.run] = fresh
+        turn = self._turns.back if child.rolling_back else self._turns.forward
+        sub_agents = cast("SubAgents", context.sub_agents)
+        try:
+            await attempt(context, lambda own: turn(own, agent, sub_agents))
+        except Paused as signal:
+            await context.publish_pause(rest=context.code is not None and context.code.suspended)
+            self._waits[child.run] = signal
+            raise _for_parent(signal) from None
+        except (Committed, RestartLimit):
+            pass  # the ending was already recorded, and its event has advanced the child
+        if context.halted_by is not None:
+            raise context.halted_by
+        if (halt := _at_limit(context)) is not None:
+            raise halt
+        return context.moved or await self._runs.begin(child)
+
+    async def _context(self, journal: TurnJournal, child: RunSnapshot, agent: BaseAgent | None) -> SubAgentTurn:
+        step, above = child.step, self._parent.task
+        halting = frozenset[str]()
+        if agent is not None and not child.rolling_back:
+            # A rollback halts on an unknown outcome only when it reaches that call.
+            halting = agent.transactional if child.saga else agent.halting
+        request = replace(
+            above.request, place=Place(child.run, AGENT_STEP, step.iteration, step.attempt), head=step.head,
+            accepted=step.accepted_seq, code=agent.code if agent is not None else child.code or "",
+            # A pause settles its dispatch, and a child may resume from one without its parent having paused.
+            dispatch=above.request.dispatch + step.dispatch - 1,
+            halting=halting,
+            changed="",
+            reconcile=agent.reconcilers if agent is not None else {},
+        )  # fmt: skip
+        run_input = await storage.input_of(self._parent.connection, child)
+        task = replace(above, request=request, snapshot=child, input=run_input, woken=None)
+        context = SubAgentTurn(self._parent, journal, task)
+        context.sub_agents = SubAgents(context, agent, self._turns)
+        return context
+
+    def _first(self, run: str, agent: BaseAgent, run_input: object) -> RunSnapshot:
+        step = StepSnapshot(retry=agent.retry, timeout=agent.timeout, loop=agent.loop, self_timed=True)
+        return RunSnapshot(
+            run=run, parent=self._parent.run, driver="parent", what="agent", type=agent.name, code=agent.code,
+            input=self._parent.redactor.value(codec.encode(run_input, "input")),
+            created=now_of(self._parent.connection), step=step,
+            trace=tracing.carried(), saga=self._parent.saga, fork=self._parent.task.snapshot.fork,
+            stepping=self._parent.task.snapshot.stepping,
+        )  # fmt: skip
+
+    def _check_limits(self, run: str, journal: TurnJournal) -> None:
+        settings = self._parent.connection.settings
+        if depth_of(run) > settings.max_depth:
+            raise ConfigError(
+                f"Sub-agents are nested more than {settings.max_depth} deep. Raise max_depth (AGENTBOOK_MAX_DEPTH)."
+            )
+        children = {call.intent.child for call in journal.writer.fold.intents.values() if call.intent is not None} - {
+            None
+        }
+        if len(children) > settings.max_children:
+            raise ConfigError(
+                f"One turn can start at most {settings.max_children} sub-agents. Raise max_children "
+                "(AGENTBOOK_MAX_CHILDREN)."
+            )
+
+
+def _is_settled(call: PastCall) -> bool:
+    return call.result is not None and call.result.interrupted is None
+
+
+def _failed_before(child: RunSnapshot, call: ToolCall) -> bool:
+    """Return True if the sub-agent failed in an earlier attempt of its parent, so this call retries its last turn."""
+    if child.status != "failed" or child.final is None:
+        return False
+    if call.binding is None:
+        raise UsageError("A sub-agent can be called only from an agent's turn.")
+    return (child.final.journal_seq or 0) < call.binding.intent
+
+
+def _at_limit(context: SubAgentTurn) -> HaltSignal | None:
+    child = context.moved
+    return _halt_signal(child) if child and child.status == "halted" and context.outcome == "step.failed" else None
+
+
+def _halt_signal(child: RunSnapshot) -> HaltSignal:
+    step = child.step
+    return HaltSignal(child.run, step.halt or "", over=step.over)
+
+
+def _failure(child: RunSnapshot) -> RunFailed:
+    final = child.final
+    error = final.error if final is not None else None
+    reason = final.reason if final is not None else None
+    if error is None:
+        return RunFailed(child.run, child.status.capitalize(), reason or "no error was recorded")
+    return RunFailed(child.run, error.type, error.message, reason)
+
+
+def _for_parent(signal: Paused) -> Paused:
+    """Copy a child's pause signal for the parent, whose own pause is not recorded yet."""
+    passed = [_unpaused(pause) for pause in signal.together or (signal,)]
+    passed[0].together = tuple(passed)
+    return passed[0]
+
+
+def _unpaused(signal: Paused) -> Paused:
+    fresh = type(signal).__new__(type(signal), *signal.args)
+    fresh.__dict__.update(signal.__dict__, seq=0, together=())
+    return fresh
+
+
+class ChildRuns:
+    """Creates and advances child runs without an engine, using the same transitions as for any other run."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+
+    async def find(self, run: str) -> RunSnapshot | None:
+        current = await storage.load(self._connection, run)
+        return None if current is None else await self._caught_up(current)
+
+    async def begin(self, first: RunSnapshot) -> RunSnapshot:
+        current = await storage.create(self._connection, with_clocks_started(first)) or await storage.require(
+            self._connection, first.run
+        )
+        existing = current.snapshot
+        if existing.status == "purged":
+            raise RunEnded(f"Run {first.run} was purged.")
+        if (existing.type, existing.parent) != (first.type, first.parent):
+            # As the error of a tool call, this would let the model repeat what the sub-agent has done so far.
+            raise JournalError(
+                f"Run {first.run} belongs to agent {existing.type}, so agent {first.type} cannot continue it. Restore "
+                "the sub-agent's name, and resume its parent.",
+                "replay_mismatch",
+            )
+        return await self._caught_up(current)
+
+    async def move(self, event: StepEvent) -> RunSnapshot:
+        while True:
+            current = await storage.require(self._connection, event.run)
+            decision = advance(current.snapshot, event, at=now_of(self._connection))
+            if isinstance(decision, Accepted):
+                saved = await storage.save(self._connection, decision.snapshot, current.seq)
+                if saved is None:
+                    continue
+                current = saved
+            child = current.snapshot
+            if child.ended:
+                await ensure(self._connection, current)
+            else:
+                await settle_committed(self._connection, child)
+            return child
+
+    async def still_waits(self, run: str) -> bool:
+        wait = (await storage.require(self._connection, run)).snapshot.step.wait
+        if wait is None or (wait.until is not None and wait.until <= now_of(self._connection)):
+            return False
+        answers = AnswersFromInputs(self._connection, run, AGENT_STEP)
+        return not any([await answers(question) for question in wait.questions or ()])
+
+    async def resume(self, run: str, *, cancelled: bool = False) -> RunSnapshot:
+        """Resume a child after a pause, halt or failure. With `cancelled`, also resume it after a cancellation."""
+        while True:
+            current = await storage.require(self._connection, run)
+            child, step = current.snapshot, current.snapshot.step
+            if child.ended and child.status != "failed" and not (cancelled and child.status == "cancelled"):
+                return child
+            if step.status == "running":
+                return child
+            again = child.model_copy(update={"final": None}) if child.ended else child
+            # A failed attempt is over. After a retry backoff, the next attempt has already been counted.
+            following = schedule_dispatch(again, now_of(self._connection), new_attempt=child.ended)
+            saved = await storage.save(self._connection, following, current.seq)
+            if saved is not None:
+                return saved.snapshot
+
+    async def roll_back(self, run: str, cause: ErrorInfo) -> RunSnapshot:
+        """Start a child's rollback: as a new attempt of its current turn, or as a new turn if it has completed."""
+        while True:
+            await self.find(run)  # apply the journal's last record first
+            current = await storage.require(self._connection, run)
+            child, step = current.snapshot, current.snapshot.step
+            if child.status == "aborted":
+                return child
+            if child.rolling_back:
+                return await self.resume(run)
+            final = Final(status="aborted", error=cause)
+            back = child.model_copy(update={"final": final, "saga": True})
+            last = await storage.last_record(self._connection, run, child.step_name)
+            # A child may have committed its turn just as it was cancelled. That turn cannot have another attempt.
+            is_committed = isinstance(last, Commit) and last.advancing and last.iteration == step.iteration
+            done = child.status == "completed" or is_committed
+            after = back.with_step(iteration=step.iteration + 1, attempt=1) if done else back
+            following = schedule_dispatch(after, now_of(self._connection), new_attempt=not done)
+            saved = await storage.save(self._connection, following, current.seq)
+            if saved is not None:
+                return saved.snapshot
+
+    async def cancel(self, run: str, reason: str) -> None:
+        if await storage.load(self._connection, run) is not None:
+            await end(self._connection, run, reason)
+
+    async def _caught_up(self, current: Versioned) -> RunSnapshot:
+        """Update a child's snapshot from its last journal record, in case the previous holder died before doing so."""
+        event = await storage.unaccepted_event(self._connection, current.snapshot)
+        return current.snapshot if event is None else await self.move(event)

@@ -1,0 +1,138 @@
+"""Enforce the `timeout` and `max_duration` of an agent or workflow.
+
+The holder enforces them, not the engine: only the holder knows when work started, and only it can let an unsafe call
+finish before recording the timeout. Time spent waiting, queued for a worker or a model, in a stopped process or in a
+server outage does not count toward `timeout`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager, suppress
+from datetime import timedelta
+
+from agentbook.agents.worker.turn import Turn
+from agentbook.base.errors import HaltSignal
+from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.journal.records import Commit, Pause
+from agentbook.durable.runs import control, storage
+from agentbook.durable.runs.events import Dispatch
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.timers import now_of
+from agentbook.durable.runs.transitions import out_of_time, overrun_of, timeout_error
+from agentbook.durable.runs.wake_conditions import later, time_limit
+from agentbook.jetstream.client.connection import Connection
+
+_POLL_INTERVAL = 0.02
+
+
+class Stopwatch:
+    """Measures the time during which a holder was able to work."""
+
+    def __init__(self, connection: Connection, turn: Turn | None = None) -> None:
+        self._lost = lambda: connection.server_clock.lost() + (turn.slots.seconds_queued if turn else 0)
+        self._lost_before = self._lost()
+        self._started = now_of(connection)
+
+    @property
+    def started(self) -> str:
+        """The start time (RFC 3339 UTC), moved forward by the time in which the holder was unable to work."""
+        return later(self._started, self._lost() - self._lost_before)
+
+
+async def in_time(context: Turn, work: Callable[[], Coroutine[object, object, None]]) -> None:
+    watch = Stopwatch(context.connection, context)
+    limit = time_limit(context.task.snapshot, watch.started)
+    if limit is None:
+        await work()
+        return
+    if context.code is None and limit[0] <= context.connection.clock.now():
+        await context.journal()  # the limit expired in the queue, so start nothing
+        await _end_turn(context, context.task.snapshot, limit[1])
+    working, clock = asyncio.create_task(work()), asyncio.create_task(_time_over(context, watch))
+    try:
+        await asyncio.wait({working, clock}, return_when=asyncio.FIRST_COMPLETED)
+        if not working.done() and (over := clock.result()) is not None:
+            await _end_turn(context, *over)
+        await working
+    finally:
+        clock.cancel()
+        working.cancel()
+        # an exception that ends the turn is already propagating
+        await asyncio.gather(working, clock, return_exceptions=True)
+
+
+async def _time_over(context: Turn, watch: Stopwatch) -> tuple[RunSnapshot, str] | None:
+    """Wait until a limit expires. Return the snapshot and the limit's name, or None if the limit was lifted."""
+    connection, run, passed = context.connection, context.task.snapshot, False
+    while (limit := time_limit(run, watch.started)) is not None:
+        if (left := (limit[0] - connection.clock.now()).total_seconds()) > 0:
+            passed = False
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(left, _POLL_INTERVAL)):  # the clock may be set back meanwhile
+                    await connection.clock.wait_until(limit[0])
+            continue
+        if passed:
+            while context.claim is None:  # noqa: ASYNC110 - the work claims first of all
+                await asyncio.sleep(_POLL_INTERVAL)
+            return run, limit[1]
+        for writer in context.writers():
+            await writer.settled()  # the time lost to a slow append is known only once the append finishes
+        current, passed = await storage.load(connection, context.run), True
+        if current is None or current.snapshot.ended:
+            break
+        run = current.snapshot
+    return None
+
+
+async def _end_turn(context: Turn, run: RunSnapshot, limit: str) -> None:
+    writers = context.writers()
+    (over, cause), head = overrun_of(run, limit, now_of(context.connection)), writers[0].fold.head or 0
+    if limit == "timeout" and run.step.has_retry:
+        last = Commit(action="fail", error=timeout_error(run.step), retriable=True, reason=limit, head=head)
+    else:
+        # A pause uses up no attempt, so recorded calls are reused once the limit is raised.
+        last = Pause(reason="parked", cause=cause, over=over, head=head)
+    async with grace_period(writers, context.connection.settings.grace_period):
+        ended = await context.end_with(last)
+    if ended is not None:
+        if isinstance(last, Pause):
+            context.halted_by = HaltSignal(context.run, cause, over=over)
+        raise ended
+
+
+async def end_if_overdue(connection: Connection, run: RunSnapshot, dispatch: Dispatch, watch: Stopwatch) -> None:
+    """Time out a run from the service loop, in case user code is blocking the holder's loop."""
+    claimed = watch.started
+    limit = time_limit(run, claimed)
+    if limit is None:
+        return
+    overdue = limit[0] + timedelta(seconds=2 * connection.settings.grace_period)
+    if connection.clock.now() < connection.server_clock.extend(overdue, since=limit[0]):
+        return
+
+    def timed_out(run: RunSnapshot) -> RunSnapshot:
+        if (run.step.status, run.step.dispatch, time_limit(run, claimed)) != ("running", dispatch.dispatch, limit):
+            return run
+        return out_of_time(run, limit[1], now_of(connection))
+
+    await control.change(connection, run.run, timed_out)
+
+
+@asynccontextmanager
+async def grace_period(writers: Sequence[Writer], seconds: float) -> AsyncGenerator[None]:
+    """Block new calls, and wait up to `seconds` for unsafe calls in flight. `writers[0]` must be the turn's own."""
+    with writers[0].closing():
+        for writer in writers:
+            await writer.settled()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                for writer in writers:
+                    await writer.unsafe_calls_ended()
+        yield
+
+
+def has_unsafe_call(writers: Sequence[Writer]) -> bool:
+    """Return True if one of the writers has an unsafe call in flight. Thread-safe."""
+    return any(writer.ended_by is None and writer.fold.has_unsafe_in_flight() for writer in writers)

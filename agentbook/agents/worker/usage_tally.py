@@ -1,0 +1,81 @@
+"""Track a run's model usage, and check it against the budget before each request."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from pydantic import JsonValue
+
+from agentbook.base.errors import HaltSignal
+from agentbook.base.usage import Spent, spent_by
+from agentbook.durable.journal.fold import Fold
+from agentbook.durable.journal.reader import FoldCache, read_fold
+from agentbook.durable.runs.budgets import Budget
+from agentbook.durable.runs.snapshots import AGENT_STEP
+from agentbook.jetstream.client.connection import Connection
+
+
+class Tally:
+    """The usage of a run while a worker executes one of its turns.
+
+    One worker executes a run and all its sub-agents, so they add their usage here. Earlier usage comes from the
+    journals, so a restart neither loses nor double-counts anything.
+
+    Attributes:
+        below: The usage of the run's sub-agents.
+    """
+
+    def __init__(self, run: str, budget: Budget | None, fold: Fold, below: Spent, above: Tally | None) -> None:
+        self.run = run
+        self.budget = budget
+        self.below = below
+        self._fold = fold
+        self._above = above
+        self._in_flight = 0
+
+    @contextmanager
+    def request(self, *, is_model_call: bool = True) -> Generator[None]:
+        """Reserve one model call. Raises `HaltSignal` if the budget of this run or an ancestor is exhausted."""
+        tree = list(self._tree())
+        for tally in reversed(tree):
+            tally._check(is_model_call=is_model_call)
+        for tally in tree:
+            tally._in_flight += is_model_call
+        try:
+            yield
+        finally:
+            for tally in tree:
+                tally._in_flight -= is_model_call
+
+    def add(self, usage: dict[str, JsonValue] | None) -> None:
+        """Add a reply's usage to the parent runs. This run's own journal already has it."""
+        for tally in self._tree():
+            if tally is not self:
+                tally.below += spent_by(usage)
+
+    def _tree(self) -> Iterator[Tally]:
+        yield self
+        if self._above is not None:
+            yield from self._above._tree()
+
+    def _check(self, *, is_model_call: bool) -> None:
+        if self.budget is None:
+            return
+        in_flight = Spent(model_calls=self._in_flight)
+        budget = self.budget if is_model_call else replace(self.budget, max_model_calls=math.inf)
+        over = budget.exceeded(self.run, self._fold.spent + self.below + in_flight)
+        if over is not None:
+            raise HaltSignal(self.run, over[1], over=over[0])
+
+
+async def spent_below(connection: Connection, fold: Fold) -> Spent:
+    """Sum the usage of a run's sub-agents. The run's journal has earlier turns; their journals have this turn."""
+    below = fold.below
+    for child in dict.fromkeys(call.intent.child for call in fold.intents.values() if call.intent is not None):
+        if child is not None:
+            own = await read_fold(connection, child, AGENT_STEP, None, FoldCache())
+            below += own.spent + await spent_below(connection, own)
+    return below

@@ -1,0 +1,139 @@
+"""Serializes tables and pictures in their standard formats: Arrow IPC for pyarrow and polars, PNG for the others.
+
+No library is imported to recognize a value. A matplotlib figure is code as much as data, so only its picture is stored,
+and it is restored as an `agentbook.Image`.
+"""
+
+# pyright: basic
+
+from __future__ import annotations
+
+import re
+import sys
+from base64 import b64decode
+from collections.abc import Callable
+from importlib import import_module
+from io import BytesIO
+from typing import Any, NamedTuple
+
+from pydantic import JsonValue
+
+from agentbook.base.codec.scalars import TAG, Fields, Reader, Unstorable, bytes_to_text
+
+LIBRARIES = frozenset({"pyarrow", "polars", "PIL", "matplotlib"})
+
+IMAGE_CLASS = "agentbook.models.messages:Image"
+
+ARROW = "arrow.ipc"
+"""The tag of a pyarrow or polars value. `kind` names its class, and `dtype` keeps redaction from resizing it."""
+
+_ARROW_CLASSES = {"pyarrow": ("Table", "RecordBatch", "ChunkedArray", "Array"), "polars": ("DataFrame", "Series")}
+_BASE64_IMAGE = re.compile("iVBORw|/9j/|R0lGOD|UklGR.{7}RUJQ")  # how PNG, JPEG, GIF and WebP start
+_PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA", "I;16")
+
+
+class StoredTable(NamedTuple):
+    """A table within a value, in its serialized form."""
+
+    stored: JsonValue
+    rows: int
+
+
+RichPart = StoredTable | str
+"""A table, or the URL of a picture."""
+
+
+def outline(value: JsonValue, parts: list[RichPart] | None = None) -> JsonValue:
+    """Replace each table and picture in a serialized value with a placeholder, and append it to `parts`."""
+    parts = [] if parts is None else parts
+    match value:
+        case {"$type": str(tag), "rows": int(rows)} if tag in ("pandas.DataFrame", "pandas.Series", ARROW):
+            parts.append(StoredTable(value, rows))
+            return f"(table, {rows:,} row{'s' * (rows != 1)})"
+        case {"$type": str(tag), "fields": {"url": str(url)}} if value.get("class", tag) in (IMAGE_CLASS, "PIL.Image"):
+            parts.append(url)
+            return "(image)" if url.startswith("data:") else f"(image {url})"
+        case {"$type": "bytes", "base64": str(data)} if _BASE64_IMAGE.match(data):
+            parts.append(f"data:;base64,{data}")
+            return "(image)"
+        case {"kind": "binary", "media_type": str(media_type), "data": str(data)}:  # Pydantic AI's, in URL-safe base64
+            if media_type.startswith("image/"):
+                parts.append(f"data:;base64,{data.replace('-', '+').replace('_', '/')}")
+            return f"({media_type})"
+        case list():
+            return [outline(item, parts) for item in value]
+        case dict():
+            return {name: outline(item, parts) for name, item in value.items()}
+        case _:
+            return value
+
+
+def to_stored(value: Any) -> Fields | None:
+    """Serialize a table, an image or a figure, or return None for any other value. May raise `Unstorable`."""
+    for library, names in _ARROW_CLASSES.items():
+        if name := next((name for name in names if _is(value, library, name)), None):
+            data = bytes_to_text(_polars_ipc(value) if library == "polars" else _pyarrow_ipc(value))
+            return {TAG: ARROW, "kind": f"{library}.{name}", "rows": len(value), "dtype": "ipc", "base64": data}
+    if _is(value, "PIL.Image", "Image"):
+        if getattr(value, "n_frames", 1) > 1:
+            raise Unstorable("an image with several frames is not serializable; pass a list of its frames")
+        url = image_url(value, "png" if value.mode in _PNG_MODES else "tiff")
+        return {TAG: "PIL.Image", "fields": {"url": url}}
+    figure = value.figure.figure if _is(value, "matplotlib.axes", "Axes") else value
+    if _is(figure, "matplotlib.figure", "Figure"):
+        figure.savefig(file := BytesIO(), format="png", bbox_inches="tight")
+        return {TAG: "pydantic", "class": IMAGE_CLASS, "fields": {"url": _url("png", file)}}
+    return None
+
+
+def image_url(image: Any, kind: str = "png") -> str:
+    """Return a Pillow image as a data URL. For PNG, a mode that the format lacks is converted to RGB."""
+    (image.convert("RGB") if kind == "png" and image.mode not in _PNG_MODES else image).save(file := BytesIO(), kind)
+    return _url(kind, file)
+
+
+def _url(kind: str, file: BytesIO) -> str:
+    return f"data:image/{kind};base64,{bytes_to_text(file.getvalue())}"
+
+
+def _is(value: object, module: str, name: str) -> bool:
+    return isinstance(value, getattr(sys.modules.get(module), name, ()))
+
+
+def _pyarrow_ipc(value: Any) -> bytes:
+    pa = sys.modules["pyarrow"]
+    table = pa.table(value if hasattr(value, "schema") else {"value": value}).combine_chunks()
+    with pa.ipc.new_stream(file := BytesIO(), table.schema) as writer:
+        writer.write_table(table)
+    return file.getvalue()
+
+
+def _polars_ipc(value: Any) -> bytes:
+    pl = sys.modules["polars"]
+    frame = value.to_frame() if isinstance(value, pl.Series) else value
+    if pl.Object in frame.dtypes:
+        raise Unstorable("a column of dtype Object is not serializable; convert it with .map_elements(…)")
+    # The newest format repeats the start of each string elsewhere, so a redacted string would be unreadable.
+    return frame.rechunk().write_ipc_stream(None, compat_level=pl.CompatLevel.oldest()).getvalue()
+
+
+def _arrow_from_stored(stored: Any, _: Reader) -> object:
+    library, _dot, name = stored["kind"].partition(".")
+    data = b64decode(stored["base64"])
+    if library == "polars":
+        frame = import_module("polars").read_ipc_stream(BytesIO(data))
+        return frame.to_series() if name == "Series" else frame
+    pa = import_module("pyarrow")
+    table = pa.ipc.open_stream(data).read_all()
+    table.validate(full=True)  # the reader trusts the offsets in its input
+    if name == "RecordBatch":
+        return pa.record_batch([column.combine_chunks() for column in table.columns], schema=table.schema)
+    return table if name == "Table" else table[0] if name == "ChunkedArray" else table[0].combine_chunks()
+
+
+def _image_from_stored(stored: Any, _: Reader) -> object:
+    file = BytesIO(b64decode(stored["fields"]["url"].partition(",")[2]))
+    return import_module("PIL.Image").open(file, formats=["PNG", "TIFF"]).copy()
+
+
+FROM_STORED: dict[str, Callable[[Any, Reader], object]] = {ARROW: _arrow_from_stored, "PIL.Image": _image_from_stored}

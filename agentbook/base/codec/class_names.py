@@ -1,0 +1,145 @@
+"""Maps classes to and from their stored names. Stored data never causes an import."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+import re
+import sys
+import sysconfig
+from collections.abc import Callable
+from pathlib import PurePath
+from types import ModuleType, UnionType
+from typing import Any, Union, cast, get_args, get_origin
+
+from pydantic import JsonValue
+
+from agentbook.base.codec.scalars import Unstorable
+from agentbook.base.errors import JournalError
+
+NOTEBOOK = "__agentbook_notebook__"
+"""The module in which a worker runs the cells of a notebook."""
+
+served: list[str] = []
+"""The modules that this process loaded as a worker. Any of them may have been ``__main__`` when a run started."""
+
+_found_in: dict[str, str] = {}  # maps stored class names to their names in this process, where the two differ
+
+
+def class_name(cls: type) -> str:
+    """Return the name by which `find_class` can look up `cls`. Raises `Unstorable` if there is none."""
+    name = f"{cls.__module__}:{cls.__qualname__}"
+    if "<locals>" in name:
+        raise Unstorable(
+            f"{cls.__qualname__} is defined inside a function; move it to the top level of a cell or module"
+        )
+    if "[" in cls.__qualname__:
+        raise Unstorable(
+            f"{cls.__qualname__} is a parametrized generic and has no importable name; subclass it: class "
+            f"Named({cls.__qualname__}): ..."
+        )
+    found = _look_up(name)
+    if found is not cls and not (isinstance(found, type) and _layout(found) == _layout(cls)):
+        raise Unstorable(
+            f"{name} was redefined with other fields. Run the cells that use it again, so that they get the new class"
+            if found is not None
+            else f"the class cannot be found under its name, {name}"
+        )
+    return name
+
+
+def _layout(cls: type) -> str:
+    """Describe what the instances of a class store. Running a cell again creates a new class with the same layout."""
+    fields = [(base.__qualname__, inspect.get_annotations(base)) for base in cls.__mro__]
+    members = [getattr(cls, name, None) for name in ("_fields", "__members__")]
+    return re.sub(r" at 0x\w+", "", repr([dataclasses.is_dataclass(cls), fields, members]))
+
+
+def with_current_classes(hint: Any) -> Any:
+    """Return an annotation in which each class that was defined again is replaced by its newest definition."""
+    origin, parts = get_origin(hint), get_args(hint)
+    if origin is None:
+        found = _look_up(f"{hint.__module__}:{hint.__qualname__}") if isinstance(hint, type) else None
+        return found if isinstance(found, type) else hint
+    if (current := tuple(map(with_current_classes, parts))) == parts:
+        return hint
+    return cast(Any, Union if origin is UnionType else origin)[current]
+
+
+def find_class(name: JsonValue, kind: Callable[[type], bool]) -> type:
+    """Look up a class in the imported modules. Raises `JournalError` if it is missing or `kind` rejects it."""
+    name = str(name)
+    found = known_class(name)
+    if isinstance(found, type) and kind(found):
+        return found
+    module, _, qualname = name.partition(":")
+    if found is not None:
+        problem = f"{qualname} in {module} is now a different kind of class, so restore its old definition"
+    elif module in ("__main__", NOTEBOOK):
+        problem = f"run the cell (or script) that defines {qualname} first, or write `from … import {qualname}`"
+    elif module in sys.modules:
+        problem = f"module {module} no longer defines {qualname}, so restore the class or load the old version"
+    else:
+        problem = f"`import {module}` first"
+    raise JournalError(f"Cannot restore a stored value of unknown class {name}: {problem}, then resume.")
+
+
+def known_class(name: str) -> object:
+    """Resolve a stored class name in this process. Return None if it is missing or ambiguous.
+
+    The same file is ``__main__`` when run as a script, and a named module when a worker or notebook imports it.
+    """
+    for local_name in (name, _found_in.get(name, "")):
+        if (found := _look_up(local_name)) is not None:
+            return found
+    module, _, qualname = name.partition(":")
+    files = {module_name: _file_of(loaded) for module_name, loaded in sys.modules.copy().items()}
+    if module in ("__main__", NOTEBOOK):
+        choices = [["__main__", *served], [module_name for module_name, file in files.items() if _is_user_file(file)]]
+    else:
+        ending = f"/{module.rstrip('_').replace('.', '/')}.py"
+        choices = [
+            [module_name for module_name, file in files.items() if f"/{file}".replace("\\", "/").endswith(ending)]
+        ]
+    for modules in choices:
+        names = [f"{module_name}:{qualname}" for module_name in modules]
+        classes = {
+            cls: local_name
+            for local_name in names
+            if isinstance(cls := _look_up(local_name), type) and cls.__module__ in modules
+        }
+        if len(classes) == 1:
+            found, _found_in[name] = classes.popitem()
+            return found
+    return None
+
+
+def user_modules() -> list[ModuleType]:
+    """Return the imported modules that belong neither to Python, nor to agentbook, nor to an installed package."""
+    return [module for module in list(sys.modules.values()) if _is_user_file(_file_of(module))]
+
+
+def _file_of(module: object) -> str:
+    return str(vars(module).get("__file__") or "") if type(module) is ModuleType else ""
+
+
+def _is_user_file(file: str) -> bool:
+    return bool(file) and "-packages" not in file and not file.startswith(_library_folders())
+
+
+@functools.cache
+def _library_folders() -> tuple[str, str]:
+    return sysconfig.get_path("stdlib"), str(PurePath(__file__).parents[2] / "_")[:-1]
+
+
+def _look_up(name: str) -> object:
+    module, _, qualname = name.partition(":")
+    found: object = sys.modules.get(module)
+    names = qualname.split(".") if found is not None else []
+    for position, part in enumerate(names):
+        if position and not isinstance(found, type):
+            return None
+        # vars, not getattr: a module's __getattr__ may import.
+        found = vars(found).get(part)
+    return found

@@ -1,0 +1,313 @@
+"""Serializes pandas and numpy values, without importing either library unless it is already in use.
+
+DataFrames have too many edge cases to enumerate, so `encode` decodes each one again and rejects it unless `check_same`
+finds it identical.
+"""
+
+from __future__ import annotations
+
+import base64
+import sys
+from collections.abc import Callable
+from datetime import timezone
+from importlib import import_module
+from typing import Any
+
+from pydantic import JsonValue
+
+from agentbook.base.codec.scalars import (
+    TAG,
+    Fields,
+    Part,
+    Reader,
+    Unstorable,
+    standard_zone,
+    zone_from_stored,
+    zone_to_stored,
+)
+
+_KINDS = frozenset("biufcMmSU")
+_WIDEST = {"f": 8, "c": 16}  # The maximum item size in bytes. Wider floats are platform-dependent.
+
+
+def frame_to_stored(value: Any, part: Part) -> Fields | None:
+    """Serialize a pandas object, or return None for any other value. Raises `Unstorable` for unsupported dtypes."""
+    pd: Any = sys.modules.get("pandas")
+    if pd is None or not hasattr(pd, "DataFrame"):
+        return None
+    elif value is pd.NA or value is pd.NaT:
+        return {TAG: "pandas.NA" if value is pd.NA else "pandas.NaT"}
+    elif type(value) is pd.Timestamp:
+        standard = value.tz and (standard_zone(value.tz) or timezone(value.utcoffset()))
+        zone: Fields = {} if standard is None else {"zone": zone_to_stored(standard)}
+        return {TAG: "pandas.Timestamp", "value": part(value.to_datetime64(), ""), **zone}
+    elif type(value) is pd.Timedelta:
+        return {TAG: "pandas.Timedelta", "value": part(value.to_timedelta64(), "")}
+    elif type(value) is pd.Period:
+        return {TAG: "pandas.Period", "value": str(value), "ordinal": value.ordinal, "freq": value.freqstr}
+    elif type(value) is pd.DataFrame:
+        columns = [
+            _array_to_stored(pd, value.iloc[:, n].array, part, f"[{name!r}]") for n, name in enumerate(value.columns)
+        ]
+        return {
+            TAG: "pandas.DataFrame", "rows": len(value), "columns": part(value.columns, ".columns"),
+            "index": part(value.index, ".index"), "data": [*columns], **_attrs(value, part),
+        }  # fmt: skip
+    elif type(value) is pd.Series:
+        return {
+            TAG: "pandas.Series", "rows": len(value), "name": part(value.name, ".name"),
+            "index": part(value.index, ".index"), "data": _array_to_stored(pd, value.array, part, ".array"),
+            **_attrs(value, part),
+        }  # fmt: skip
+    elif type(value) is pd.RangeIndex:
+        name = part(value.name, ".name")
+        return {TAG: "pandas.RangeIndex", "start": value.start, "stop": value.stop, "step": value.step, "name": name}
+    elif type(value) is pd.MultiIndex:
+        levels = [part(level, f".levels[{n}]") for n, level in enumerate(value.levels)]
+        codes = [part(pd.Index(codes).to_numpy(), f".codes[{n}]") for n, codes in enumerate(value.codes)]
+        names = part(list(value.names), ".names")
+        return {TAG: "pandas.MultiIndex", "levels": [*levels], "codes": [*codes], "names": names}
+    elif type(value) in (pd.Index, pd.DatetimeIndex, pd.TimedeltaIndex, pd.CategoricalIndex, pd.PeriodIndex):
+        frequency: Fields = {"freq": value.freqstr} if getattr(value, "freq", None) is not None else {}
+        data = _array_to_stored(pd, value.array, part, ".array")
+        return {TAG: "pandas.Index", "data": data, "name": part(value.name, ".name"), **frequency}
+    return None
+
+
+def _array_to_stored(pd: Any, array: Any, part: Part, suffix: str) -> JsonValue:
+    dtype = array.dtype
+    if isinstance(dtype, pd.CategoricalDtype):
+        categories = part(dtype.categories, f"{suffix}.categories")
+        return {
+            "kind": "category",
+            "ordered": dtype.ordered,
+            "categories": categories,
+            "codes": part(array.codes, suffix),
+        }
+    elif isinstance(dtype, pd.DatetimeTZDtype):
+        instants = part(array.tz_convert("UTC").tz_localize(None).to_numpy(), suffix)
+        return {"kind": "zoned", "zone": zone_to_stored(dtype.tz), "instants": instants}
+    elif isinstance(dtype, pd.PeriodDtype):
+        return {"kind": "period", "dtype": dtype.name, "ordinals": part(array.view("i8"), suffix)}
+    elif isinstance(dtype, pd.StringDtype):
+        texts: list[JsonValue] = [
+            None if absent else part(text, f"{suffix}[{n}]")
+            for n, (text, absent) in enumerate(zip(array, array.isna(), strict=True))
+        ]
+        return {
+            "kind": "text",
+            "storage": dtype.storage,
+            "na": "NA" if dtype.na_value is pd.NA else "nan",
+            "texts": texts,
+        }
+    elif isinstance(dtype, pd.ArrowDtype):
+        return {"kind": "arrow", "values": part(array.__arrow_array__(), suffix)}
+    elif type(array).__name__ in _MASKED:
+        values = array.to_numpy(dtype=dtype.numpy_dtype, na_value=dtype.numpy_dtype.type(0))
+        return {"kind": type(array).__name__, "values": part(values, suffix), "mask": part(array.isna(), suffix)}
+    elif isinstance(array, pd.arrays.NumpyExtensionArray) or type(dtype).__module__.startswith("numpy"):
+        return {"kind": "numpy", "values": part(array.to_numpy(), suffix)}
+    raise Unstorable(f"{suffix} has dtype {dtype}, which is not serializable; convert it with .astype(…)")
+
+
+def _array_of(pd: Any, stored: Any, read: Reader) -> Any:
+    kind = stored["kind"]
+    if kind == "category":
+        dtype = pd.CategoricalDtype(read(stored["categories"]), ordered=stored["ordered"])
+        return pd.Categorical.from_codes(read(stored["codes"]), dtype=dtype)
+    elif kind == "zoned":
+        instants = pd.DatetimeIndex(read(stored["instants"]))
+        return instants.tz_localize("UTC").tz_convert(zone_from_stored(stored["zone"])).array
+    elif kind == "period":
+        return pd.arrays.PeriodArray(read(stored["ordinals"]), dtype=stored["dtype"])
+    elif kind == "text":
+        missing = pd.NA if stored["na"] == "NA" else float("nan")
+        dtype = pd.StringDtype(stored["storage"])
+        if (dtype.na_value is pd.NA) != (missing is pd.NA):  # pandas 2.2 has no `na_value` parameter
+            dtype = pd.StringDtype(stored["storage"], na_value=missing)
+        return pd.array([missing if text is None else read(text) for text in stored["texts"]], dtype=dtype)
+    elif kind == "arrow":
+        return pd.arrays.ArrowExtensionArray(read(stored["values"]))
+    elif kind in _MASKED:
+        return getattr(pd.arrays, kind)(read(stored["values"]), read(stored["mask"]))
+    return read(stored["values"])
+
+
+_MASKED = ("IntegerArray", "FloatingArray", "BooleanArray")
+
+
+def _attrs(value: Any, part: Part) -> Fields:
+    if not value.flags.allows_duplicate_labels:
+        raise Unstorable("the flag allows_duplicate_labels=False is not serializable")
+    return {"attrs": part(value.attrs, ".attrs")} if value.attrs else {}
+
+
+def check_same(restored: Any, value: Any) -> None:
+    """Raise `Unstorable` unless a restored DataFrame, Series or Index is identical to the original."""
+    pd: Any = import_module("pandas")
+    assertion = {pd.DataFrame: "assert_frame_equal", pd.Series: "assert_series_equal"}.get(
+        type(value), "assert_index_equal"
+    )
+    if not isinstance(value, pd.DataFrame | pd.Series | pd.Index):
+        return
+    options: dict[str, bool] = {} if assertion == "assert_index_equal" else {"check_freq": True, "check_flags": True}
+    try:
+        getattr(pd.testing, assertion)(restored, _in_standard_zones(pd, value), check_exact=True, **options)
+    except Exception as error:
+        raise Unstorable(f"it would not be restored unchanged: {error}") from error
+
+
+def _in_standard_zones(pd: Any, value: Any) -> Any:
+    if isinstance(value, pd.MultiIndex):
+        return value.set_levels([_in_standard_zones(pd, level) for level in value.levels])
+    if isinstance(value, pd.Index):
+        if getattr(value, "tz", None) is None:
+            return value
+        return pd.DatetimeIndex(value.tz_convert(standard_zone(value.tz)), freq=value.freq)
+    value = value.copy(deep=False)
+    value.index = _in_standard_zones(pd, value.index)
+    if isinstance(value, pd.Series):
+        return value.dt.tz_convert(standard_zone(value.dt.tz)) if isinstance(value.dtype, pd.DatetimeTZDtype) else value
+    value.columns = _in_standard_zones(pd, value.columns)
+    for n, dtype in enumerate(value.dtypes):
+        if isinstance(dtype, pd.DatetimeTZDtype):
+            value.isetitem(n, value.iloc[:, n].array.tz_convert(standard_zone(dtype.tz)))
+    return value
+
+
+def _frame_from_stored(pd: Any, stored: Any, read: Reader) -> object:
+    index: Any = read(stored["index"])
+    columns = {n: _series(pd, data, index, read) for n, data in enumerate(stored["data"])}
+    frame = pd.DataFrame(columns, index=index)
+    frame.columns = read(stored["columns"])
+    frame.attrs = read(stored.get("attrs", {}))
+    return frame
+
+
+def _series(pd: Any, stored: Any, index: Any, read: Reader) -> Any:
+    array = _array_of(pd, stored, read)
+    return pd.Series(array, index=index, dtype=array.dtype)
+
+
+def _series_from_stored(pd: Any, stored: Any, read: Reader) -> object:
+    series = _series(pd, stored["data"], read(stored["index"]), read)
+    series.name = read(stored["name"])
+    series.attrs = read(stored.get("attrs", {}))
+    return series
+
+
+def _index_from_stored(pd: Any, stored: Any, read: Reader) -> object:
+    array = _array_of(pd, stored["data"], read)
+    index: Any = pd.Index(array, dtype=array.dtype, name=read(stored["name"]))
+    if "freq" in stored and index.freq is None:
+        index.freq = stored["freq"]
+    return index
+
+
+def _range_from_stored(pd: Any, stored: Any, read: Reader) -> object:
+    return pd.RangeIndex(stored["start"], stored["stop"], stored["step"], name=read(stored["name"]))
+
+
+def _multi_from_stored(pd: Any, stored: Any, read: Reader) -> object:
+    levels = [read(level) for level in stored["levels"]]
+    codes = [read(codes) for codes in stored["codes"]]
+    return pd.MultiIndex(levels, codes, names=read(stored["names"]))
+
+
+def _timestamp_from_stored(pd: Any, stored: Any, read: Reader) -> object:
+    instant: Any = pd.Timestamp(read(stored["value"]))
+    return instant.tz_localize("UTC").tz_convert(zone_from_stored(stored["zone"])) if "zone" in stored else instant
+
+
+_PANDAS_READERS: dict[str, Callable[[Any, Any, Reader], object]] = {
+    "pandas.DataFrame": _frame_from_stored,
+    "pandas.Series": _series_from_stored,
+    "pandas.Index": _index_from_stored,
+    "pandas.RangeIndex": _range_from_stored,
+    "pandas.MultiIndex": _multi_from_stored,
+    "pandas.Timestamp": _timestamp_from_stored,
+    "pandas.Timedelta": lambda pd, stored, read: pd.Timedelta(read(stored["value"])),
+    "pandas.Period": lambda pd, stored, _: pd.Period(ordinal=stored["ordinal"], freq=stored["freq"]),
+    "pandas.NA": lambda pd, stored, _: pd.NA,
+    "pandas.NaT": lambda pd, stored, _: pd.NaT,
+}
+
+FRAMES_FROM_STORED: dict[str, Callable[[Any, Reader], object]] = dict.fromkeys(
+    _PANDAS_READERS, lambda stored, read: _PANDAS_READERS[stored[TAG]](import_module("pandas"), stored, read)
+)
+
+
+def array_to_stored(value: Any, part: Part) -> Fields | None:
+    """Serialize a numpy scalar or array, or return None for other values. Unsupported dtypes are `Unstorable`."""
+    np: Any = sys.modules.get("numpy")
+    if np is None or not hasattr(np, "ndarray"):
+        return None
+    elif type(value) is np.ndarray:
+        return _numpy_to_stored(value, part)
+    elif isinstance(value, np.generic):
+        return _scalar_to_stored(value, part)
+    return None
+
+
+def _numpy_to_stored(value: Any, part: Part) -> Fields:
+    shape: list[JsonValue] = [*value.shape]
+    if value.dtype.kind == "O":
+        # Flatten by position, so that an element that is itself a list stays one element.
+        items = [part(item, f"[{index}]") for index, item in enumerate(value.ravel().tolist())]
+        return {TAG: "numpy.array", "dtype": "object", "shape": shape, "items": items}
+    _check_dtype(value.dtype)
+    data = base64.b64encode(value.tobytes()).decode("ascii")
+    return {TAG: "numpy.array", "dtype": value.dtype.str, "shape": shape, "base64": data}
+
+
+def _array_from_stored(stored: Any, read: Reader) -> object:
+    np: Any = import_module("numpy")
+
+    array: Any
+    if "items" in stored:
+        array = np.empty(len(stored["items"]), dtype=object)
+        for index, item in enumerate(stored["items"]):
+            array[index] = read(item)
+    else:
+        # Use a bytearray, because an array backed by bytes is read-only.
+        array = np.frombuffer(bytearray(base64.b64decode(stored["base64"])), dtype=np.dtype(stored["dtype"]))
+    return array.reshape(stored["shape"])
+
+
+def _scalar_to_stored(value: Any, part: Part) -> Fields:
+    dtype = value.dtype
+    _check_dtype(dtype)
+    if type(value) is not dtype.type:
+        raise Unstorable(f"a {type(value).__qualname__} would be restored as a {dtype.type.__name__}")
+    if dtype.kind in "Mm":
+        item = int(value.view("i8"))
+    elif dtype.kind in "SU":
+        # numpy's own `str` and `item` strip trailing NULs.
+        item = bytes(value) if dtype.kind == "S" else str.__str__(value)
+    # On Windows and Apple silicon a longdouble is 8 bytes wide, but `item` still does not return a float.
+    elif dtype.char in "gG":
+        raise Unstorable("numpy longdouble is not serializable; convert it with .astype(…)")
+    else:
+        item = value.item()
+    return {TAG: "numpy.scalar", "dtype": dtype.str, "value": part(item, "")}
+
+
+def _scalar_from_stored(stored: Any, read: Reader) -> object:
+    np: Any = import_module("numpy")
+
+    dtype = np.dtype(stored["dtype"])
+    item: Any = read(stored["value"])
+    if dtype.kind in "Mm":
+        return np.array(item, dtype="i8").view(dtype)[()]
+    return dtype.type(item)
+
+
+def _check_dtype(dtype: Any) -> None:
+    if dtype.kind not in _KINDS or dtype.itemsize > _WIDEST.get(dtype.kind, dtype.itemsize) or dtype.metadata:
+        raise Unstorable(f"numpy dtype {dtype} is not serializable; convert it with .astype(…)")
+
+
+ARRAYS_FROM_STORED: dict[str, Callable[[Any, Reader], object]] = {
+    "numpy.array": _array_from_stored,
+    "numpy.scalar": _scalar_from_stored,
+}

@@ -1,0 +1,86 @@
+"""Decoding of values from an untrusted file.
+
+A stored value names its class, so the file's author can choose any class that this process has loaded. Most objects are
+restored field by field, without calling their class. Inside `untrusted`, every other object is restored as plain data.
+"""
+
+# pyright: basic
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from pydantic import BaseModel
+
+from agentbook.base.codec.class_names import known_class
+from agentbook.base.codec.field_types import checksums
+from agentbook.base.codec.scalars import TAG, TYPES
+
+_untrusted = ContextVar("untrusted", default=False)
+
+_VALUE_MODULES = ("fractions", "ipaddress", "re", "zoneinfo", "pydantic.networks", "pydantic.types")
+"""The modules whose classes may parse a stored value."""
+
+_GENERATORS = ("agentbook", "collections", "dataclasses", "enum", "pydantic", "typing")
+"""The packages whose special methods are known to be harmless."""
+
+_NEVER_CALLED = ("__init__", "__post_init__", "__repr__", "__str__", "__annotate_func__")
+
+
+@contextmanager
+def untrusted() -> Generator[None]:
+    """Within this block, `decode` calls no validator, default factory or special method of a stored class."""
+    before = _untrusted.set(True)
+    try:
+        yield
+    finally:
+        _untrusted.reset(before)
+
+
+def must_stay_plain(stored: Any) -> bool:
+    """Return True if a serialized object is untrusted, and restoring it could run code of its class."""
+    if not _untrusted.get() or stored[TAG] == "enum" or not isinstance(cls := known_class(str(stored["class"])), type):
+        return False
+    if stored[TAG] in ("url", "validated"):
+        return cls.__module__ not in _VALUE_MODULES
+    if "dumped" in stored or any(_is_hook(*member) for base in cls.__mro__ for member in vars(base).items()):
+        return True
+    names = tuple(stored.get("fields", ()))
+    if TYPES in stored and stored[TYPES] != checksums(cls, names):
+        return True  # a field whose type has changed is validated
+    if issubclass(cls, BaseModel) and (stored.get("extra", {}).keys() & cls.model_fields.keys()):
+        return True  # as is an extra that has become a field
+    # A private attribute's default is computed even if it has a stored value.
+    given = {name for name in names if name[:1] != "_"}
+    return any(_has_setter(cls, name) or (name not in given and calls) for name, calls in _factories(cls))
+
+
+def _is_hook(name: str, member: object) -> bool:
+    """Return True for a handwritten method that Python calls implicitly, such as ``__hash__`` for a key."""
+    function = getattr(member, "__func__", member) if name in ("__new__", "_missing_") else member
+    if not (inspect.isfunction(function) and name[0] == name[-1] == "_") or name in _NEVER_CALLED:
+        return False
+    module = str(function.__module__)
+    generated = module.startswith("namedtuple_") or function.__code__.co_qualname.startswith("__create_fn__")
+    return not generated and module.partition(".")[0] not in _GENERATORS
+
+
+def _has_setter(cls: type, name: str) -> bool:
+    member = inspect.getattr_static(cls, name, None)
+    return inspect.isdatadescriptor(member) and not inspect.ismemberdescriptor(member)
+
+
+def _factories(cls: type) -> Iterator[tuple[str, bool]]:
+    """Yield each field's name, and whether its default comes from a function other than a built-in."""
+    fields: dict[str, Any] = (
+        {field.name: field for field in dataclasses.fields(cls)} if dataclasses.is_dataclass(cls) else {}
+    )
+    if issubclass(cls, BaseModel):
+        fields = {**cls.model_fields, **cls.__private_attributes__}
+    for name, field in fields.items():
+        yield name, callable(factory := field.default_factory) and factory.__module__ != "builtins"

@@ -1,0 +1,87 @@
+"""The layout of a halt's message, and the advice that several halts share.
+
+A message has at most five lines of about 120 characters: what happened, and then the most likely way on, as a command
+with the run's id. The run's card and `agentbook pending` offer the other ways.
+
+Lists and logs show only the first line of a stored cause. So that line also holds the details, each after `DETAIL`.
+"""
+
+from __future__ import annotations
+
+from agentbook.base.notices import NOT_EXECUTED, NOT_STORED, known_outcome, what_happened
+
+DETAIL = " · "
+
+_LINES = 5
+_WIDTH = 120
+
+
+def handle_code(run: str) -> str:
+    """Return the expression for a run's handle. The commands for a sub-agent go to its root."""
+    root = run.partition("~")[0]
+    return f"book.get({root!r})"
+
+
+def how_to_resume(run: str) -> str:
+    """Say how an ordinary run gets its fixed code, as an imperative clause."""
+    return f"call {handle_code(run)}.resume(), or rerun its script with the same run_id"
+
+
+def halt_message(run: str, cause: str) -> str:
+    """Lay out a cause that ends with its advice. The middle of a long error message is left out."""
+    lines = f"Run {run} is halted: {cause}".split("\n")
+    # The diff of `NotRecorded` is all that a failed test shows, because the test's book is gone.
+    if len(lines) > _LINES and not cause.startswith("NotRecorded:"):
+        lines[1:-3] = [f"… (the whole message: {handle_code(run)}.info.cause)"]
+    for split in (_split_detail, _split_sentence):
+        index = 0
+        while index < len(lines) < _LINES:
+            lines[index : index + 1] = split(lines[index])
+            index += 1
+    return "\n".join(lines)
+
+
+def _split_detail(line: str) -> list[str]:
+    return line.split(DETAIL, 1)
+
+
+def _split_sentence(line: str) -> list[str]:
+    """Break a line that is too long after the last sentence or clause that fits, or else after the first."""
+    end = max(line.rfind(mark, 0, _WIDTH + 1) for mark in (". ", "; "))
+    if end < 0:
+        end = line.find(". ")
+    if len(line) <= _WIDTH or end < 0:
+        return [line]
+    return [line[: end + 1], line[end + 2 :]]
+
+
+def describe_unknown(name: str, cause: str) -> str:
+    """Say on one line what is known about a call that must be resolved."""
+    reason = " ".join(cause.split())
+    known, details = known_outcome(reason)
+    if known:
+        reason = f"{known}{DETAIL}{details}"
+    return f"{' '.join(name.split())} {what_happened(cause)}: {reason}".removesuffix(": ")
+
+
+def how_to_resolve(run: str, subject: str, key: str, cause: str) -> str:
+    """Say in at most three lines how to record the outcome of a call. The last line has room for another sentence."""
+    command = f"{handle_code(run)}.resolve({subject!r}, value=…)"
+    otherwise = "If not, pass did_not_happen=True instead, which executes it."
+    known, _ = known_outcome(cause)
+    if known == NOT_STORED:
+        return f"Supply a result: {command}."
+    if known == NOT_EXECUTED:
+        return f"If its work is done: {command}\n{otherwise}"
+    return f"Look up its key {key} at the service that it called.\nIf it happened: {command}\n{otherwise}"
+
+
+def how_to_raise_limit(run: str, name: str, limit: float, reached: float | None) -> str:
+    """Say how a run continues past a limit. `reached` is None if its models report no usage."""
+    if reached is None:  # a higher budget could not be enforced either
+        advice = f"Limit its calls instead: {handle_code(run)}.resume({name}=float('inf'), max_model_calls=…)"
+    else:
+        doubled = 2 * max(limit, reached) or 1
+        suggestion = round(doubled) if doubled >= 1 else f"{doubled:.2g}"
+        advice = f"To continue, raise the limit: {handle_code(run)}.resume({name}={suggestion})"
+    return f"{advice}\nTo end the run, call .fail() instead. `agentbook pending` shows the shell commands."

@@ -1,0 +1,168 @@
+"""Validation of run ids and names, and the keys derived from them."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import time
+import uuid
+
+from agentbook.base.errors import ConfigError, FormatVersion
+
+_ROOT = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
+_ANY_RUN = re.compile(r"[A-Za-z0-9_~-]{1,512}\Z")
+_TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
+_ROW_RESTART = re.compile(r"\A([\w-]+-[0-9a-f]{20})--again(\d+)(?=[.~]|\Z)")
+
+FORMAT_VERSION = 4
+"""The storage format version of books, messages, backups and exported runs."""
+
+OTHER_RUN = "start of another run"
+"""The name of the step that records that a workflow or a cell has started or entered another run."""
+
+CELL_REQUEST = "cell:"
+"""The prefix of the request id of a message that a notebook cell has sent."""
+
+CELL_RECEIPTS = "$cells"
+"""The folder of the object store that records which run each notebook cell has addressed. It outlives those runs."""
+
+AGENT_STEP = "agent"
+"""The ``{step}`` in the subjects, keys and URLs of an agent's run."""
+
+CELL_CODE = "cell"
+"""The `Claim.code` of a run that a cell or a script executes."""
+
+SEAL_OBJECT = "seal"
+"""The name under which a run's seal (its signed Merkle tree) is kept in the object store."""
+
+BOOK_PREFIX = r"[0-9a-f]{16}\."
+"""Matches the book id that `outside_key` prepends to a key."""
+
+
+def other_format(what: str, found: object, advice: str = "") -> FormatVersion:
+    return FormatVersion(
+        f"{what} has format version {found}, but this agentbook reads only version {FORMAT_VERSION}. "
+        f"Use the version of agentbook that wrote it{advice}. Nothing was changed."
+    )
+
+
+def check_run_id(run: object) -> str:
+    """Return `run` if it is a valid id for a root run, and raise `ConfigError` otherwise."""
+    if not isinstance(run, str) or not _ROOT.match(run):
+        raise ConfigError(
+            f"Invalid run id {run!r}: expected 1 to 64 letters, digits, '-' or '_' ('~' is reserved for sub-agents). "
+            "Put free text in title=… or labels=…"
+        )
+    return run
+
+
+def check_any_run_id(run: object) -> str:
+    if not isinstance(run, str) or not _ANY_RUN.match(run):
+        raise ConfigError(f"Invalid run id {run!r}: expected letters, digits, '-', '_' and, in child runs, '~'.")
+    return run
+
+
+def check_name(what: str, name: str) -> str:
+    """Return `name` if it is valid as a subject token, and raise `ConfigError` otherwise. `what` labels the error."""
+    if not _TYPE.match(name):
+        raise ConfigError(f"Invalid {what} name {name!r}: expected 1 to 64 letters, digits, '-' or '_'.")
+    return name
+
+
+def text_token(text: str) -> str:
+    return hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:32]
+
+
+def new_run_id() -> str:
+    """Return a UUIDv7, which sorts by creation time (RFC 9562, section 5.7)."""
+    milliseconds = time.time_ns() // 1_000_000  # noqa: TID251 - no decision depends on it
+    value = (milliseconds << 80) | int.from_bytes(os.urandom(10), "big")
+    value = value & ~(0xF << 76) | (0x7 << 76)
+    value = value & ~(0x3 << 62) | (0x2 << 62)
+    return str(uuid.UUID(int=value))
+
+
+def is_generated_id(run: str) -> bool:
+    return re.fullmatch(r"[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}", run) is not None
+
+
+def next_run_of_row(run: str) -> str:
+    """Return the id under which the failed row of a batch starts again."""
+    restart = _ROW_RESTART.match(run)
+    if restart is None:
+        return f"{run}--again1"
+    return f"{restart[1]}--again{int(restart[2]) + 1}"
+
+
+def first_run_of_row(run_or_key: str) -> str:
+    """Undo `next_run_of_row` in a run id, or at the start of a key."""
+    return _ROW_RESTART.sub(r"\1", run_or_key)
+
+
+def child_id(key: str) -> str:
+    """Derive a child run's id from the key of the call that starts it: ``{run}~{step}~{iteration}~{call}``."""
+    return key.replace(".", "~")
+
+
+def named_child_id(run: str, step: str, name: str) -> str:
+    """Derive the id of a `run.agent` child from the call's journaled name: ``{run}~{step}~agent~{name}``."""
+    plain = name if _ROOT.match(name) else f"{re.sub(r'[^A-Za-z0-9_-]', '-', name)[:40]}-{text_token(name)[:12]}"
+    return f"{run}~{step}~agent~{plain}"
+
+
+def root_of(run: str) -> str:
+    return run.partition("~")[0]
+
+
+def depth_of(run: str) -> int:
+    return run.count("~") // 3
+
+
+def run_of(subject: str) -> str:
+    return subject.partition(".")[0]
+
+
+def new_claim_id() -> str:
+    return os.urandom(16).hex()
+
+
+def call_key(run: str, step: str, iteration: int, call: int) -> str:
+    """Return a book-wide unique key for a call, from its position in the turn (durable/journal/README.md, Envelope)."""
+    return f"{run}.{step}.{iteration}.{call}"
+
+
+def call_position(turn: int, index: int | str, attempt: int = 1) -> str:
+    """Return the position by which people name a call: ``2.1`` in turn 2, or ``2.1·3`` in that turn's third attempt."""
+    return f"{turn}.{index}" if attempt == 1 else f"{turn}.{index}·{attempt}"
+
+
+def step_key(run: str, step: str, name: str) -> str:
+    """Return the key of a named step, unique within its book (durable/calls/README.md, step)."""
+    return f"{run}.{step}.@{name}"
+
+
+def is_own_reply(step: str) -> bool:
+    """Return whether text from a named step, or from none (""), is the reply of the run's own agent.
+
+    An adapter names that step ``{agent}/model-{turn}``. Agents inside tools and hooks have longer paths.
+    """
+    return not step or re.fullmatch(r"([^/.]+/)?model-[^/.]+", step) is not None
+
+
+def outside_key(book: str, key: str) -> str:
+    """Return the idempotency key for external services. It includes the book id, since two books may share a run id.
+
+    `book` is the id in the journal's first record. If it is empty, `key` is returned unchanged.
+    A restarted row keeps the keys of its first run, because its safe calls may be safe only with those.
+    """
+    return f"{book}.{first_run_of_row(key)}" if book else key
+
+
+def subject_of(typed: str, run: str) -> str:
+    """Strip the optional book id from a key that the user typed, giving the key as the journal stores it."""
+    if not isinstance(typed, str):  # pyright: ignore[reportUnnecessaryIsInstance] - the caller may be untyped
+        raise ConfigError(f"Expected a string, such as the position '2.1' or item.subject, not {typed!r:.80}.")
+    root = root_of(run)
+    outside = rf"\A(approve:|){BOOK_PREFIX}{re.escape(first_run_of_row(root))}(?=[.~])"
+    return re.sub(outside, lambda found: found[1] + root, typed)

@@ -1,0 +1,237 @@
+"""A batch: the rows of `Book.map` or `Book.evaluate`, their run ids, and the rule that they all come from one agent.
+
+A batch has no record of its own. Each row is an ordinary run whose id is derived from the batch's name and the row's
+input, so a later call with the same name finds the rows that exist.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from pydantic import JsonValue
+
+from agentbook.agents.authoring import Runnable
+from agentbook.base import codec
+from agentbook.base.codec.changed_classes import classes_in
+from agentbook.base.errors import ConfigError, MissingExtra, OperationRejected
+from agentbook.base.ids import first_run_of_row, text_token
+from agentbook.durable.calls.provenance import provenance_of
+from agentbook.durable.runs.snapshots import BATCH_LABEL, CODE_LABEL, Fork, RunSnapshot
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+_ROW_DIGITS = 20
+_FAILURES_TO_STOP = 5
+
+
+class Score(NamedTuple):
+    """An evaluator's result for one case: an assertion, a number or a label. `value` is None if it has raised."""
+
+    name: str
+    value: bool | float | str | None
+    reason: str | None
+
+
+@dataclass(slots=True)
+class BatchRow:
+    """One run of a batch. It has the columns that `Book.map` documents; `status` is None until it is known.
+
+    Attributes:
+        is_new: False if an earlier call has started the row.
+        tools: The number of calls of each tool or step. It is read only in a notebook.
+        case: The name of an evaluation's case, whose expected output is `expected`.
+    """
+
+    run: str
+    input: object
+    repetition: int
+    status: str | None = None
+    output: object = None
+    error: str | None = None
+    tokens: int | None = None
+    cost: float | None = None
+    seconds: float | None = None
+    changed: str | None = None
+    is_new: bool = True
+    is_started: bool = False
+    tools: Mapping[str, int] = field(default_factory=dict[str, int])
+    case: str | None = None
+    expected: object = None
+    scores: Sequence[Score] = ()
+
+
+class Batch:
+    """The rows of one call, and its progress. The service loop writes it, and a progress display reads it.
+
+    Attributes:
+        counts: The rows that have a result: ``earlier`` (completed before this call), or else by status.
+        causes: The number of rows for each status and error, except completed ones, with one such run.
+        notes: What an evaluation reports about its cases as a whole.
+        fatal_row: The first row that has met a tool without its wrapper. Each further row could have a real effect.
+        is_over: Whether the call has returned or raised.
+        executed: The number of rows that this call has started or resumed, and that have a result.
+        judged: The number of rows that an evaluation has scored.
+        fork: For an evaluation, the settings that make each row a fork of nothing. None if the rows are real.
+    """
+
+    def __init__(
+        self, name: str, what: Runnable, inputs: Iterable[object], *, times: int, limit: int, per_minute: float | None,
+        keep_old: bool, append: bool, parts: Mapping[str, object] | None = None, fork: Fork | None = None,
+    ) -> None:  # fmt: skip
+        """Derive the run ids. `parts` are options that count as part of the agent, by their names for users."""
+        if not isinstance(name, str) or not name:  # pyright: ignore[reportUnnecessaryIsInstance] - user code
+            raise ConfigError(f"Invalid name={name!r:.80}: expected a non-empty string that identifies the batch.")
+        for option, value in (("times", times), ("limit", limit)):
+            if type(value) is not int or value < 1:
+                raise ConfigError(f"Invalid {option}={value!r}: expected a whole number of at least 1.")
+        if per_minute is not None and not 0 < per_minute < math.inf:
+            raise ConfigError(f"Invalid per_minute={per_minute!r}: expected a positive number, or None for no limit.")
+        self.name, self.what, self.times, self.keep_old = name, what, times, keep_old
+        self.limit, self.per_minute, self.append, self.fork = limit, per_minute, append, fork
+        self.provenance = provenance_of(what, entries=True, **(parts or {}))
+        self.labels = {BATCH_LABEL: name, CODE_LABEL: self.provenance.stored}
+        self._own = provenance_of(what)
+        plain = re.fullmatch(r"[A-Za-z0-9_-]{1,32}", name)
+        self._prefix = name if plain else f"{re.sub(r'[^A-Za-z0-9_-]', '-', name)[:23]}-{text_token(name)[:8]}"
+        self.rows = list(self._rows(inputs))
+        self.counts = Counter[str]()
+        self.causes: dict[tuple[str, str], tuple[int, str]] = {}
+        self.notes: list[str] = []
+        self.started = time.monotonic()
+        self.is_over = False
+        self.executed = self.judged = 0
+        self.cost = 0.0
+        self.fatal_row: BatchRow | None = None
+        self._error_types = Counter[str | None]()  # of the new rows; None for those that have not failed
+
+    def _rows(self, inputs: Iterable[object]) -> Iterable[BatchRow]:
+        seen = Counter[str]()
+        for position, value in enumerate(inputs):
+            # The position is not in the id, so that inserting or reordering rows repeats none.
+            digest = codec.digest(codec.encode(value, f"inputs[{position}]"))
+            seen[digest] += 1
+            for repetition in range(1, self.times + 1):
+                token = text_token(f"{digest} {seen[digest]} {repetition}")[:_ROW_DIGITS]
+                yield BatchRow(f"{self._prefix}-{token}", value, repetition)
+
+    def owns(self, run: str) -> bool:
+        """Return whether a run id belongs to this batch's name, in this call or another."""
+        prefix, _, token = first_run_of_row(run).rpartition("-")
+        return prefix == self._prefix and len(token) == _ROW_DIGITS
+
+    def changes_since(self, run: RunSnapshot) -> str | None:
+        """Return what has changed since an existing row started, or None.
+
+        Raises:
+            OperationRejected: (``run_conflict``) The row belongs to another agent, or another kind of batch.
+        """
+        started_with = run.labels.get(CODE_LABEL)
+        if run.status == "purged" or started_with is None:
+            return None
+        if (run.fork is None) != (self.fork is None):
+            method = "map" if run.fork is None else "evaluate"
+            raise OperationRejected(f"book.{method}() has used the name {self.name!r}. Use another.", "run_conflict")
+        # These make it another run, which could not be resumed.
+        if run.type != self.what.name or (not run.ended and run.fork != self.fork):
+            other = f"`{run.type}`" if run.type != self.what.name else "other values of live or pretend"
+            advice = "Use another name to run every row again, including its unsafe calls."
+            raise OperationRejected(f"Batch {self.name!r} was started with {other}. {advice}", "run_conflict")
+        if not self.provenance.is_comparable(started_with):
+            return "the Python version, so the code cannot be compared"
+        return self.provenance.changes(started_with) or self._own.changes(run.made_by) or None
+
+    def accept_change(self, run: str, changes: str) -> None:
+        """Raise `OperationRejected` for a row from other code, unless `keep_old` is set."""
+        if not self.keep_old:
+            raise OperationRejected(
+                f"Batch {self.name!r} has rows from another version of `{self.what.name}` (changed: {changes}), such "
+                f"as run {run}. Nothing was started.\nTo run every row again, use another name. To keep the "
+                "finished rows and run only the others, pass keep_old=True.",
+                "run_conflict",
+            )
+
+    def relabeled(self, run: RunSnapshot) -> RunSnapshot:
+        """Return a row's snapshot as if the present code had started it."""
+        return run.model_copy(update={"labels": run.labels | self.labels, "made_by": self._own.stored})
+
+    @property
+    def is_failing(self) -> bool:
+        """True after a `fatal_row`, or if enough new rows have a result, and all have failed with one type of error."""
+        if self.fatal_row is not None:
+            return True
+        types = self._error_types
+        return len(types) == 1 and None not in types and types.total() >= _FAILURES_TO_STOP
+
+    def count(self, row: BatchRow, *, earlier: bool) -> None:
+        """Add a row's result to the progress. `earlier` means that the row had ended before this call."""
+        assert row.status is not None
+        self.cost += row.cost or 0
+        self.executed += not earlier
+        if not earlier and _error_type(row) == "UnwrappedTool":
+            self.fatal_row = self.fatal_row or row
+        if row.is_new and not earlier:
+            self._error_types[_error_type(row)] += 1
+        self.counts["earlier" if earlier and row.status == "completed" else row.status] += 1
+        if row.status != "completed":
+            cause = row.status, (row.error or "").partition("\n")[0].replace(row.run, "…")
+            number, example = self.causes.get(cause, (0, row.run))
+            self.causes[cause] = number + 1, example
+
+    def frame(self, index: pd.Index[Any]) -> pd.DataFrame:
+        """Return the rows as a DataFrame. `index` has one label for each input."""
+        import pandas as pd
+
+        dtypes = {
+            "input": object, "repetition": int, "output": object, "status": object, "error": object, "tokens": "Int64",
+            "cost": float, "seconds": float, "run": object, "changed": object,
+        }  # fmt: skip
+        omitted = {"repetition": self.times == 1, "changed": not self.keep_old}
+        columns = {
+            name: pd.Series([getattr(row, name) for row in self.rows], dtype=cast("Any", dtype))
+            for name, dtype in dtypes.items()
+            if not omitted.get(name)
+        }
+        return pd.DataFrame(columns).infer_objects().set_axis(index.repeat(self.times))
+
+
+def _error_type(row: BatchRow) -> str | None:
+    if row.status not in ("halted", "failed", "aborted"):
+        return None
+    first_line = (row.error or "").replace(row.run, "").partition("\n")[0]
+    return first_line.partition(":")[0]
+
+
+def fields_of(stored: JsonValue) -> str:
+    """Describe the structure of a serialized input: its keys, and the classes in it with their fields."""
+    classes = [f"{name}({', '.join(sorted(fields))})" for name, fields in sorted(classes_in(stored).items())]
+    keys = sorted(stored) if isinstance(stored, dict) and "$type" not in stored else []
+    return ", ".join([*keys, *classes]) or "a plain value"
+
+
+def read_table(inputs: object) -> tuple[Sequence[object], pd.Index[Any]]:
+    """Return the inputs of `Book.map` as a list, with their index."""
+    try:
+        import pandas as pd
+    except ImportError:
+        raise MissingExtra("book.map()", "notebook") from None
+    if isinstance(inputs, str | bytes) or not isinstance(inputs, Iterable):
+        raise ConfigError(f"Invalid inputs {inputs!r:.80}: expected a list, a dict, a Series or a DataFrame.")
+    table = cast("Any", inputs)
+    if hasattr(table, "to_dicts"):  # polars, whose DataFrame iterates over its columns
+        table = pd.DataFrame(table.to_dicts(), dtype=object)
+    if isinstance(table, pd.DataFrame):
+        if table.columns.has_duplicates or (len(table) and table.columns.empty):
+            raise ConfigError(f"Invalid columns {list(table.columns)}: expected at least one, with distinct names.")
+        return table.to_dict("records"), table.index
+    if isinstance(inputs, Mapping):
+        return list(table.values()), pd.Index(list(table))
+    values: list[Any] = table.tolist() if hasattr(table, "tolist") else list(table)
+    values = [value.item() if getattr(value, "shape", None) == () else value for value in values]  # numpy's scalars
+    return values, table.index if isinstance(inputs, pd.Series) else pd.RangeIndex(len(values))

@@ -1,0 +1,192 @@
+"""Scores the rows of a batch with pydantic-evals, and journals each judgement.
+
+This is the only module that imports pydantic-evals. The cases have already run when their dataset is evaluated, so its
+task only returns their outputs, and its evaluators are wrapped so that each judgement is made once.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from copy import copy
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from types import FunctionType
+from typing import Any
+
+from pydantic_core import to_jsonable_python
+from pydantic_evals import CaseLifecycle, Dataset
+from pydantic_evals.evaluators import Evaluator, EvaluatorContext, EvaluatorOutput, EvaluatorSpec
+from pydantic_evals.otel import SpanTreeRecordingError
+from pydantic_evals.reporting import EvaluationReport, ReportCase, ReportCaseFailure
+
+from agentbook.base import codec
+from agentbook.base.errors import AgentbookError, ConfigError, ValueNotJournalable
+from agentbook.base.ids import text_token
+from agentbook.book.batches.batch import Batch, BatchRow, Score
+from agentbook.durable.calls.provenance import provenance_of
+from agentbook.durable.calls.step_functions import in_thread
+from agentbook.durable.journal.error_locations import warn
+from agentbook.durable.runs.snapshots import JUDGE_TITLE
+
+Once = Callable[..., Awaitable[Any]]
+"""`Book.once`."""
+
+_NO_SPANS = "book.evaluate() has no spans. Read the calls with book.get(ctx.attributes['run']).calls()."
+
+_row: ContextVar[BatchRow] = ContextVar("row")
+
+
+class CaseNotCompleted(AgentbookError):
+    """The run of a case has no output. pydantic-evals reports the case as a failure, with this message."""
+
+
+class Report(EvaluationReport[Any, Any, Any]):
+    """The report of pydantic-evals, which a notebook displays as the evaluation's card."""
+
+    display: Callable[[], object] | None = None
+
+    def _ipython_display_(self) -> None:
+        (self.display or self.print)()
+
+    def __getstate__(self) -> dict[str, object]:
+        return {**vars(self), "display": None}  # it refers to the book, which cannot be copied
+
+
+def name_rows(batch: Batch, dataset: Dataset[Any, Any, Any]) -> None:
+    """Give each row the name and the expected output of its case."""
+    for number, row in enumerate(batch.rows):
+        case = dataset.cases[number // batch.times]
+        row.case = case.name
+        row.expected = case.expected_output
+
+
+def inputs_of(dataset: Dataset[Any, Any, Any]) -> list[object]:
+    if not isinstance(dataset, Dataset):  # pyright: ignore[reportUnnecessaryIsInstance] - user code
+        raise ConfigError(f"Invalid dataset {dataset!r:.80}: expected a pydantic_evals.Dataset.")
+    return [case.inputs for case in dataset.cases]
+
+
+def warn_of_lost_metrics(batch: Batch) -> None:
+    """Warn if the agent's modules use the functions with which a task of pydantic-evals reports on its case."""
+    names = set[str]()
+    for module in batch.provenance.modules:
+        for value in list(module.values()):
+            if type(value) is FunctionType:
+                names.update([value.__name__, *value.__code__.co_names])
+    for name in sorted(names & {"increment_eval_metric", "set_eval_attribute"}):
+        warn(
+            f"{name}() has no effect in book.evaluate(), because a case may run in another process, or be replayed. "
+            "Return the value in the output, or let an evaluator read book.get(ctx.attributes['run']).calls()."
+        )
+
+
+async def report_on(batch: Batch, dataset: Dataset[Any, Any, Any], once: Once) -> Report:
+    """Judge a batch whose inputs are those of the dataset's cases, in order."""
+    journaled = partial(_JournaledEvaluator, once=once)
+    judged = copy(dataset)
+    judged.evaluators = list(map(journaled, dataset.evaluators))
+    judged.cases = list(map(copy, dataset.cases))
+    rows: dict[int, list[BatchRow]] = {}
+    for number, case in enumerate(judged.cases):
+        case.evaluators = list(map(journaled, case.evaluators))
+        rows[id(case)] = batch.rows[number * batch.times : (number + 1) * batch.times]
+
+    class Lifecycle(CaseLifecycle[Any, Any, Any]):
+        async def setup(self) -> None:
+            _row.set(rows[id(self.case)].pop(0))
+
+        async def prepare_context(self, ctx: EvaluatorContext[Any, Any, Any]) -> EvaluatorContext[Any, Any, Any]:
+            row = _row.get()
+            metrics = {name: value for name in ("tokens", "cost") if (value := getattr(row, name)) is not None}
+            attributes = {name: value for name in ("run", "changed") if (value := getattr(row, name))}
+            # Without the error, an evaluator of spans would score the empty tree of `_output`.
+            spans = SpanTreeRecordingError(_NO_SPANS)
+            return replace(ctx, duration=row.seconds or 0, metrics=metrics, attributes=attributes, _span_tree=spans)
+
+        async def teardown(self, result: ReportCase | ReportCaseFailure | None) -> None:
+            if result is not None:
+                _row.get().scores = _scores_of(result)
+            batch.judged += 1
+
+    report = await judged.evaluate(
+        _output, name=batch.name, task_name=batch.what.name, max_concurrency=batch.limit, repeat=batch.times,
+        lifecycle=Lifecycle, progress=False,
+    )  # fmt: skip
+    if report.failures:
+        cause = report.failures[0].error_message.removeprefix("CaseNotCompleted: ").partition("\n")[0]
+        warn(
+            f"The averages omit {len(report.failures)} of {len(batch.rows)} cases, which failed. See report.failures. "
+            f"The first: {cause:.200}"
+        )
+    unjudged = [case for case in report.cases if case.evaluator_failures]
+    if unjudged:
+        first = unjudged[0].evaluator_failures[0]
+        warn(
+            f"An evaluator failed on {len(unjudged)} of {len(report.cases)} cases, and the averages leave out those "
+            f"judgements. The first was {first.name}: {first.error_message:.200}"
+        )
+    batch.notes += [f"{failure.name} raised {failure.error_message}" for failure in report.report_evaluator_failures]
+    batch.notes += [f"{analysis.title}: see report.print()" for analysis in report.analyses]
+    return Report(**vars(report))
+
+
+def _scores_of(case: ReportCase | ReportCaseFailure) -> list[Score]:
+    if isinstance(case, ReportCaseFailure):
+        # A row that has not completed has its own error.
+        return [Score("judging", None, case.error_message)] if _row.get().status == "completed" else []
+    results = {**case.assertions, **case.scores, **case.labels}
+    scores = [Score(name, result.value, result.reason) for name, result in results.items()]
+    return scores + [Score(failure.name, None, failure.error_message) for failure in case.evaluator_failures]
+
+
+async def _output(_: object) -> object:
+    if (row := _row.get()).status != "completed":
+        raise CaseNotCompleted(f"{row.error} (run {row.run}, {row.status})")
+    return row.output
+
+
+@dataclass(repr=False)
+class _JournaledEvaluator(Evaluator[Any, Any, Any]):
+    """Makes each judgement of `evaluator` a safe step. A judgement that raises is made again next time."""
+
+    evaluator: Evaluator[Any, Any, Any]
+    once: Once
+
+    def __repr__(self) -> str:
+        return repr(self.evaluator)
+
+    def get_default_evaluation_name(self) -> str:
+        return self.evaluator.get_default_evaluation_name()
+
+    def get_evaluator_version(self) -> str | None:
+        return self.evaluator.get_evaluator_version()
+
+    def as_spec(self) -> EvaluatorSpec:
+        return self.evaluator.as_spec()
+
+    async def evaluate(self, ctx: EvaluatorContext[Any, Any, Any]) -> EvaluatorOutput:
+        facts = self.as_spec(), self.get_evaluator_version(), ctx.name, ctx.output, ctx.expected_output, ctx.metadata
+        digest = text_token(" ".join([self.code, *map(_digest, facts)]))[:16]
+
+        async def judge() -> object:  # pydantic-evals validates the value, and explains what is wrong
+            # In a thread, a plain evaluator may block and use the book.
+            judgement = await in_thread(self.evaluator.evaluate, [ctx], {})
+            return await judgement if inspect.isawaitable(judgement) else judgement
+
+        key = f"{JUDGE_TITLE}{self.get_default_evaluation_name()} of {ctx.attributes['run']} ({digest})"
+        return await self.once(key, judge, replay="safe")
+
+    @cached_property
+    def code(self) -> str:
+        """The digest of the evaluator's own methods and functions, which its spec only names."""
+        return provenance_of([self.evaluator, *vars(self.evaluator).values()], entries=True).stored
+
+
+def _digest(value: object) -> str:
+    """Return a digest that is equal in every process, unless the value has no serialized form and no stable `repr`."""
+    try:
+        return codec.digest(codec.encode(value))
+    except ValueNotJournalable:
+        return codec.digest(to_jsonable_python(value, fallback=repr))

@@ -1,0 +1,174 @@
+"""`book.fork()`: start a fork of a run or of an exported file. `agents/worker/forks.py` decides its calls."""
+
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+from os import PathLike
+from typing import Any
+
+from pydantic import JsonValue
+
+from agentbook import views
+from agentbook.agents.authoring import Handler, Runnable
+from agentbook.agents.worker import originals
+from agentbook.agents.worker.forks import NO_VALUE, ForkChange, fork_id, fork_of_nothing
+from agentbook.base import codec
+from agentbook.base.errors import UsageError
+from agentbook.base.ids import check_run_id, new_run_id, root_of
+from agentbook.book import operations
+from agentbook.book.export import LoadedRun, load
+from agentbook.book.notebook_origin import here, whose
+from agentbook.book.run import Run
+from agentbook.book.starting import Starting, _variables, check_startable
+from agentbook.durable.calls.provenance import provenance_of
+from agentbook.durable.journal.payloads import store_value
+from agentbook.durable.runs import control, idempotent_start, storage
+from agentbook.durable.runs.snapshots import Fork, Origin, RunSnapshot, StepSnapshot
+from agentbook.durable.runs.timers import now_of
+from agentbook.views.history.calls import Call
+from agentbook.views.history.run_history import History, call_tree
+
+
+class Forking(Starting):
+    """The methods of `Book` that start forks."""
+
+    def fork(self, original: Run | LoadedRun | str | PathLike[str], run_id: str | None = None, **change: Any) -> Run:
+        """Fork a run or an exported run. The other arguments and the errors are those of `Run.fork`.
+
+        Args:
+            original: a `Run`, a run id, the `Path` of a file from `Run.export`, or what `agentbook.load` returned.
+
+        Example:
+            >>> def investigate(book, kinder):
+            ...     return book.fork(agentbook.load("order-42.jsonl"), at="2.1", code=kinder).wait()
+        """
+        source = original.id if isinstance(original, Run) else original
+        source = load(str(source)) if isinstance(source, PathLike) else source
+        run, is_new = self.service.call(operations.fork, self, source, ForkChange(run_id, **change)).value
+        return Run(self, run, is_new=is_new, is_fork=True)
+
+    def start_fork(self, original: Any, change: ForkChange, *, elsewhere: bool) -> tuple[str, bool]:
+        self.check_open()
+        if isinstance(original, str):
+            original = Run(self, original)._loaded()
+        was: RunSnapshot = original.snapshot
+        _check_forkable(was, change)
+        origin = _origin_of_try(was)
+        generated = new_run_id() if origin is None else fork_id(was.run, new_run_id())
+        run_id = generated if change.run_id is None else check_run_id(change.run_id)
+        what = None if was.driver == "cell" else self._code_of_fork(was, change, elsewhere)
+        fork, frozen = self._frozen(original, change)
+        labels, budget = {"fork": was.run}, change.budget or was.budget
+        if what is None:
+            first = self._first_without_code(was, run_id, change).model_copy(update={"budget": budget})
+            first = first.model_copy(update={"labels": first.labels | labels, "origin": origin or first.origin})
+            return run_id, self.service.call(self._create, first, fork, frozen, None)
+        run_input = codec.Encoded(was.input) if change.input is NO_VALUE else change.input
+        modes: dict[str, Any] = {"conversation": was.conversation, "saga": was.saga, "budget": budget}
+        check_startable(what, **modes)
+        with self._first(what, run_input, run_id, labels, None, {**modes, "fork": fork}) as snapshot:
+            first = snapshot.model_copy(update={"origin": origin})
+            return run_id, self.service.call(self._create, first, fork, frozen, self._as_started(what))
+
+    def _frozen(self, original: LoadedRun, change: ForkChange) -> tuple[Fork, bytes]:
+        """Return the settings of a fork, and its serialized list of the original's calls."""
+        histories = {run.id: History(run.filled()) for run in (original, *original.below.values())}
+        calls = views.call_list.CallList(original.id, call_tree(histories[original.id], histories.get))
+        point = None if change.at is None else calls.find(change.at)
+        fork = fork_of_nothing(self.redactor, change.live, change.pretend).model_copy(update={"of": original.id})
+        given, value = [] if change.value is NO_VALUE else [change.value], list[JsonValue]()
+        if point is not None:
+            originals.check_point(point)
+            of_agent = point.run != original.id or original.snapshot.what == "agent"
+            value = [self.redactor.value(originals.stored_value(point, v, of_agent=of_agent)) for v in given]
+            where = {"at": point.position, "place": originals.place_of_call(point), "change": codec.digest(value)}
+            fork = fork.model_copy(update=where)
+        fork = fork.model_copy(update={"instructions": self._instructions(original.snapshot, point, change)})
+        frozen = originals.original_of(list(histories.values()), point, value, change.outdated)
+        return fork, frozen.model_dump_json(exclude_defaults=True).encode()
+
+    def _instructions(self, was: RunSnapshot, point: Call | None, change: ForkChange) -> dict[str, str]:
+        """Return a fork's edited instructions. It keeps those of its original, unless it has other code."""
+        edited = dict(was.fork.instructions) if was.fork and change.code is None else {}
+        if change.instructions is not None:
+            journal = originals.journal_of(point.run if point else was.run)
+            edited[journal] = self.redactor.text(str(change.instructions))
+        return edited
+
+    def _code_of_fork(self, was: RunSnapshot, change: ForkChange, elsewhere: bool) -> Runnable | None:
+        """Return the code that was passed, or else this process's definition of the original's code."""
+        if change.code is not None:
+            code = self.service.call(self.by_name, change.code) if isinstance(change.code, str) else change.code
+            if isinstance(what := check_startable(code), Handler) and was.what != "handler":
+                raise UsageError(f"Cannot fork run {was.run} with handler {what.name}, which may have no journal.")
+            return what
+        registered = self.worker.known.registered.get(was.type)
+        defined = set(_variables(was.type).values()) or ({registered} if registered else set[Runnable]())
+        known = [what for what in (*defined, *self._started) if what.name == was.type]
+        same = [what for what in known if what.code == was.digest and not provenance_of(what).changes(was.made_by)]
+        if len(defined) == 1 and was.fork is None:
+            return defined.pop()  # it may have been edited since
+        if same or elsewhere:
+            return next(iter(same), None)
+        raise UsageError(
+            f"Cannot tell which `{was.type}` should execute the fork of run {was.run}. Pass it: fork(…, code=…)."
+        )
+
+    def _first_without_code(self, was: RunSnapshot, run_id: str, change: ForkChange) -> RunSnapshot:
+        """Return the first snapshot of a fork that waits for its cell, or for a worker with the original's code."""
+        now = now_of(self.connection)
+        if was.driver == "cell":
+            return control.first_of_cell(
+                run_id, book=self.id, created=now, origin=here(), agent=was.labels.get("agent")
+            )
+        run_input = was.input if change.input is NO_VALUE else self.redactor.value(codec.encode(change.input, "input"))
+        step = StepSnapshot(**{name: getattr(was.step, name) for name in ("retry", "timeout", "loop", "self_timed")})
+        return RunSnapshot(
+            run=run_id, what=was.what, type=was.type, code=was.pin or was.code, made_by=was.made_by, input=run_input,
+            created=now, step=step, conversation=was.conversation, saga=was.saga, version=was.version,
+        )  # fmt: skip
+
+    async def _create(self, first: RunSnapshot, fork: Fork, frozen: bytes, started: Any) -> bool:
+        """Create the fork and return True, or attach to it. An existing fork keeps the calls that it has."""
+        existing = await storage.load(self.connection, first.run)
+        if existing is None:
+            blob = await store_value(self.connection, first.run, frozen, f"the calls of run {fork.of}")
+            fork = fork.model_copy(update={"calls": {"$blob": blob}})
+        first = first.model_copy(update={"fork": fork})
+        if first.driver != "cell":
+            return await self._start(first, started)
+        if existing is None:
+            await control.acquire(self.connection, first)
+        else:
+            idempotent_start.attachable(existing.snapshot, first)
+        return existing is None
+
+
+def _origin_of_try(was: RunSnapshot) -> Origin | None:
+    """Return the origin of a fork of a ``%%turn`` run, which finishes like that run. Return None for any other run.
+
+    The fork is a try of the same cell, unless another notebook starts it.
+    """
+    if was.origin is None or was.origin.turn is None:
+        return None
+    now = here()
+    if now is None or whose(was.origin, now) == "own":
+        return was.origin
+    return now.model_copy(update={"finishes": was.finishes})
+
+
+def _check_forkable(was: RunSnapshot, change: ForkChange) -> None:
+    idempotent_start.refuse_purged(was)
+    if was.run != root_of(was.run):
+        raise UsageError(f"Cannot fork sub-agent {was.run}. Fork run {root_of(was.run)} at one of its calls.")
+    if was.by_name or was.step.unjournaled:
+        reason = "a remote worker executes its calls" if was.by_name else "its handler has no journal"
+        raise UsageError(f"Cannot fork run {was.run}: {reason}, so a fork could not stop their effects.")
+    if change.value is not NO_VALUE and change.at is None:
+        raise UsageError("A value replaces the outcome of one call. Name that call with at=…")
+    if was.driver == "cell" and (change.code is not None or change.input is not NO_VALUE or change.budget):
+        raise UsageError(
+            f"A block of your own code executes run {was.run}, so its fork takes no code, input or budget. Edit the "
+            "block, and run it with the fork's id: book.run(fork.id) or Durable(fork.id)."
+        )

@@ -1,0 +1,156 @@
+"""Translates the messages of the chat and the dashboard into commands. Runs on the service loop."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import cast
+
+from agentbook.base.codec import schemas
+from agentbook.base.errors import OperationRejected, UsageError
+from agentbook.book import Book, Run, operations
+from agentbook.book.options import ResumeFilters
+from agentbook.book.typed_answers import current_user, json_or_text
+from agentbook.durable.calls.step_functions import in_thread
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.pending import Waiting, waiting_in
+from agentbook.views.messages import Message
+
+_SAMPLES = 20
+
+
+async def act(run: Run, message: Mapping[str, object], by: str | None = None) -> bool:
+    """Execute the command in a message. Return False if the message is not a command.
+
+    Args:
+        by: the name of a remote user; None for the book's owner.
+
+    Raises:
+        AgentbookError: the command was rejected.
+    """
+    book, subject, since, text = run.book, *(_text(message, name) for name in ("subject", "since", "text"))
+    if since and any(waiting.since != since for waiting in await _pending(run, subject)):
+        raise OperationRejected(f"Run {run.id} has continued and halted again. Check it, then decide.", "moved_on")
+    match message.get("type"):
+        case "say":
+            sent = await operations.send(
+                book, run.id, _text(message, "mode"), _nonempty(text), _text(message, "request"), by
+            )
+            if sent.warning:
+                raise UsageError(sent.warning)
+        case "withdraw":
+            if not (result := await operations.withdraw(book, run.id, _text(message, "request"))).ok:
+                raise UsageError(result.text)
+        case "answer":
+            await operations.answer(book, run.id, subject, await _answer(run, subject, message), by=by)
+        case "approve" | "deny" as decision:
+            await operations.decide(book, run.id, subject, decision == "approve", by=by, reason=text.strip() or None)
+        case "edit_arguments":
+            changes = message.get("changes")
+            texts = cast("dict[str, object]", changes if isinstance(changes, dict) else {})
+            arguments = {name: parse_json(name, str(text)) for name, text in texts.items()}
+            await operations.decide(book, run.id, subject, True, by=by, arguments=arguments)
+        case "pretend":
+            await operations.decide(book, run.id, subject, True, by=by, value=json_or_text(text))
+        case "resolve":
+            value = json_or_text(text) if text.strip() else None
+            outcome = operations.outcome_arguments(message.get("outcome"), value, text.strip())
+            await operations.resolve(book, run.id, subject, **outcome, by=by)
+        case "rule":
+            change = _text(message, "ruling")
+            await operations.override(book, run.id, change, await _steps(run, subject, since, change), by)
+        case "raise":
+            await operations.resume(book, run.id, {subject: _nonempty(text)}, remote=by is not None)
+        case "resume":
+            await operations.resume(book, run.id, remote=by is not None)
+        case "retry":
+            await operations.retry(book, run.id, remote=by is not None)
+        case "stop":
+            await operations.stop(book, run.id, by=by)
+        case "cancel":
+            if (await operations.cancel(book, run.id, by=by or current_user())).value == "halted":
+                raise UsageError(f"Run {run.id} is halted in its rollback, which cannot be cancelled. Resume it.")
+        case _:
+            return False
+    return True
+
+
+async def sample(run: Run, message: Mapping[str, object]) -> Message:
+    """Handle "Sample 20×" for a model call: ``estimate`` returns the cost, and ``sample`` the counted decisions."""
+    from agentbook.book import sample_counts, sampling  # lazy, as in `Run.sample`
+
+    def describe() -> str:
+        call = _text(message, "position")
+        sampler = run._sampler(call, None, "", True, quiet=True)  # pyright: ignore[reportPrivateUsage] - hidden from users
+        if message.get("type") == "sample":
+            return repr(sample_counts.sample(sampler, _SAMPLES))
+        return sampling.Sampling(sampler.call, sampler.model, [sampler.unchanged], _SAMPLES, bool).estimate(
+            confirm=True
+        )
+
+    return {"type": "done", "id": str(message.get("id")), "text": str(await in_thread(describe, [], {}))}
+
+
+async def act_on_book(book: Book, message: Mapping[str, object], by: str | None = None) -> Message | None:
+    """Execute a dashboard's command for many runs, and return the reply. Return None for any other message.
+
+    Without `runs`, all runs are resumed, and none is cancelled. All other fields are the command's options.
+    """
+    runs = message.get("runs")
+    only = set(map(str, cast("list[object]", runs))) if isinstance(runs, list) else None
+    options = {name: value for name, value in message.items() if name not in ("type", "id", "runs")}
+    match message.get("type"):
+        case "resume_all":
+            result = await operations.resume_all(book, ResumeFilters.parse(options), only=only, remote=by is not None)
+        case "cancel_all":
+            result = await operations.cancel_halted(book, only or (), by=by or current_user())
+        case _:
+            return None
+    return {"type": "done", "id": str(message.get("id")), "report": str(result)}
+
+
+async def _steps(run: Run, subject: str, since: str, change: str) -> tuple[str, ...]:
+    """Return the step names to override, read from the halt that the user saw instead of from the client's message."""
+    refused = next((waiting.mismatch for waiting in await _pending(run, subject) if waiting.since == since), None)
+    if refused is None:
+        raise OperationRejected(f"Run {run.id} is no longer halted for that call. Check its state.", "moved_on")
+    if (names := refused.rulings.get(change)) is None:
+        raise UsageError(f"Invalid override {change!r:.40}: expected one of {', '.join(refused.rulings)}.")
+    return names
+
+
+async def _answer(run: Run, question: str, message: Mapping[str, object]) -> object:
+    """Parse an answer. A button sends JSON; typed text is a string if the question accepts one, and otherwise JSON."""
+    if "value" in message:
+        return json_or_text(_text(message, "value"))
+    text = _nonempty(_text(message, "text"))
+    rejected = any(schemas.validation_error(text, waiting.schema) for waiting in await _pending(run, question))
+    return json_or_text(text) if rejected else text
+
+
+async def _pending(run: Run, subject: str) -> list[Waiting]:
+    if (refused := run.book.cells.refused.get(run.id)) is not None and refused.subject == subject:
+        return [refused]
+    if (current := await storage.load(run.book.connection, run.id)) is None:
+        return []
+    return [
+        waiting async for waiting in waiting_in(run.book.connection, current.snapshot) if waiting.subject == subject
+    ]
+
+
+def parse_json(name: str, text: str) -> object:
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError):
+        raise UsageError(f'Invalid JSON for {name}: {text!r:.80}. Put a string in double quotes: "text".') from None
+
+
+def _nonempty(text: str) -> str:
+    if not text.strip():
+        raise UsageError("The text box is empty.")
+    return text
+
+
+def _text(message: Mapping[str, object], name: str) -> str:
+    value = message.get(name, "")
+    return value if isinstance(value, str) else ""

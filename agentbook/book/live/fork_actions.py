@@ -1,0 +1,159 @@
+"""The card's forks: what the user may edit of a call, the fork that results, and its comparison."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, cast
+
+from pydantic import JsonValue
+
+from agentbook.agents.worker.forks import ForkChange, fork_id
+from agentbook.agents.worker.originals import check_point
+from agentbook.base import codec
+from agentbook.base.errors import UsageError
+from agentbook.book import Run, operations
+from agentbook.book.forks.compare import Comparison, compare_named
+from agentbook.book.live.chat_actions import parse_json
+from agentbook.durable.journal.payloads import unspilled
+from agentbook.durable.runs import storage
+from agentbook.models.messages import Image
+from agentbook.models.plain_values import as_json, of_stored, without_images
+from agentbook.views.chat import forms
+from agentbook.views.history.calls import Call
+from agentbook.views.messages import Message, to_json
+
+_TYPED = "Your code receives this value as a Python object, which text cannot replace. To change it, use run.fork(…)."
+_TOO_LARGE = "This value is too large to edit here. To change it, use run.fork(…)."
+_OWN_REQUEST = "Your code or its library builds this request. Edit the instructions there, or edit the Response here."
+
+
+@dataclass(frozen=True, slots=True)
+class _Editable:
+    """A value as the card shows it.
+
+    Attributes:
+        argument: the field of `ForkChange` that takes the edited value.
+        images: the images for which `value` has placeholders.
+        refusal: the reason why the value cannot be edited. The call can still be made again.
+    """
+
+    label: str
+    value: JsonValue = None
+    argument: str = "value"
+    images: list[Image] = field(default_factory=list[Image])
+    refusal: str = ""
+
+
+async def edit_or_fork(run: Run, message: Mapping[str, object], by: str | None = None) -> Message:
+    """Answer ``edit`` with the field of a form, or ``fork`` with the id of the fork that it has started.
+
+    The message has the call's `position`, which is empty for the run's input, and the open `tab` of its panel.
+    """
+    done: Message = {"type": "done", "id": str(message.get("id"))}
+    position = str(message.get("position", ""))
+    point = (await asyncio.to_thread(run.calls)).find(position) if position else None
+    editable = await _editable(run, point, on_request=message.get("tab") == "request")
+    if message.get("type") == "edit":
+        return done | _form(editable)
+    if not message.get("request"):
+        raise UsageError("A fork needs a `request` id, so that a repeated message starts no second fork.")
+    change = ForkChange(fork_id(run.id, str(message["request"])), point)
+    if "value" in message:
+        if editable.refusal:
+            raise UsageError(editable.refusal)
+        edited = parse_json("the value", str(message["value"]))
+        change = replace(change, **{editable.argument: _with_images(edited, editable.images)})
+    elif point is not None and point.kind == "input":  # without a value, the fork would drop the message
+        change = replace(change, value=_with_images(editable.value, editable.images))
+    await operations.fork(run.book, run.id, change, elsewhere=by is not None)
+    return {**done, "run": change.run_id}
+
+
+async def compare_tries(run: Run, original: str | None, tries: Sequence[str] = ()) -> Comparison:
+    """Compare a fork with its original, and any other try with the one before it (the first with the second)."""
+    if original is not None:
+        named = {"Original": original, "Fork": run.id}
+    elif len(tries) > 1:
+        number = max(tries.index(run.id), 1)
+        named = {f"Try {number}": tries[number - 1], f"Try {number + 1}": tries[number]}
+    else:
+        raise UsageError(f"Run {run.id} has no other try to compare it with.")
+    return await asyncio.to_thread(compare_named, {label: Run(run.book, name) for label, name in named.items()})
+
+
+def _form(editable: _Editable) -> Message:
+    if editable.refusal:
+        return {"refusal": editable.refusal}
+    described = forms.field_of("value", editable.value, editable.label)
+    if len(described.text) > forms.LONGEST:
+        return {"refusal": _TOO_LARGE}
+    return {"field": to_json(described)}
+
+
+async def _editable(run: Run, point: Call | None, *, on_request: bool) -> _Editable:
+    """Return what the user edits of a call, or of the run's input if `point` is None."""
+    connection = run.book.connection
+    snapshot = (await storage.require(connection, run.id)).snapshot
+    if snapshot.driver == "cell":
+        raise UsageError(f"A cell executes this run. Call book.get({run.id!r}).fork(…), and run the cell with that id.")
+    if point is None:
+        stored = await unspilled(connection, run.id, snapshot.input)
+        describe = _read_by_model if snapshot.what == "agent" else _read_by_code
+        return replace(describe("Input", stored), argument="input")
+    check_point(point)
+    of_agent = snapshot.what == "agent" or point.run != run.id
+    if point.kind == "model":
+        return _instructions(point, of_agent=of_agent) if on_request else _reply(point)
+    stored = point.end.value if point.end else None
+    if point.kind == "input":
+        return _read_by_model("Message", stored)
+    if point.kind == "tool" and (of_agent or point.call_id is not None):
+        error = point.error
+        return _read_by_model("Result", f"{error.type}: {error.message}" if error else stored)
+    return _read_by_code("Answer" if point.kind == "question" else "Result", stored)
+
+
+def _instructions(call: Call, *, of_agent: bool) -> _Editable:
+    request = call.request
+    is_adapters = call.step is not None
+    if request is None or is_adapters or not of_agent:
+        return _Editable("Instructions", refusal=_OWN_REQUEST)
+    return _Editable("Instructions", request.system, argument="instructions")
+
+
+def _reply(call: Call) -> _Editable:
+    """Return a model's text, or else its tool calls without their ids."""
+    reply: Any = call.output
+    if not isinstance(call.output, dict) or not call.output.keys() >= {"text", "tool_calls"}:
+        return _read_by_code("Response", call.end.value if call.end else None)
+    calls: JsonValue = [{"name": requested["name"], "input": requested["input"]} for requested in reply["tool_calls"]]
+    return _Editable("Response", {"tool_calls": calls} if calls else reply["text"])
+
+
+def _read_by_model(label: str, stored: JsonValue) -> _Editable:
+    images: list[Image] = []
+    with codec.untrusted():
+        read = without_images(of_stored(stored), images)
+    return _Editable(label, as_json(read), images=images)
+
+
+def _read_by_code(label: str, stored: JsonValue) -> _Editable:
+    read = _read_by_model(label, stored)
+    is_plain = codec.encode(read.value) == stored
+    return read if is_plain else _Editable(label, refusal=_TYPED)
+
+
+def _with_images(value: object, images: list[Image]) -> object:
+    """Reverse `without_images` for the placeholders that the user has kept."""
+    match value:
+        case str():
+            placeholders = {f"(image {number})": image for number, image in enumerate(images, 1)}
+            return placeholders.get(value, value)
+        case list():
+            return [_with_images(item, images) for item in cast("list[object]", value)]
+        case dict():
+            return {name: _with_images(item, images) for name, item in cast("dict[str, object]", value).items()}
+        case _:
+            return value

@@ -1,0 +1,206 @@
+"""The server side of the views. Each presenter handles the requests of one module in `widgets/`, and sends it updates.
+
+`answer` handles a message from the view. After a snapshot request, the view gets every change until `close`. A
+presenter does not know how its messages travel: through a widget, or over HTTP. It only reads; commands are in
+`chat_actions.py`. Everything here runs on the service loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from agentbook.base import system
+from agentbook.base.errors import JournalUnavailable
+from agentbook.book import Run
+from agentbook.book.base import BookBase
+from agentbook.book.live.followers import LiveChat, LiveRun, LiveRuns, LiveTimeline, LiveView
+from agentbook.book.live.graph_presenter import GraphPresenter
+from agentbook.book.live.timeline_presenter import TimelinePresenter
+from agentbook.views import dashboard
+from agentbook.views.card import Frame
+from agentbook.views.chat import display as chat_display
+from agentbook.views.chat.call_panel import Panel
+from agentbook.views.chat.exchanges import exchange_of
+from agentbook.views.dashboard import Dashboard, RunQuery
+from agentbook.views.messages import Message, to_json
+
+log = logging.getLogger(__name__)
+
+LINES = 25
+_MORE = 100
+_MOST = 1000
+
+Send = Callable[[Message], None]
+
+
+class RunViews:
+    """The live views of one run. A view does no work until it is displayed."""
+
+    def __init__(self, book: BookBase, run: str) -> None:
+        self.live = LiveRun(book, run)
+        self.timeline = LiveTimeline(self.live)
+        self.chat = LiveChat(self.live)
+
+    def close(self) -> None:
+        self.live.close()
+
+
+async def read_now(*views: LiveView) -> None:
+    """Wait until the given views, which must belong to the same run, show the run's current state.
+
+    Raises:
+        JournalUnavailable: the server does not answer.
+    """
+    live = views[0].live
+    try:
+        async with asyncio.timeout(live.book.settings.append_deadline):
+            # A long run becomes hundreds of thousands of objects, none of which is garbage.
+            with system.collecting_garbage_rarely():
+                await live.read_now(views)
+    except TimeoutError:
+        raise JournalUnavailable(f"Cannot show run {live.run} yet: the server is not responding.") from None
+
+
+class CardPresenter:
+    """The server side of the card (`card.js`). It presents the chat, and passes on the messages of the other tabs.
+
+    Args:
+        frame: returns the chat's frame as this card shows it.
+        message: the request id of the message whose exchange the card shows; None for the whole chat.
+    """
+
+    def __init__(
+        self, send: Send, views: RunViews, frame: Callable[[], Frame] | None = None, message: str | None = None
+    ) -> None:
+        self._message = message
+        self._exchange = exchange_of(views.transcript.chat, message)
+        self._send = send
+        self._chat = views.chat
+        self._frame = frame or (lambda: views.transcript.chat.frame)
+        self._tabs = {
+            "timeline": TimelinePresenter(lambda message: send({**message, "part": "timeline"}), views),
+            "graph": GraphPresenter(lambda message: send({**message, "part": "graph"}), views),
+        }
+
+    async def open(self, request: str | None = None) -> None:
+        """Send a snapshot to the view that sent `request`, or to all views, and then every change."""
+        if self._message is None:
+            snapshot = await self._chat.snapshot(request)
+            self._chat.listen(id(self), self._send_all)
+        else:
+            await self._chat.ready()
+            self._exchange = exchange_of(self._chat.chat, self._message)
+            snapshot = self._snapshot(request)
+            self._chat.listen(id(self), self._update_exchange)
+        self._send_all([snapshot])
+
+    def _snapshot(self, request: str | None = None) -> Message:
+        drafts = self._chat.drafts if self._exchange.is_current else ()
+        return chat_display.snapshot(self._exchange.chat, drafts, request)
+
+    def _update_exchange(self, changes: list[Message]) -> None:
+        """Send those `changes` of the whole chat that affect this card's exchange."""
+        streamed = [change for change in changes if change["type"] in ("draft", "drafts", "alive")]
+        if len(streamed) < len(changes):
+            old = self._exchange
+            self._exchange = exchange_of(self._chat.chat, self._message)
+            updates = chat_display.changes(old.chat, self._exchange.chat)
+            is_rebuilt = any(update["type"] == "snapshot" for update in updates)
+            if is_rebuilt or old.is_current != self._exchange.is_current:
+                self._send_all([self._snapshot()])
+                return
+            self._send_all(updates)
+        if self._exchange.is_current:
+            self._send_all(streamed)
+
+    async def answer(self, message: Mapping[str, object]) -> None:
+        request = str(message.get("id"))
+        part = str(message.get("part"))
+        if part in self._tabs:
+            await self._tabs[part].answer(message)
+        elif message.get("type") == "snapshot":
+            await self.open(request)
+        elif message.get("type") == "earlier":
+            before = str(message.get("before"))
+            chat = exchange_of(self._chat.chat, self._message).chat
+            self._send(await asyncio.to_thread(chat_display.earlier, chat, before, request))
+        elif message.get("type") == "panel":
+            self._send(await asyncio.to_thread(self._panel, str(message.get("position")), request))
+
+    def close(self) -> None:
+        self._chat.forget(id(self))
+        for tab in self._tabs.values():
+            tab.close()
+
+    def _panel(self, position: str, request: str) -> Message:
+        live = self._chat.live
+        call = live.history.call_at(position)
+        if call is not None:
+            return chat_display.panel(Panel(call, live.history.calls), request)
+        for call in Run(live.book, live.run).calls():
+            if call.position == position and call.parent:
+                return chat_display.panel(Panel(call, call.parent.children), request)
+        return {"type": "error", "id": request, "message": "This call is not recorded yet."}
+
+    def _send_all(self, changes: list[Message]) -> None:
+        for change in changes:
+            chat = change.get("chat")
+            if isinstance(chat, dict):
+                self._send({**change, "chat": {**chat, "frame": to_json(self._frame())}})
+            elif "frame" in change:
+                self._send({**change, "frame": to_json(self._frame())})
+            else:
+                self._send(change)
+
+
+class DashboardPresenter:
+    """The server side of the dashboard (`dashboard.js`).
+
+    Args:
+        query: the initial filter and sort order.
+        more: how many times the user has already asked for more runs.
+    """
+
+    def __init__(self, send: Send, live: LiveRuns, query: RunQuery, more: int = 0) -> None:
+        self._send = send
+        self._live = live
+        self._query = self._first = query
+        self._more = more
+        self._sent = Dashboard()
+
+    @property
+    def _limit(self) -> int:
+        return min(LINES + self._more * _MORE, _MOST)
+
+    async def answer(self, message: Mapping[str, object]) -> None:
+        if message.get("type") == "snapshot":
+            self._query = self._first
+            self._sent = await self._live.dashboard(self._limit, self._query)
+            self._live.listen(id(self), self._refresh)
+            self._send(dashboard.snapshot(self._sent, str(message.get("id"))))
+            return
+        match message:
+            case {"type": "more"}:
+                self._more += 1
+            case {"type": "find", "text": str(text)}:
+                self._query = replace(self._query, text=text)
+            case {"type": "find", "by": str(by)}:
+                self._query = replace(self._query, by=by, descending=bool(message.get("descending")))
+            case {"type": "batch", "name": str(name)}:
+                self._query = replace(self._query, batch=name)
+                self._more = 0
+            case _:
+                return
+        self._refresh()
+
+    def close(self) -> None:
+        self._live.forget(id(self))
+
+    def _refresh(self) -> None:
+        new = self._live.now(self._limit, self._query)
+        if (change := dashboard.change(self._sent, new)) is not None:
+            self._sent = new
+            self._send(change)

@@ -1,0 +1,50 @@
+"""The server side of the card's timeline tab (`timeline.js`). `views/timeline/slider.py` describes its messages."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Protocol
+
+from pydantic import BaseModel
+
+from agentbook.book.live.followers import LiveTimeline
+from agentbook.views.messages import Message
+from agentbook.views.timeline.slider import Past, present
+
+
+class _Views(Protocol):
+    timeline: LiveTimeline
+
+
+class TableRequest(BaseModel):
+    """Which table a view asks for."""
+
+    id: str | None = None
+    record: int | None = None
+    page: int | None = None
+
+
+class TimelinePresenter:
+    """Answers requests for a table, and after a snapshot sends the newest page whenever the run changes.
+
+    Each view keeps the position of its own slider, because several views can share a presenter.
+    """
+
+    def __init__(self, send: Callable[[Message], None], views: _Views) -> None:
+        self._send = send
+        self._live = views.timeline
+
+    async def answer(self, message: Mapping[str, object]) -> None:
+        request = TableRequest.model_validate(message)
+        await self._live.ready()
+        if message.get("type") == "snapshot":
+            self._live.listen(id(self), lambda _: self._send(present(self._live.timeline)))
+        if request.record is None:
+            table = present(self._live.timeline, request.page)
+        else:
+            table = await asyncio.to_thread(Past(self._live.timeline).at, request.record, request.page)
+        self._send({**table, "id": request.id})
+
+    def close(self) -> None:
+        self._live.forget(id(self))

@@ -1,0 +1,208 @@
+"""Ed25519 keys and signed notes (https://c2sp.org/signed-note), and where a process keeps its keys.
+
+Keys are written as by Go's ``sumdb/note``. `cryptography` takes 30 ms to import, so each function imports it on use.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from hashlib import sha256
+from pathlib import Path
+from typing import NamedTuple
+
+from agentbook.base import system
+from agentbook.base.errors import ConfigError, InvalidProof
+from agentbook.base.settings import Settings
+from agentbook.book.proofs.tlog import from_base64, to_base64
+
+VARIABLE = "AGENTBOOK_KEY"
+DEFAULT_NAME = "agentbook"
+
+_PRIVATE = "PRIVATE+KEY+"
+_ED25519 = b"\x01"
+_NAME = r"[^\s+\x00-\x1f]+"
+_KEY = re.compile(rf"({_NAME})\+([0-9a-f]{{8}})\+(A[A-Za-z0-9+/]{{43}})")
+_SIGNATURE = re.compile(rf"— ({_NAME}) (\S{{8,}})")
+_MAX_SIGNATURES = 100
+
+
+@dataclass(frozen=True, slots=True)
+class PublicKey:
+    name: str
+    raw: bytes
+
+    @property
+    def id(self) -> bytes:
+        return sha256(self.name.encode() + b"\n" + _ED25519 + self.raw).digest()[:4]
+
+    def __str__(self) -> str:
+        return f"{self.name}+{self.id.hex()}+{to_base64(_ED25519 + self.raw)}"
+
+    def has_signed(self, text: str, signature: bytes) -> bool:
+        from cryptography.exceptions import InvalidSignature
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
+        try:
+            Ed25519PublicKey.from_public_bytes(self.raw).verify(signature, text.encode())
+        except InvalidSignature:
+            return False
+        return True
+
+
+@dataclass(frozen=True, slots=True)
+class PrivateKey:
+    name: str
+    seed: bytes = field(repr=False)
+
+    @property
+    def public(self) -> PublicKey:
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+        return PublicKey(self.name, Ed25519PrivateKey.from_private_bytes(self.seed).public_key().public_bytes_raw())
+
+    def encode(self) -> str:
+        return f"{_PRIVATE}{self.name}+{self.public.id.hex()}+{to_base64(_ED25519 + self.seed)}"
+
+    def derive(self, purpose: str) -> bytes:
+        """Return a secret that depends on this key and on `purpose`, and reveals nothing about the key."""
+        return hmac.digest(self.seed, purpose.encode(), "sha256")
+
+    def sign(self, text: str) -> str:
+        """Return `text` as a signed note."""
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+        signature = Ed25519PrivateKey.from_private_bytes(self.seed).sign(text.encode())
+        return f"{text}\n— {self.name} {to_base64(self.public.id + signature)}\n"
+
+
+def _parse_key(text: str) -> PublicKey | PrivateKey | None:
+    match = _KEY.fullmatch(text.removeprefix(_PRIVATE))
+    if match is None or not text.isprintable() or not (raw := from_base64(match[3])).startswith(_ED25519):
+        return None
+    key = (PrivateKey if text.startswith(_PRIVATE) else PublicKey)(match[1], raw[1:])
+    return key if _public(key).id.hex() == match[2] else None
+
+
+def _public(key: PublicKey | PrivateKey) -> PublicKey:
+    return key.public if isinstance(key, PrivateKey) else key
+
+
+def public_keys(texts: str | Iterable[str]) -> list[PublicKey]:
+    """Parse public keys. Raises `ConfigError`, which never repeats the text: it might be a private key."""
+    keys: list[PublicKey] = []
+    try:
+        joined = texts if isinstance(texts, str) else " ".join(texts)
+    except TypeError:
+        raise ConfigError(f"Invalid public key of type {type(texts).__name__}: expected the key as text.") from None
+    for text in joined.split():
+        if not isinstance(key := _parse_key(text), PublicKey):
+            problem = "This is a private key. Keep it secret" if _PRIVATE in text else "Invalid public key"
+            raise ConfigError(f"{problem}: expected NAME+ID+KEY, as printed by `agentbook key`.")
+        keys.append(key)
+    if not keys:
+        raise ConfigError("The public key is empty. Ask the signer for the output of `agentbook key`.")
+    return keys
+
+
+def open_note(note: str, trusted: Sequence[PublicKey]) -> tuple[str, PublicKey]:
+    """Return the text of a signed note, and the trusted key that signed it. Other keys' signatures are ignored.
+
+    Raises:
+        ValueError: the note is malformed.
+        InvalidProof: no trusted key has signed it, or the signature of one is invalid.
+    """
+    text, separator, signatures = note.rpartition("\n\n")
+    lines = signatures.removesuffix("\n").split("\n", _MAX_SIGNATURES)
+    matches = [match for line in lines if (match := _SIGNATURE.fullmatch(line))]
+    if not separator or not note.endswith("\n") or len(matches) < len(lines) or re.search(r"[\0-\t\v-\x1f]", note):
+        raise ValueError("the signed checkpoint is truncated or malformed")
+    text += "\n"
+    signers: list[PublicKey] = []
+    for name, signature in [(match[1], from_base64(match[2])) for match in matches]:
+        for key in trusted:
+            if (key.name, key.id) == (name, signature[:4]):
+                if not key.has_signed(text, signature[4:]):
+                    raise InvalidProof("The signature is invalid: the checkpoint was changed.", "bad_signature")
+                signers.append(key)
+    if not signers:
+        expected = " or ".join(f"{key.name}+{key.id.hex()}" for key in trusted)
+        raise InvalidProof(f"It is not signed by the key {expected}. Ask its owner for earlier keys.", "wrong_key")
+    return text, signers[0]
+
+
+class Keyring(NamedTuple):
+    """The keys of a process: those in ``AGENTBOOK_KEY``, or else the files in the folder ``keys`` of its book.
+
+    Attributes:
+        signer: the last private key, which signs new seals.
+        trusted: the public keys of all entries, oldest first.
+    """
+
+    signer: PrivateKey | None
+    trusted: list[PublicKey]
+
+    @classmethod
+    def load(cls, settings: Settings) -> Keyring:
+        """Read the keys. Without any, this costs one failed system call. Raises `ConfigError` for an invalid key."""
+        sources = {VARIABLE: os.environ.get(VARIABLE, "").strip()}
+        if not sources[VARIABLE]:
+            sources = {str(file): file.read_text("utf-8", "replace") for file in _key_files(settings)}
+        keys: list[PublicKey | PrivateKey] = []
+        for source, texts in sources.items():
+            for text in texts.split():
+                if (key := _parse_key(text)) is None:
+                    raise ConfigError(f"Invalid key in {source}: expected {_PRIVATE}NAME+ID+KEY or NAME+ID+KEY.")
+                keys.append(key)
+        signer = next((key for key in reversed(keys) if isinstance(key, PrivateKey)), None)
+        return cls(signer, [*map(_public, keys)])
+
+
+def secrets_in_environment() -> list[str]:
+    """Return the secret parts of the private keys in ``AGENTBOOK_KEY``, so that they can be redacted."""
+    return re.findall(rf"{re.escape(_PRIVATE)}{_NAME}\+\w+\+(\S{{44}})", os.environ.get(VARIABLE, ""))
+
+
+def signing_key(settings: Settings) -> PrivateKey:
+    """Return the key that signs new seals, and create one if there is none. Raises as `create_key`."""
+    while (signer := Keyring.load(settings).signer) is None:
+        create_key(settings)
+    return signer
+
+
+def _folder(settings: Settings) -> Path:
+    return settings.dir / (f"keys-{settings.namespace}" if settings.namespace else "keys")
+
+
+def _key_files(settings: Settings) -> list[Path]:
+    with suppress(FileNotFoundError, NotADirectoryError):
+        return sorted(file for file in _folder(settings).iterdir() if file.suffix == ".key")
+    return []
+
+
+def create_key(settings: Settings, name: str = DEFAULT_NAME) -> Path:
+    """Write a new signing key to a file that only this user can read, and return its path. Earlier keys are kept.
+
+    Raises:
+        ConfigError: the name is invalid, or ``AGENTBOOK_KEY`` is set, so that the file would be ignored.
+    """
+    if not re.fullmatch(_NAME, name) or not name.isprintable() or name == "PRIVATE":
+        raise ConfigError(f"Invalid key name {name!r}: expected no spaces and no '+', such as example.com/billing.")
+    if os.environ.get(VARIABLE, "").strip():
+        raise ConfigError(f"Cannot create a signing key while {VARIABLE} is set. Add a private key to it, or unset it.")
+    key, folder = PrivateKey(name, os.urandom(32)), _folder(settings)
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    (folder / ".gitignore").write_text("*\n", "utf-8")
+    # Each key has its own file, so two processes that create one at the same time cannot lose either.
+    last = max((int(file.name[:4]) for file in _key_files(settings) if file.name[:4].isdecimal()), default=0)
+    path = folder / f"{last + 1:04}-{key.public.id.hex()}.key"
+    with os.fdopen(system.create_private(draft := path.with_suffix(".part")), "wb") as file:
+        file.write(f"{key.encode()}\n".encode())
+        file.flush()
+        os.fsync(file.fileno())
+    system.replace(draft, path)
+    return path

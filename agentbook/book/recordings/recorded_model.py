@@ -1,0 +1,291 @@
+"""`RecordedModel`: replays recorded replies without an API key or network. `Replies` matches requests to them."""
+
+from __future__ import annotations
+
+import asyncio
+import difflib
+import json
+import re
+from collections.abc import AsyncGenerator, Sequence
+from dataclasses import replace
+from functools import cached_property
+from itertools import takewhile
+from operator import eq
+from os import PathLike
+from pathlib import Path
+from typing import TypeVar, cast
+
+from pydantic import JsonValue
+from pydantic_core import from_json, to_json
+
+from agentbook.base import codec
+from agentbook.base.errors import ConfigError, NotRecorded
+from agentbook.base.ids import BOOK_PREFIX, root_of
+from agentbook.book import LoadedRun, Run
+from agentbook.book.export import load
+from agentbook.book.recordings.exchanges import Exchange, is_recording, read, recorded_in
+from agentbook.models import Message, ModelReply, ModelRequest, ToolMessage
+from agentbook.models.model import RECORDED, as_recorded, requesting_run
+from agentbook.models.plain_values import as_read
+from agentbook.models.scripted import words
+from agentbook.views.untrusted_text import clipped
+
+_MAX_PARTS = 4
+_MAX_LINES = 12
+_MAX_WIDTH = 200
+
+Payload = TypeVar("Payload", ModelRequest, ModelReply)
+
+_HOW_TO_RECORD = "To record again, run it once with the live model and export that run with `run.export(path)`."
+
+
+class RecordedModel:
+    """A model that replays the recorded replies of a run and its sub-agents.
+
+    The reply depends only on the request, so the same conversation gets the same reply in every process. A request that
+    was not recorded raises `NotRecorded`, which shows what changed.
+
+    Args:
+        source: A run, or a file written by `Run.export` or `agentbook.record`.
+        strict: If False, return the next reply even if the request differs. Use this for non-deterministic tools.
+        stream: Seconds between streamed words. None returns the whole text at once.
+        name: The name in records and views. Defaults to the recorded model's name plus ``(recorded)``.
+
+    Raises:
+        ConfigError: The source contains no model reply of an agent.
+        JournalError: The file is neither a recording nor an exported run.
+
+    Example:
+        >>> from agentbook import Agent, RecordedModel
+        >>> agent = Agent("billing", model=RecordedModel("order-42.jsonl"))  # doctest: +SKIP
+    """
+
+    def __init__(
+        self,
+        source: str | PathLike[str] | Run | LoadedRun,
+        *,
+        strict: bool = True,
+        stream: float | None = None,
+        name: str | None = None,
+    ) -> None:
+        if isinstance(source, Run | LoadedRun):
+            self.source, exchanges = f"run {source.id}", recorded_in(source)
+        else:
+            file = Path(source)
+            self.source, exchanges = str(source), read(file) if is_recording(file) else recorded_in(load(file))
+        if not exchanges:
+            raise ConfigError(f"Nothing to replay: {self.source} contains no model reply of an agent.")
+        self.name = name or f"{exchanges[0].model.removesuffix(RECORDED)}{RECORDED}"
+        self._replies = Replies(exchanges, self.source, _HOW_TO_RECORD, strict=strict)
+        self._pace = stream
+
+    async def respond(self, request: ModelRequest) -> ModelReply:
+        """Return the recorded reply. Raises `NotRecorded`, with a diff, if the request was not recorded."""
+        return self._replies.reply_to(request, requesting_run())
+
+    async def stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
+        """Yield the recorded reply's text and then the reply. Raises the same errors as `respond`."""
+        reply = self._replies.reply_to(request, requesting_run())
+        if self._pace is not None and reply.text:
+            for word in words(reply.text)[:-1]:
+                yield word
+                await asyncio.sleep(self._pace)
+        yield reply
+
+    def __repr__(self) -> str:
+        return f"RecordedModel({self.source!r}, {len(self._replies.stored)} replies)"
+
+
+class Replies:
+    """Recorded exchanges, indexed by request. `source` and `advice` are used in error messages."""
+
+    def __init__(self, exchanges: Sequence[Exchange], source: str, advice: str, *, strict: bool = True) -> None:
+        self.stored = list(exchanges)
+        self._source = source
+        self._advice = advice
+        self._strict = strict
+        self._roots = list(dict.fromkeys(exchange.run.partition("~")[0] for exchange in exchanges))
+        self._asked: dict[tuple[str, str], list[str]] = {}
+
+    @cached_property
+    @codec.untrusted()
+    def _exchanges(self) -> list[Exchange]:
+        """The exchanges in the form sent to a model. Lazy, because the classes of their values may be defined later."""
+        return [
+            replace(exchange, request=ModelRequest.model_validate(as_read(exchange.request).model_dump()))
+            for exchange in self.stored
+        ]
+
+    @cached_property
+    def _by_key(self) -> dict[str, list[Exchange]]:
+        found: dict[str, list[Exchange]] = {}
+        for exchange in self._exchanges:
+            found.setdefault(_match_key(exchange.request, exchange.run), []).append(exchange)
+        return found
+
+    def reply_to(self, request: ModelRequest, run: str) -> ModelReply:
+        request = as_recorded(request)
+        exchange = self._find(request, run)
+        return _renamed(exchange.reply, exchange.run, run, _book_in(request, run))
+
+    def result(self, request: ModelRequest | None, call: int | str | None, tool: str) -> ToolMessage:
+        """Return the recorded result of the tool call that a `ToolOrigin` describes, or raise `NotRecorded`."""
+        for index, result in enumerate(() if request is None else self._results(request)):
+            if result.role == "tool" and call in (index, result.call_id):
+                return result
+        raise NotRecorded(
+            f"The recording has no result for this call of {tool}, because the model did not request it in this "
+            "agent.run. Remove the tool from record(tools=…) to run it for real."
+        )
+
+    def _results(self, request: ModelRequest) -> Sequence[Message]:
+        request, run = as_recorded(as_read(request)), requesting_run()
+        exchange = self._find(request, run)
+        calls, start = exchange.reply.tool_calls, len(exchange.after)
+        for later, stored in zip(self._exchanges, self.stored, strict=True):
+            if later.run == exchange.run and _prefix_length(exchange, later.request):
+                messages = _renamed(stored.request, stored.run, run, _book_in(request, run)).messages
+                return messages[start : start + len(calls)]
+        names = ", ".join(call.name for call in calls)
+        raise NotRecorded(f"{self._source} ends before the model received the result of {names}. {self._advice}")
+
+    def _find(self, request: ModelRequest, run: str) -> Exchange:
+        # Outside a run, the request may belong to any recorded run.
+        keys = (_match_key(request, root) for root in ([run] if run else self._roots))
+        exchange = next((self._choose(key, run) for key in keys if key in self._by_key), None)
+        if exchange is None and not self._strict:
+            exchange = self._next(request, run)
+        if exchange is None:
+            raise self._not_recorded(request, run)
+        return exchange
+
+    def _choose(self, key: str, run: str) -> Exchange:
+        """Choose among exchanges with identical requests: by run id, then by sub-agent path, then in recorded order."""
+        found = self._by_key[key]
+        mine = [exchange for exchange in found if exchange.run == run]
+        if mine:
+            return mine[-1]
+        near = [exchange for exchange in found if _child_path(exchange.run) == _child_path(run)] or found
+        asked = self._asked.setdefault((key, _child_path(run)), [])
+        if run not in asked:
+            asked.append(run)
+        return near[min(asked.index(run), len(near) - 1)]
+
+    def _next(self, request: ModelRequest, run: str) -> Exchange | None:
+        reply_to = [exchange for exchange in self._as_in(run, request) if exchange.request.replies == request.replies]
+        return max(
+            reply_to,
+            key=lambda exchange: (_child_path(exchange.run) == _child_path(run), _similarity(exchange, request)),
+            default=None,
+        )
+
+    def _as_in(self, run: str, request: ModelRequest) -> list[Exchange]:
+        book = _book_in(request, run)
+        return [
+            replace(
+                exchange,
+                request=_renamed(exchange.request, exchange.run, run, book),
+                reply=_renamed(exchange.reply, exchange.run, run, book),
+            )
+            for exchange in self._exchanges
+        ]
+
+    def _not_recorded(self, request: ModelRequest, run: str) -> NotRecorded:
+        nearest = self._next(request, run)
+        ended = max((_prefix_length(exchange, request) for exchange in self._as_in(run, request)), default=0)
+        if nearest is None or ended > _similarity(nearest, request)[0]:
+            return NotRecorded(
+                f"{self._source} ends too early: the conversation needs reply {request.replies + 1}, which was not "
+                f"recorded. {self._advice}"
+            )
+        changed = changes(nearest.request, request)
+        return NotRecorded(
+            f"{self._source} has no reply to this request, because the request has changed (- recorded, + "
+            f"now):\n{changed}\n{self._advice}",
+            changed,
+        )
+
+
+def _child_path(run: str) -> str:
+    return run.partition("~")[2]
+
+
+def _match_key(request: ModelRequest, run: str) -> str:
+    """Serialize a request for comparison, masking the book and run ids in idempotency keys."""
+    text = codec.canonical(codec.encode(request.model_dump(), "request")).decode("utf-8", "surrogatepass")
+    return _keys_of(run).sub("<run>", text) if run else text
+
+
+def _renamed(payload: Payload, old: str, new: str, book: str) -> Payload:
+    if not old or not new:
+        return payload
+    text = to_json(payload).decode()
+    renamed = _keys_of(old).sub(lambda key: (book if key[1] else "") + root_of(new), text)
+    return payload if renamed == text else type(payload).model_validate(from_json(renamed))
+
+
+def _book_in(request: ModelRequest, run: str) -> str:
+    return max(_keys_of(run).findall(to_json(request).decode()), default="")
+
+
+def _keys_of(run: str) -> re.Pattern[str]:
+    return re.compile(rf"(?:({BOOK_PREFIX})|(?<![\w~-])){re.escape(root_of(run))}(?=[.~])")
+
+
+def _similarity(exchange: Exchange, request: ModelRequest) -> tuple[int, bool, bool]:
+    old, new = exchange.request, request
+    same = sum(takewhile(bool, map(eq, old.messages, new.messages)))
+    return same, old.system == new.system, old.tools == new.tools
+
+
+def _prefix_length(exchange: Exchange, request: ModelRequest) -> int:
+    """Return the length of the exchange's conversation if the request continues it, otherwise 0."""
+    after = exchange.after
+    return len(after) if request.messages[: len(after)] == after else 0
+
+
+def changes(recorded: ModelRequest, attempted: ModelRequest) -> str:
+    old, new = _parts(recorded), _parts(attempted)
+    changed = (name for name in old | new if old.get(name) != new.get(name))
+    diffs = [f"{name}:\n{_difference(old.get(name, ''), new.get(name, ''))}" for name in changed]
+    if len(diffs) > _MAX_PARTS:
+        diffs[_MAX_PARTS:] = [f"… and {len(diffs) - _MAX_PARTS} more that differ"]
+    return "\n".join(diffs)
+
+
+def _parts(request: ModelRequest) -> dict[str, str]:
+    fields = cast("dict[str, JsonValue]", codec.encode(request.model_dump(), "request"))
+    messages = cast("list[dict[str, JsonValue]]", fields.pop("messages"))
+    tools = cast("list[dict[str, JsonValue]]", fields.pop("tools"))
+    parts = {"the instructions": _text(fields.pop("system"))}
+    parts |= {f"tool {tool['name']}": _text(tool) for tool in tools}
+    # Compare any other request fields generically.
+    parts |= {name: _text(value) for name, value in fields.items() if value not in (None, [], {}, "")}
+    return parts | {
+        f"message {number} ({_speaker(message)})": _text(message) for number, message in enumerate(messages, start=1)
+    }
+
+
+def _speaker(message: dict[str, JsonValue]) -> str:
+    if message["role"] == "tool":
+        return f"the result of {message['name']}"
+    return "of the model" if message["role"] == "assistant" else f"{message.get('source', message['role'])}"
+
+
+def _text(value: JsonValue) -> str:
+    if isinstance(value, str):
+        return value
+    if isinstance(value, dict):
+        value = {name: item for name, item in value.items() if item not in (None, [], {})}
+    return json.dumps(value, indent=1, ensure_ascii=False)
+
+
+def _difference(old: str, new: str) -> str:
+    lines = [
+        f"  {line[0]} {clipped(line[2:], _MAX_WIDTH)}"
+        for line in difflib.ndiff(old.splitlines(), new.splitlines())
+        if line[:2] in ("- ", "+ ")
+    ]
+    if len(lines) > _MAX_LINES:
+        lines[_MAX_LINES:] = [f"  … {len(lines) - _MAX_LINES} more lines"]
+    return "\n".join(lines)

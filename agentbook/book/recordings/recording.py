@@ -1,0 +1,153 @@
+"""`agentbook.record`: write live model replies to a file, or replay them from it.
+
+For tools the recording is an interceptor, and for models a substitute model (durable/calls/README.md, The gate).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+from os import PathLike
+from pathlib import Path
+from typing import cast
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.base.errors import ConfigError, NotRecorded, OutcomeUnknown, ToolError
+from agentbook.book.recordings.exchanges import Exchange, add, read
+from agentbook.book.recordings.recorded_model import RecordedModel, Replies
+from agentbook.durable.calls.gate import Halt, NewCall, NewToolCall, Use
+from agentbook.models import Model, ModelReply, ModelRequest, ScriptedModel
+from agentbook.models.model import (
+    FORCED,
+    RECORDED,
+    Answering,
+    ToolOrigin,
+    requesting_for,
+    requesting_run,
+    set_answering,
+)
+from agentbook.views.words import plural
+
+_SOURCE = "recording"
+
+
+def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: Iterable[str] = ()) -> Models:
+    """Record the replies of live models to a file, or replay them from it.
+
+    Applies to every model in this process except scripted ones, from the next request on. Commit the file next to your
+    notebook or test, which can then run with ``recorded=True`` without an API key or network.
+
+    Args:
+        path: The recording file. Existing content is kept; delete the file to start again. None stops recording.
+        recorded: If True, replay the file and call no model. ``AGENTBOOK_MODELS=recorded`` forces this, for tests and
+            CI.
+        tools: The names of agent tools whose results or errors are also replayed. These tools do not run, ask questions
+            or get compensated. All other tools run as usual.
+
+    Raises:
+        ConfigError: The recording does not exist or has no such tool, or ``AGENTBOOK_MODELS`` is invalid.
+        JournalError: The file is corrupt.
+
+    Example:
+        >>> import agentbook
+        >>> agentbook.record("answers.jsonl")  # doctest: +SKIP
+        models: live · each answer is written to answers.jsonl
+        >>> agentbook.record("answers.jsonl", recorded=True)  # doctest: +SKIP
+        models: recorded · 3 answers from answers.jsonl, no key and no network
+    """
+    forced = os.environ.get(FORCED, "").strip()
+    if forced not in ("", "recorded"):
+        raise ConfigError(f"Invalid {FORCED}={forced!r}: expected 'recorded' or an empty value.")
+    if path is None:
+        if forced:
+            raise ConfigError(f"{FORCED}=recorded needs a recording. Pass its path to agentbook.record().")
+        set_answering(mode := Answering())
+        return Models(mode.description)
+    file, names = Path(path), frozenset([tools] if isinstance(tools, str) else tools)
+    mode = _recorded(file, names) if recorded or forced else _live(file.absolute(), names)
+    set_answering(replace(mode, set_up=partial(record, file.absolute(), recorded=recorded, tools=names)))
+    return Models(mode.description)
+
+
+@dataclass(frozen=True, slots=True)
+class Models:
+    """The result of `record`, which a notebook cell displays."""
+
+    description: str
+
+    def __repr__(self) -> str:
+        return f"models: {self.description}"
+
+
+def _recorded(file: Path, tools: frozenset[str]) -> Answering:
+    if not file.exists():
+        raise ConfigError(
+            f"There is no recording {file}. Create it by running once with the live model, without `recorded`."
+        )
+    advice = f"To record again, run it once with the live model: agentbook.record({file.name!r}) without `recorded`."
+    found = read(file)
+    replies = Replies(found, file.name, advice)
+    offered = {tool.name for exchange in found for tool in exchange.request.tools}
+    if unknown := tools - offered:  # after a typo, the intended tool would run for real
+        raise ConfigError(
+            f"{file.name} has no tool {_names(unknown)}. Its tools are: {_names(offered) or 'none'}. {advice}"
+        )
+
+    def instead(model: Model) -> Model:
+        return model if isinstance(model, ScriptedModel | RecordedModel) else _FromRecording(model.name, replies)
+
+    description = f"recorded · {plural(len(found), 'answer')} from {file.name}, no key and no network"
+    if tools:
+        description += (
+            f" · tools from the recording: {_names(tools)} · tools that run: {_names(offered - tools) or 'none'}"
+        )
+    return Answering(instead, description=description, interceptor=partial(_recorded_result, replies, tools))
+
+
+def _recorded_result(replies: Replies, tools: frozenset[str], call: NewCall) -> Use | Halt | None:
+    origin = call.origin
+    if call.name not in tools or not isinstance(origin, ToolOrigin):
+        return None
+    if isinstance(call, NewToolCall) and call.approval is not None:
+        return None  # a call that needs approval passes the gate again once it is approved
+    try:
+        with requesting_for(origin.run, origin.redactor):
+            result = replies.result(origin.request(), origin.call, call.name)
+    except NotRecorded as error:
+        return Halt(error)
+    if result.error is not None:
+        return Use(error=ToolError(result.error.type, result.error.message), source=_SOURCE)
+    if result.interrupted is not None:
+        return Use(error=OutcomeUnknown(result.interrupted.cause), source=_SOURCE)
+    with codec.untrusted():
+        return Use(codec.decode(cast("JsonValue", result.output)), source=_SOURCE)
+
+
+class _FromRecording:
+    """A model that stands in for a live model and replies from the recording."""
+
+    def __init__(self, name: str, replies: Replies) -> None:
+        self.name = f"{name}{RECORDED}"
+        self._replies = replies
+
+    async def respond(self, request: ModelRequest) -> ModelReply:
+        return self._replies.reply_to(request, requesting_run())
+
+
+def _live(file: Path, tools: frozenset[str]) -> Answering:
+    def on_reply(run: str, model: Model, request: ModelRequest, reply: ModelReply) -> None:
+        # Tool results are stored in the following request, so record it whatever the model is.
+        if not isinstance(model, ScriptedModel | RecordedModel) or any(spec.name in tools for spec in request.tools):
+            add(file, Exchange(run, model.name, request, reply))
+
+    found = read(file) if file.exists() else []
+    kept = f", which holds {plural(len(found), 'answer')}" if found else ""
+    return Answering(on_reply=on_reply, description=f"live · each answer is written to {file.name}{kept}")
+
+
+def _names(tools: Iterable[str]) -> str:
+    return ", ".join(sorted(tools))

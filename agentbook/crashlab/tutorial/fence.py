@@ -1,0 +1,169 @@
+"""The grader of "Build a fence": five exercises on replay and fencing, which notebook 13 describes.
+
+It is a small model checker. It tries every interleaving of two workers that run the student's function, with crashes
+between their calls, and shows the shortest schedule that goes wrong. It is not a sandbox: the function runs in this
+process.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import io
+import json
+from base64 import b64encode
+from collections.abc import Callable
+from contextlib import redirect_stdout
+from dataclasses import dataclass
+from functools import cache, partial
+from html import escape
+from pathlib import Path
+from typing import Any
+
+from agentbook.base.errors import ConfigError
+from agentbook.base.notices import printable
+from agentbook.crashlab.tutorial.fence_diagram import as_svg, as_text
+from agentbook.crashlab.tutorial.fence_rules import LEVELS, Flaw, ScheduledMove, first_world, successors
+from agentbook.crashlab.tutorial.fence_workers import UNKNOWN, Rejected, Watchdog, next_move
+
+__all__ = ["UNKNOWN", "Grade", "Rejected", "check", "grade"]
+
+MAX_STATES = 100_000
+_DEFINITIONS = ast.Import | ast.ImportFrom | ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef | ast.Assign
+
+
+@dataclass(frozen=True, repr=False)
+class Grade:
+    """The result of one level. It is true if the level is passed, and displays itself as a sequence diagram.
+
+    Attributes:
+        level: The level's number.
+        flaw: The `kind` and `message` of what went wrong, or None.
+        steps: The shortest schedule that shows the flaw.
+        schedules: The number of schedules that a passing solution has survived.
+    """
+
+    level: int
+    flaw: Flaw | None
+    steps: tuple[ScheduledMove, ...] = ()
+    schedules: int = 0
+
+    def __bool__(self) -> bool:
+        return self.flaw is None
+
+    def _summary(self) -> tuple[str, str]:
+        level = LEVELS[self.level]
+        name = f"Level {self.level} ({level.title})"
+        if self.flaw is None:
+            return f"{name} PASSED all {self.schedules:,} schedules.", f"In the literature: {level.known_as}."
+        return f"{name} FAILED: {printable(self.flaw.message)}.", "The shortest schedule:" if self.steps else ""
+
+    def __repr__(self) -> str:
+        return "\n".join([*self._summary(), as_text(self.steps) if self.steps else ""]).rstrip()
+
+    def svg(self) -> str:
+        """Return the shortest failing schedule as an SVG document."""
+        return as_svg(self.steps)
+
+    def _repr_html_(self) -> str:
+        verdict, detail = map(escape, self._summary())
+        # An image, because JupyterLab strips inline SVG from a notebook that it does not trust yet.
+        source = f"data:image/svg+xml;base64,{b64encode(self.svg().encode()).decode()}"
+        diagram = f'<img src="{source}" alt="{escape(as_text(self.steps))}">' if self.steps else ""
+        return f"<p><b>{verdict}</b><br>{detail}</p>{diagram}"
+
+
+def check(level: int, work: Callable[..., object], *, crashes: int = 2) -> Grade:
+    """Run `work` under every schedule, and return the shortest one that goes wrong.
+
+    A flaw that loses or doubles money is preferred to a false answer. `work` runs thousands of times, so whatever it
+    prints is discarded.
+
+    Args:
+        level: 1 to 5.
+        work: A plain function of ``log`` and ``bank``, and in level 4 also of ``model``.
+        crashes: The highest number of crashes in one schedule.
+
+    Raises:
+        ConfigError: The level does not exist.
+
+    Example:
+        >>> check(2, lambda log, bank: bank.pay("ada", 100)).flaw
+        Flaw(kind='doubled', message='ada is paid twice')
+    """
+    if level not in LEVELS:
+        raise ConfigError(f"Invalid level {level!r}: expected 1 to {len(LEVELS)}.")
+    if not inspect.isfunction(work) or inspect.iscoroutinefunction(work) or inspect.isgeneratorfunction(work):
+        return Grade(level, Flaw("error", "your solution must be a plain `def`, without `async` or `yield`"))
+    with redirect_stdout(io.StringIO()):
+        return _search(level, work, crashes)
+
+
+def _search(number: int, work: Callable[..., object], crashes: int) -> Grade:
+    """Search breadth first, so that the first flaw has a shortest schedule. Equal worlds are explored once."""
+    level = LEVELS[number]
+    replay = cache(partial(next_move, work, level.features))
+    worlds = [first_world(level)]
+    index_of = {worlds[0]: 0}
+    paths: list[tuple[ScheduledMove, ...]] = [()]
+    edges: list[list[int]] = []
+    false_answer: Grade | None = None
+    for index, world in enumerate(worlds):  # the list grows during the loop
+        edges.append([])
+        for step, after, flaw in successors(level, world, replay, crashes):
+            if flaw and flaw.kind != "answer":
+                return Grade(number, flaw, (*paths[index], step))
+            if flaw and false_answer is None:
+                false_answer = Grade(number, flaw, (*paths[index], step))
+            edges[index].append(target := index_of.setdefault(after, len(worlds)))
+            if target == len(worlds):
+                worlds.append(after)
+                paths.append((*paths[index], step))
+        if len(worlds) > MAX_STATES:
+            too_large = Flaw("error", "your code has too many schedules to check. Make fewer calls")
+            return Grade(number, too_large) if false_answer is None else false_answer
+
+    @cache
+    def schedules_from(index: int) -> int:
+        return sum(map(schedules_from, edges[index])) or 1
+
+    return Grade(number, None, schedules=schedules_from(0)) if false_answer is None else false_answer
+
+
+def grade(path: str | Path) -> list[Grade]:
+    """Check the functions ``level1`` to ``level5`` of a student's notebook or Python file.
+
+    Only the imports, definitions and assignments are executed. A cell with an error does not affect the other cells.
+
+    Raises:
+        OSError: The file cannot be read.
+
+    Example:
+        >>> sum(map(bool, grade("13_build_a_fence.ipynb")))  # doctest: +SKIP
+        5
+    """
+    path = Path(path)
+    sources = {path.name: path.read_text("utf-8")}
+    if path.suffix == ".ipynb":
+        cells = enumerate(json.loads(sources[path.name])["cells"], 1)
+        sources = {f"cell {number}": "".join(cell["source"]) for number, cell in cells if cell["cell_type"] == "code"}
+    namespace: dict[str, Any] = {"__name__": "__main__"}
+    errors = {place: problem for place, source in sources.items() if (problem := _define(source, namespace))}
+    grades: list[Grade] = []
+    for level in LEVELS:
+        name = f"level{level}"
+        causes = (f"{place} {problem}" for place, problem in errors.items() if name in sources[place])
+        missing = Grade(level, Flaw("error", next(causes, f"{name} is not defined")))
+        grades.append(check(level, namespace[name]) if name in namespace else missing)
+    return grades
+
+
+def _define(source: str, namespace: dict[str, Any]) -> str | None:
+    """Execute the definitions in `source`, and describe the error if that fails."""
+    try:
+        definitions = [node for node in ast.parse(source).body if isinstance(node, _DEFINITIONS)]
+        code = compile(ast.Module(list(definitions), []), "<solution>", "exec", dont_inherit=True)
+    except SyntaxError as invalid:
+        return f"has a syntax error in line {invalid.lineno}: {invalid.msg}"
+    end = Watchdog(namespace).run(partial(exec, code, namespace))
+    return end.arguments[0] if end.name == "error" else None

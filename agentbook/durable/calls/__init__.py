@@ -1,0 +1,4 @@
+"""Calls that survive a crash: steps, waits, sagas and the tool calls of a turn (durable/calls/README.md).
+
+This package is internal. Import public names from `agentbook`.
+"""

@@ -1,0 +1,82 @@
+"""Arguments that an approval may edit: their schema, the edited call, and the note that tells the model."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import typing
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import make_dataclass
+from typing import Any
+
+from pydantic import JsonValue, TypeAdapter, ValidationError
+
+from agentbook.base.errors import InvalidInput
+
+Arguments = tuple[tuple[object, ...], Mapping[str, object]]
+
+_JSON_TYPES = (str, int, float, bool, list, dict)
+
+
+def schema_of(function: Callable[..., object], arguments: Arguments = ((), {})) -> JsonValue:
+    """Return the JSON Schema of the arguments that can be edited, or None if there are none."""
+    types = _types(function, arguments)
+    return TypeAdapter(make_dataclass("Arguments", types.items())).json_schema() if types else None
+
+
+def with_changes(function: Callable[..., object], arguments: Arguments, changes: Mapping[str, JsonValue]) -> Arguments:
+    """Return the arguments with some replaced, converted to their parameters' types. Raises `InvalidInput`."""
+    types = _types(function, arguments)
+    unknown = changes.keys() - types.keys()
+    if unknown:
+        raise InvalidInput(f"The approved argument {min(unknown)!r} is no longer a parameter. The call did not start.")
+    bound = inspect.signature(function).bind_partial(*arguments[0], **arguments[1])
+    try:
+        for name, value in changes.items():
+            bound.arguments[name] = TypeAdapter[object](types[name]).validate_python(value)
+    except ValidationError as error:
+        raise InvalidInput(f"The approved arguments are invalid, so the call did not start: {error}") from error
+    return bound.args, bound.kwargs
+
+
+def note_about(changes: Mapping[str, JsonValue]) -> str:
+    """Return what the model reads before the result of an edited call; empty if nothing was changed."""
+    if not changes:
+        return ""
+    arguments = json.dumps(changes, ensure_ascii=False, sort_keys=True, default=str)
+    return f"A reviewer changed these arguments before the call: {arguments}"
+
+
+def with_note(output: object, note: str) -> str | dict[str, Any] | None:
+    """Return a result of the same type that starts with the note, or None if the type has no room for one."""
+    if type(output) is dict:
+        return {"reviewer_note": note, **output}
+    if type(output) is not str:
+        return None
+    if output.startswith("{"):
+        with suppress(ValueError):  # the caller's code may parse the string
+            return json.dumps(with_note(json.loads(output), note), ensure_ascii=False)
+    return f"{note}\n{output}"
+
+
+def _types(function: Callable[..., object], arguments: Arguments) -> dict[str, Any]:
+    """Return the type of each parameter that has a JSON form. Without an annotation, that is the type of its value."""
+    try:
+        signature = inspect.signature(function)
+        given = signature.bind_partial(*arguments[0], **arguments[1]).arguments
+    except (TypeError, ValueError):
+        return {}
+    hints: dict[str, Any] = {}
+    with suppress(Exception):  # an annotation may name a class that only type checkers import
+        hints = typing.get_type_hints(function, include_extras=True)
+    types: dict[str, object] = {}
+    for name, parameter in signature.parameters.items():
+        value: object = given.get(name, parameter.default)
+        is_named = parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        if is_named and (name in hints or type(value) in _JSON_TYPES):
+            with suppress(Exception):  # the type has no schema, as a client has none
+                annotation: Any = hints.get(name, value.__class__)
+                TypeAdapter[object](annotation).json_schema()
+                types[name] = annotation
+    return types

@@ -1,0 +1,256 @@
+"""Approvals, and the gate for tool calls.
+
+Every tool call that is about to start or restart passes `Approvals.settle`, and the runner starts only `Admitted` ones.
+If the gate requires an approval, the run waits with a question that shows the call's name and input. A denied call does
+not run, and the model is informed. An approval holds a digest of the name and input, so it covers no other call.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import NamedTuple
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.base.errors import AnswerStopped, JournalError, QuestionPending
+from agentbook.durable.calls import effect_keys
+from agentbook.durable.calls.gate import AskApproval, Execute, NewToolCall, Use, supplied
+from agentbook.durable.calls.journal_port import JournalPort
+from agentbook.durable.calls.tool_call_types import Answers, Blocked, PreparedCall, SubmittedAnswer, ToolCall
+from agentbook.durable.journal import approval_requests, replay_by_position
+from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.journal.records import Answer
+from agentbook.durable.journal.repeated_calls import RepeatCheck
+from agentbook.durable.journal.replay_by_position import (
+    DeniedCall,
+    Interrupted,
+    Recorded,
+    Resolved,
+    Reuse,
+    RunAgain,
+    RunNow,
+    Unresolved,
+)
+from agentbook.durable.journal.workflow_records import Editable, NamedRecords
+
+REFUSED = (
+    "an earlier call may already have done this work. Do not call this tool again. Tell the user that it must be "
+    "checked."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Admitted:
+    """A tool call that has passed the gate.
+
+    Attributes:
+        intent: the intent that its result belongs to; None if one must be written first.
+        use: the outcome to record without running the tool, if an interceptor supplied one.
+    """
+
+    key: str
+    intent: int | None
+    use: Use | None
+
+
+Settled = Admitted | Recorded | Interrupted | Unresolved | Resolved | Reuse | DeniedCall
+"""The decision about a tool call after matching and the gate."""
+
+
+class _Batch(NamedTuple):
+    """The tool calls of one model reply, each with its position, and how each matches the journal."""
+
+    places: Sequence[tuple[int, PreparedCall]]
+    matches: Sequence[replay_by_position.ToolDecision]
+
+
+class Approvals:
+    """Passes tool calls through the gate, and records the approvals that they require."""
+
+    def __init__(self, journal: JournalPort) -> None:
+        self._journal = journal
+        self._named = NamedRecords(journal.writer)
+
+    async def settle(
+        self, places: Sequence[tuple[int, PreparedCall]], matches: Sequence[replay_by_position.ToolDecision]
+    ) -> list[Settled] | Blocked:
+        """Pass the calls that would start through the gate. Return `Blocked` while any approval is pending."""
+        batch = _Batch(places, matches)
+        settled: list[Settled] = []
+        pending: list[QuestionPending] = []
+        for (position, prepared), decision in zip(places, matches, strict=True):
+            if isinstance(decision, RunNow | RunAgain):
+                decision = await self._pass_gate(position, prepared, decision, batch)
+            if isinstance(decision, QuestionPending):
+                pending.append(decision)
+            else:
+                settled.append(decision)
+        if not pending:
+            return settled
+        for (_, prepared), match in zip(places, matches, strict=True):
+            if isinstance(match, RunNow) and callable(prepared.approve) and not self._is_asked(prepared, match.key):
+                # The rule is evaluated only once, so its result must survive the pause.
+                await self._ask(prepared, match.key)
+                await self._named.store_answer(
+                    approval_requests.approval_id(match.key), True, approval_requests.BY_RULE
+                )
+        return Blocked(tuple(pending))
+
+    async def _pass_gate(
+        self, position: int, prepared: PreparedCall, match: RunNow | RunAgain, batch: _Batch
+    ) -> Settled | QuestionPending:
+        key = match.key
+        intent = match.intent if isinstance(match, RunAgain) else None
+        if self._is_asked(prepared, key):
+            return await self._apply_answer(prepared, key, intent)
+        approval = None
+        repeat_check = None
+        if intent is None:  # an intent proves that the tool's own rule has already passed the call
+            if prepared.approve is not False:
+                approval = await _required_approval(prepared)
+            has_no_effect = prepared.replay == "safe" and not prepared.durable
+            if prepared.on_unknown != "tell_model" and not has_no_effect:
+                repeat_check = partial(self._repeat_check, position, prepared, batch)
+        decision = await self._journal.admit(_for_gate(prepared, key, approval, repeat_check))
+        if not isinstance(decision, AskApproval):
+            return _admitted(key, intent, decision)
+        if intent is None:
+            duplicate = await self._done_before(prepared)
+            if duplicate is not None:
+                return Admitted(key, None, duplicate.use)
+        await self._ask(prepared, key, decision.reason, decision.repeats)
+        return await self._pass_gate(position, prepared, match, batch)
+
+    async def _apply_answer(self, prepared: PreparedCall, key: str, intent: int | None) -> Settled | QuestionPending:
+        """Decide about a call whose approval has been requested."""
+        question = self._named.facts.questions[approval_requests.approval_id(key)]
+        if question.repeats and prepared.on_unknown == "refuse":
+            await self._named.store_answer(question.id, False, "agentbook", REFUSED)
+        answer = await self._answer(key)
+        if answer is None:
+            return QuestionPending(question.run, question.id, question.prompt)
+        verdict = approval_requests.verdict(answer.value)
+        if verdict == "denied":
+            return DeniedCall(key, answer, intent)
+        if verdict == "supplied":
+            return Admitted(key, intent, supplied(answer))
+        call = replace(_for_gate(prepared, key), approved=answer.by != approval_requests.BY_RULE)
+        decision = await self._journal.admit(call)
+        if isinstance(decision, AskApproval):
+            raise JournalError(
+                f"Call {key} of {call.name} needs an approval ({decision.reason}), but the tool's own rule has already "
+                "answered that question. The call was not started. Use run.retry() to start the turn again."
+            )
+        return _admitted(key, intent, decision)
+
+    async def _done_before(self, prepared: PreparedCall) -> effect_keys.Duplicate | None:
+        if prepared.effect is None or self._journal.holds:
+            return None
+        with suppress(Exception):  # a call without a valid key fails after its approval
+            return await effect_keys.if_done(self._journal.writer, prepared.effect(prepared.call.input))
+        return None
+
+    def _repeat_check(self, position: int, prepared: PreparedCall, batch: _Batch) -> RepeatCheck:
+        """Return the data for the gate's repetition check."""
+        writer = self._named.writer
+        positions = [at for at, _ in batch.places]
+        keys = replay_by_position.same_reply(writer.fold, writer.place.attempt, positions, batch.matches)
+        siblings = replay_by_position.siblings_by_id(writer.fold, writer.place.attempt, position, prepared.call.id)
+        return RepeatCheck(recorded_input(writer, prepared.call), keys.union(siblings))
+
+    def _is_asked(self, prepared: PreparedCall, key: str) -> bool:
+        if approval_requests.approval_id(key) not in self._named.facts.questions:
+            return False
+        name = prepared.call.name
+        value = recorded_input(self._journal.writer, prepared.call)
+        return approval_requests.approval_question(self._named.facts, key, name, value) is not None
+
+    async def _ask(self, prepared: PreparedCall, key: str, reason: str = "", repeats: Sequence[str] = ()) -> None:
+        name = prepared.call.name
+        value = recorded_input(self._journal.writer, prepared.call)
+        # An idempotency key that has been used must keep its arguments.
+        is_used = any(call.intent and call.intent.key == key for call in self._named.writer.fold.intents.values())
+        await self._named.put_question(
+            approval_requests.approval_id(key),
+            approval_requests.approval_prompt(name, value, reason),
+            approval_requests.APPROVAL_SCHEMA,
+            digest=approval_requests.approval_digest(name, value),
+            repeats=repeats,
+            editable=None if is_used else Editable(value, prepared.parameters),
+        )
+
+    async def _answer(self, key: str) -> Answer | None:
+        id_ = approval_requests.approval_id(key)
+        known = self._named.facts.answers.get(id_)
+        if known is not None:
+            return known
+        submitted = await self._journal.answers(id_)
+        if submitted is None:
+            return None
+        return await self._named.store_answer(id_, submitted.value, submitted.by, submitted.reason)
+
+
+def _for_gate(
+    prepared: PreparedCall, key: str, approval: str | None = None, repeat_check: Callable[[], RepeatCheck] | None = None
+) -> NewToolCall:
+    return NewToolCall(
+        kind="agent" if prepared.child else "tool",
+        name=prepared.call.name,
+        replay=prepared.replay or "unsafe",
+        input=prepared.call.input,
+        key=key,
+        origin=prepared.origin,
+        read_only=prepared.read_only,
+        approval=approval,
+        repeat_check=repeat_check,
+    )
+
+
+def _admitted(key: str, intent: int | None, decision: Execute | Use) -> Admitted:
+    if isinstance(decision, Use):
+        return Admitted(key, intent, decision)
+    return Admitted(key, intent, None)
+
+
+def recorded_input(writer: Writer, call: ToolCall) -> JsonValue:
+    """Return a call's input as its intent stores it, so that a replay compares equal forms."""
+    stored = codec.encode(call.input, f"the input of {call.name}")
+    value = writer.redactor.value(stored)
+    if stored is call.input and value == stored:
+        return value
+    # An earlier holder may have had other class definitions, or known fewer secrets.
+    intents = (past.intent for past in writer.fold.intents.values() if past.intent is not None)
+    earlier = [prior.input for prior in intents if prior.name == call.name and prior.claim != writer.claim]
+    if value in earlier:
+        return value
+    return next((prior for prior in earlier if codec.same(writer.redactor.value(prior), value)), value)
+
+
+async def answer_for_stop(answers: Answers, by: str | None, question: str) -> SubmittedAnswer:
+    """Return the answer to a question without waiting, while a turn is being stopped. An open approval is denied."""
+    answer = await answers(question)
+    if answer is not None:
+        return answer
+    if approval_requests.key_of_approval(question) is None:
+        raise AnswerStopped
+    return SubmittedAnswer(False, by, "the answer was stopped")
+
+
+async def _required_approval(prepared: PreparedCall) -> str | None:
+    """Evaluate a tool's `approve=`, for `NewToolCall.approval`. A rule that cannot decide requires an approval."""
+    try:
+        required = prepared.approve
+        if callable(required):
+            required = required(prepared.call.input)
+        if inspect.isawaitable(required):
+            required = await required
+    except Exception as error:  # noqa: BLE001 - user code
+        return f"Its approval rule raised {type(error).__name__}: {error}"
+    if not isinstance(required, bool):
+        return f"Its approval rule returned {required!r:.200}; expected True or False"
+    return "" if required else None

@@ -1,0 +1,137 @@
+"""What a tool or step prints and displays. It is stored with the call's outcome, for the user and never for a model."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Sequence
+from typing import Self
+
+from pydantic import JsonValue
+from pydantic_core import to_json
+
+from agentbook.base import codec
+from agentbook.base.errors import ValueNotJournalable
+from agentbook.durable.calls.scopes import Scope
+from agentbook.durable.journal.redaction import Redactor
+
+log = logging.getLogger(__name__)
+
+MAX_CHARACTERS = 20_000
+"""The limit of a call's printed text. The end is kept."""
+
+MAX_BYTES = 8_000_000
+MAX_VALUES = 20
+
+_OVERWRITTEN = re.compile(r"^[^\n]*\r(?=[^\r\n])", re.MULTILINE)
+_COLOURS = re.compile(r"\x1b\[[0-9;]*m")
+
+
+class CallOutput(Scope):
+    """Collects the output of one execution of a call, inside a ``with`` block.
+
+    Attributes:
+        in_cell: True if a notebook cell is waiting for the call, and so displays its output too.
+        on_end: functions to call before this call ends, while they can still add output.
+    """
+
+    __slots__ = (
+        "_bytes",
+        "_displayed",
+        "_omitted",
+        "_open",
+        "_redactor",
+        "_text",
+        "_values",
+        "in_cell",
+        "on_end",
+    )
+
+    def __init__(self, redactor: Redactor, *, in_cell: bool = False) -> None:
+        self.in_cell = in_cell
+        self.on_end: list[Callable[[], None]] = []
+        self._redactor = redactor
+        self._text = ""
+        self._values: list[JsonValue] = []
+        self._displayed: list[object] = []
+        self._bytes = self._omitted = 0
+        self._open = True
+
+    def __enter__(self) -> Self:
+        self.enter()
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        for end in self.on_end:
+            try:
+                end()
+            except Exception:  # a display must never replace the call's outcome
+                log.exception("Could not collect the output of a call")
+        self._open = False
+        self._displayed.clear()
+        self.leave()
+
+    @staticmethod
+    def current() -> CallOutput | None:
+        """Return the output of the innermost running call. A task that has outlived its call gets None."""
+        output = CallOutput.innermost()
+        return output if output is not None and output._open else None
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self._text or self._values or self._omitted)
+
+    def write(self, text: str) -> None:
+        self._text += text
+        if "\r" in text:  # a progress bar redraws its line
+            self._text = _OVERWRITTEN.sub("", self._text)
+        if len(self._text) > 2 * MAX_CHARACTERS:
+            self._truncate()
+
+    def add(self, value: object, fallback: Callable[[object], object] = repr) -> None:
+        """Add a displayed value. If it is not serializable, add what `fallback` returns for it."""
+        if len(self._values) >= MAX_VALUES:
+            self._omitted += 1
+            return
+        try:
+            stored = codec.encode(value)
+        except ValueNotJournalable:
+            stored = codec.encode(fallback(value))
+        if isinstance(stored, dict) and self.has_displayed(value) and stored in self._values:
+            return  # unchanged, as in `call.show(figure)` followed by `plt.show()`
+        self._displayed.append(value)
+        size = len(to_json(stored))
+        if self._bytes + size > MAX_BYTES:
+            self._omitted += 1
+        else:
+            self._bytes += size
+            self._values.append(stored)
+
+    def has_displayed(self, value: object) -> bool:
+        return any(value is displayed for displayed in self._displayed)
+
+    def restore(self, printed: str, shown: Sequence[JsonValue]) -> None:
+        """Add the stored output of another call, which is already serialized and within the limits."""
+        self._text += printed
+        self._values += shown
+
+    def fields(self, result: JsonValue = None) -> dict[str, JsonValue]:
+        """Return the fields for the call's last record. Displayed objects that `result` also holds are left out."""
+        fields: dict[str, JsonValue] = {}
+        if self._text:
+            self._text = _COLOURS.sub("", self._text).replace("\r\n", "\n")
+            self._truncate()
+            fields["printed"] = self._text.encode("utf-8", "backslashreplace").decode()
+        returned = to_json(result) if self._values else b""
+        values = [value for value in self._values if not isinstance(value, dict) or to_json(value) not in returned]
+        if self._omitted:
+            limits = f"a call keeps up to {MAX_VALUES} values and {MAX_BYTES // 1_000_000} MB"
+            values.append(f"({self._omitted:,} more not stored: {limits})")
+        if values:
+            fields["shown"] = values
+        return fields
+
+    def _truncate(self) -> None:
+        if len(self._text) > MAX_CHARACTERS:
+            # Redact first, because a partial secret would not be recognized.
+            self._text = f"(earlier output omitted)\n…{self._redactor.text(self._text)[-MAX_CHARACTERS:]}"

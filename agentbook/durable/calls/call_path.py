@@ -1,0 +1,175 @@
+"""The life of a step or a tool call. Start reading at `DurableCall.perform`.
+
+A step is identified by its name and arguments (`StepMatcher.match`), and a tool call by its position in the turn
+(`ToolRunner.identify`). From there both take the path in this module, which decides what happens in which order.
+`DurableStep` and `DurableToolCall` supply the records of their kind.
+
+**An unsafe call with an intent and no outcome is never started again**, because its effect may have happened. Only a
+resolution, by its reconciler or by an operator, can say otherwise.
+"""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from typing import Generic, NamedTuple, TypeVar
+
+from agentbook.base.errors import Signal
+from agentbook.durable.calls import effect_keys
+from agentbook.durable.calls.effect_naming import Effect
+from agentbook.durable.journal.fenced_writer import Before, Writer
+from agentbook.durable.journal.records import Resolution
+
+Outcome = TypeVar("Outcome")
+
+
+class FunctionResult(NamedTuple):
+    """The value or exception of a call's function. `started` is False if the call was cancelled before that."""
+
+    value: object = None
+    error: BaseException | None = None
+    started: bool = True
+    timed_out: bool = False
+
+
+class DurableCall(ABC, Generic[Outcome]):
+    """One pass of an identified call through its phases. A call that had to wait makes another pass, as a new object.
+
+    A phase returns an outcome to end the pass, or None to go on to the next phase.
+    """
+
+    writer: Writer
+
+    async def perform(self) -> Outcome:
+        """Return the call's outcome: from the journal if possible, and otherwise by executing the call.
+
+        An exception of the function is part of the outcome. Only signals, cancellation and journal errors are raised.
+        """
+        recorded = await self.recorded_outcome()
+        if recorded is not None:
+            return recorded
+
+        refusal = await self.admit()
+        if refusal is not None:
+            return refusal
+
+        async def run() -> Outcome:
+            if self.was_interrupted():
+                recovered = await self.recover()
+                if recovered is not None:
+                    return recovered
+
+            not_started = await self.record_intent()
+            if not_started is not None:
+                return not_started
+
+            result = await self.execute()
+            return await self.record_outcome(result)
+
+        return await self.supervise(run)
+
+    async def record_intent(self) -> Outcome | None:
+        """Take the call's effect key, if it has one, and record that the call starts."""
+        effect = self.effect_to_take()
+        if effect is None:
+            return await self.start()
+        taken = await effect_keys.begin(self.writer, effect, self.write_intent)
+        if isinstance(taken, effect_keys.Busy):
+            return await self.wait_for_key(taken)
+        if isinstance(taken, effect_keys.Duplicate):
+            return await self.start_as_duplicate(taken)
+        return await self.start()
+
+    async def record_outcome(self, result: FunctionResult) -> Outcome:
+        """Record the function's value or error."""
+        if result.error is None:
+            try:
+                return await self.record_value(result.value)
+            except Signal:
+                self.report_late(result.value)  # the turn has ended, but the effect has happened
+                raise
+        outcome = await self.record_error(result.error, result)
+        if outcome is None:
+            outcome = await self.settle_unknown(result.error)
+        assert outcome is not None, "a call that may still be in flight is not started again"
+        return outcome
+
+    async def recover(self) -> Outcome | None:
+        """Find out how an interrupted call has ended. It may start again only if it did not happen."""
+        return await self.settle_unknown(None)
+
+    async def settle_unknown(self, error: BaseException | None) -> Outcome | None:
+        """Ask the reconciler about an unknown outcome. `error` is what the function has raised in this pass."""
+        resolution = await self.reconcile(live=error is not None)
+        if isinstance(resolution, str):
+            return await self.report_unknown(resolution, error)
+        return await self.apply_resolution(resolution)
+
+    def supervise(self, run: Callable[[], Awaitable[Outcome]]) -> Awaitable[Outcome]:
+        """Run the phases after the admission. By default they run in the caller's task, and are cancelled with it."""
+        return run()
+
+    @abstractmethod
+    async def recorded_outcome(self) -> Outcome | None:
+        """Return the outcome that the journal holds for the call."""
+
+    @abstractmethod
+    async def admit(self) -> Outcome | None:
+        """Apply the gate's decision: refuse the call, replace its function with a given outcome, or let it pass."""
+
+    @abstractmethod
+    def was_interrupted(self) -> bool:
+        """Return whether the call has started before, and may have had its effect."""
+
+    @abstractmethod
+    def effect_to_take(self) -> Effect | None:
+        """Return the effect whose key the call must own before it starts."""
+
+    @abstractmethod
+    async def write_intent(self, once: object = None, before: Before = None) -> int:
+        """Append the intent, and return its sequence. The arguments are those of `effect_keys.WriteIntent`."""
+
+    @abstractmethod
+    async def wait_for_key(self, busy: effect_keys.Busy) -> Outcome:
+        """Return the outcome that makes the caller wait, because another call is using the effect key."""
+
+    @abstractmethod
+    async def start_as_duplicate(self, duplicate: effect_keys.Duplicate) -> Outcome | None:
+        """Start the call with the outcome of its key's owner in place of its function."""
+
+    @abstractmethod
+    async def start(self) -> Outcome | None:
+        """Write the intent, unless the call has one or needs none."""
+
+    @abstractmethod
+    async def execute(self) -> FunctionResult:
+        """Call the function."""
+
+    @abstractmethod
+    async def record_value(self, value: object) -> Outcome:
+        """Record the value that `execute` has returned."""
+
+    @abstractmethod
+    async def record_error(self, error: BaseException, result: FunctionResult) -> Outcome | None:
+        """Record the function's error. Return None if it leaves the effect unknown."""
+
+    @abstractmethod
+    def report_late(self, value: object) -> None:
+        """Hand over a value that this turn can no longer record (durable/calls/README.md, Late results)."""
+
+    @abstractmethod
+    async def reconcile(self, *, live: bool) -> Resolution | str:
+        """Ask the call's reconciler, as `reconcilers.resolve` does."""
+
+    @abstractmethod
+    async def apply_resolution(self, resolution: Resolution) -> Outcome | None:
+        """Return the reconciled result, or let a call that did not happen start again."""
+
+    @abstractmethod
+    async def report_unknown(self, reason: str, error: BaseException | None) -> Outcome:
+        """Halt the run or inform the caller, as `on_unknown` says. `reason` is why the reconciler could not decide."""
+
+
+def ms_since(started: float) -> float:
+    return round((time.perf_counter() - started) * 1000, 3)

@@ -1,0 +1,257 @@
+"""Fingerprints: digests that distinguish agents, handlers or workflows of the same name, in any process."""
+
+from __future__ import annotations
+
+import bisect
+import dis
+import functools
+import hashlib
+import inspect
+import linecache
+import re
+import weakref
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from types import CellType, CodeType, FunctionType
+from typing import NamedTuple, cast
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.base.codec.encoding import COLLECTIONS
+from agentbook.base.errors import ValueNotJournalable
+from agentbook.base.wrappers import try_wrap_foreign
+
+_CLASS_MODULE = re.compile(rb'("\$type":"\w+","class":")[\w.]+:')
+"""The module in a serialized object, which is ``__main__`` in a script and the file's name on a worker."""
+
+EMPTY_CELL = CellType()
+
+
+class Declared:
+    """A user's definition that runs depend on: an agent, a tool, a handler or a workflow."""
+
+    version: str | None = None
+
+    @property
+    def made_of(self) -> dict[str, object]:
+        """The parts of the definition by name: plain values, functions, models, other definitions, and lists."""
+        raise NotImplementedError
+
+    @property
+    def tool_code(self) -> Mapping[str, object]:
+        """Each tool's code and what the model reads about it, by name, so that a change can name its tool."""
+        return {}
+
+    @property
+    def model_settings(self) -> object:
+        """The settings of its model. They affect its results, but not which worker may continue its runs."""
+        return None
+
+    @functools.cached_property
+    def fingerprint(self) -> Fingerprint:
+        builder = _FingerprintBuilder()
+        parts = builder.part(self)
+        builder.found.code = codec.digest(parts if self.version is None else [parts, self.version])
+        builder.found.origin = codec.digest(builder.origins)[:16]
+        return builder.found
+
+    @functools.cached_property
+    def code(self) -> str:
+        """The digest of its code, which is equal in every process with the same code. Each claim records it."""
+        return self.fingerprint.code
+
+    @property
+    def pin(self) -> str:
+        """The code and origin digests as ``code@origin``, the form that a run's snapshot stores."""
+        return f"{self.code}@{self.fingerprint.origin}"
+
+
+@dataclass(slots=True)
+class Fingerprint:
+    """The digests of a definition.
+
+    Attributes:
+        code: of its functions' sources, of the functions of the same modules that they call, and of `held`.
+        origin: of where those functions are defined, and of the plain values in the lists and objects that they
+            capture. Equal sources in two modules or notebooks may read different globals.
+        is_complete: False if it captures something that the digests do not fully cover, such as a connection.
+        sources: the source of each function, by qualified name.
+        held: the digests of captured values: closures, defaults, partials and `self`.
+    """
+
+    code: str = ""
+    origin: str = ""
+    is_complete: bool = True
+    sources: dict[str, JsonValue] = field(default_factory=dict[str, JsonValue])
+    held: dict[str, str] = field(default_factory=dict[str, str])
+
+    def is_fix_of(self, old: Fingerprint) -> bool:
+        """Return whether this redefines a function of `old` and captures the same values."""
+        rewritten = any(old.sources.get(name, text) != text for name, text in self.sources.items())
+        return rewritten and self.captures_same(old)
+
+    def captures_same(self, old: Fingerprint) -> bool:
+        """Return whether the values that both definitions capture are equal."""
+        return all(old.held.get(name, value) == value for name, value in self.held.items())
+
+
+class _FingerprintBuilder:
+    """Collects the digests of a definition's parts for one `Fingerprint`."""
+
+    def __init__(self) -> None:
+        self.found = Fingerprint()
+        self.origins: list[JsonValue] = []
+        self._seen: dict[int, object] = {}
+
+    def part(self, part: object) -> JsonValue:
+        if isinstance(part, list):
+            return [self.part(item) for item in cast("list[object]", part)]
+        if part is None or isinstance(part, str | int | float):
+            return ascii(part)
+        if id(part) in self._seen:
+            return list(self._seen).index(id(part))
+        self._seen[id(part)] = part
+        if isinstance(part, Declared):
+            return self.part(list(part.made_of.values()))
+        if isinstance(part, FunctionType):
+            return self._function(part)
+        return self._other(part)
+
+    def _other(self, part: object) -> JsonValue:
+        if isinstance(wrapper := part, functools.partial):
+            fixed = {**dict(enumerate(wrapper.args)), **wrapper.keywords}
+            held = {str(name): self._held(f"partial {name}", value) for name, value in fixed.items()}
+            return [self.part(cast("object", wrapper.func)), held]
+        if inspect.ismethod(part):
+            return [self.part(part.__func__), self._held("self", part.__self__)]
+        if inspect.isbuiltin(part):
+            return [source(part), self._held("self", part.__self__)]
+        return [source(part), self._held(type(part).__qualname__, part)]
+
+    def _function(self, function: FunctionType) -> JsonValue:
+        code, module = function.__code__, function.__module__
+        name = f"{module}.{code.co_qualname}"
+        text, used = _read(code, id(code)), compiled(code).globals
+        if code.co_name != "<lambda>":
+            self.found.sources[name] = text
+        self.origins.append(code.co_filename if module == "__main__" else module)
+        captured = captured_values(function).items()
+        held = {variable: self._held(f"{name} {variable}", value) for variable, value in captured}
+        called = [
+            value
+            for value in (try_wrap_foreign(function.__globals__.get(variable)) for variable in used)
+            if isinstance(value, Declared) or (isinstance(value, FunctionType) and value.__module__ == module)
+        ]
+        return [text, held, self.part(called)]
+
+    def _held(self, name: str, value: object) -> JsonValue:
+        value = try_wrap_foreign(value)
+        if isinstance(value, (Declared, FunctionType, functools.partial)) or inspect.ismethod(value):
+            return self.part(cast("object", value))
+        if inspect.isclass(value) or inspect.ismodule(value):
+            return value.__name__
+        # The function itself may fill a mutable collection, so its content does not identify the code.
+        if type(value) not in (list, dict, set, bytearray, *COLLECTIONS):
+            with suppress(ValueNotJournalable):
+                stored = _CLASS_MODULE.sub(rb"\1", codec.canonical(codec.encode(value, stable=True)))
+                self.found.held[name] = digest = hashlib.sha256(stored).hexdigest()
+                return digest
+        self.found.is_complete = False
+        self.origins.append(_plain_values(value))
+        return None
+
+
+def captured_values(function: FunctionType) -> dict[str, object]:
+    """Return a function's closure variables that have a value, and its defaults, by name."""
+    code = function.__code__
+    cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
+    found = {name: cell.cell_contents for name, cell in cells if cell != EMPTY_CELL}
+    found.update(zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False))
+    return found | (function.__kwdefaults__ or {})
+
+
+def _plain_values(value: object) -> JsonValue:
+    inner = cast("dict[object, object] | list[object]", getattr(value, "__dict__", value))
+    values = inner.values() if isinstance(inner, dict) else inner if type(inner) in (list, set, tuple) else ()
+    return [*sorted(ascii(item) for item in list(values) if isinstance(item, str | int))]
+
+
+def source(subject: object) -> JsonValue:
+    """Return the source of a function or of an object's class; failing that, a bytecode digest or a name."""
+    if isinstance(subject, FunctionType):
+        return _read(subject.__code__, id(subject.__code__))
+    if inspect.isbuiltin(subject):
+        return f"{subject.__module__}:{subject.__qualname__}"
+    kind = type(subject)
+    if kind.__module__.startswith("agentbook."):
+        return kind.__qualname__  # upgrading agentbook does not change the user's code
+    # Use the methods, because the source of a class that a cell defines cannot be found.
+    return [kind.__qualname__, *(source(member) for member in vars(kind).values() if isinstance(member, FunctionType))]
+
+
+@functools.lru_cache(maxsize=1024)
+def _read(code: CodeType, _identity: int) -> JsonValue:
+    """Return a code object's source, or else its bytecode digest. Cached: a service may create an agent per request."""
+    try:
+        return _source_of(code)
+    except OSError:
+        return compiled(code).digest
+
+
+def _source_of(code: CodeType) -> str:
+    """Return the source like `inspect.getsource`, but without its scan of all modules, which takes 20 ms once."""
+    linecache.checkcache(code.co_filename)
+    lines = linecache.getlines(code.co_filename)[code.co_firstlineno - 1 :]
+    is_definition = lines and lines[0].lstrip().startswith(("def ", "async def ", "@"))
+    return "".join(inspect.getblock(lines)) if is_definition else inspect.getsource(code)
+
+
+class Compiled(NamedTuple):
+    """A summary of the bytecode of a function and its nested functions.
+
+    Attributes:
+        digest: of the instructions. Comments, docstrings, line numbers and file names do not change it.
+        globals: the global names that it reads, sorted.
+        assigned: the globals and closure variables that it assigns. `attributes` are the attributes that it assigns.
+    """
+
+    digest: str
+    globals: list[str]
+    assigned: frozenset[str]
+    attributes: frozenset[str]
+
+
+def compiled(code: CodeType) -> Compiled:
+    if (known := _compiled.get(id(code))) is not None:
+        return known
+    instructions = [op for op in dis.get_instructions(code) if op.opname not in ("NOP", "EXTENDED_ARG")]
+    offsets = [op.offset for op in instructions]
+    texts: list[JsonValue] = []
+    used = {op.argval for op in instructions if op.opname == "LOAD_GLOBAL"}
+    assigned = {op.argval for op in instructions if op.opname in ("STORE_GLOBAL", "STORE_DEREF")}
+    attributes = {op.argval for op in instructions if op.opname == "STORE_ATTR"}
+    for op in instructions:
+        argument: object = op.argval
+        if isinstance(argument, CodeType):
+            argument, inner_used, inner_assigned, inner_attributes = compiled(argument)
+            used.update(inner_used)
+            assigned |= inner_assigned
+            attributes |= inner_attributes
+        elif op.opname == "KW_NAMES":  # Python 3.11 does not resolve this one
+            argument = code.co_consts[op.arg or 0]
+        elif op.opcode in dis.hasjrel:
+            argument = bisect.bisect_left(offsets, op.argval)  # offsets depend on the layout of lines
+        elif isinstance(argument, frozenset):
+            argument = sorted(map(ascii, cast("frozenset[object]", argument)))  # its order differs between processes
+        texts.append(f"{op.opname} {argument!a}")
+    found = _compiled[id(code)] = Compiled(
+        codec.digest(texts), sorted(used), frozenset(assigned), frozenset(attributes)
+    )
+    weakref.finalize(code, _compiled.pop, id(code)).atexit = False
+    return found
+
+
+_compiled: dict[int, Compiled] = {}
+"""A cache of `Compiled` by the id of a code object, because hashing the object itself would dominate a lookup."""

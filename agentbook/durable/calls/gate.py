@@ -1,0 +1,299 @@
+"""The gate: the single decision whether a call is executed.
+
+Every call for which the journal has no outcome passes `admit` before it starts. Matching comes first:
+`durable/journal/replay_by_position.py` matches calls by position, and `step_matching.py` matches steps by name.
+
+**The gate fails closed.** If it cannot tell that an unsafe call is new, the call does not start. In particular, **an
+unknown outcome blocks its repetition**, whichever tool or step would repeat it (`durable/journal/repeated_calls.py`).
+
+This module is pure. `TurnJournal.admit` collects its state, and `mismatches.py` has the texts of its errors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from pydantic import JsonValue
+
+from agentbook.base.errors import AnswerStopped, JournalError, ToolError
+from agentbook.durable.calls import mismatches
+from agentbook.durable.calls.call_output import CallOutput
+from agentbook.durable.journal.approval_requests import SUPPLIED, supplied_value
+from agentbook.durable.journal.fold import NamedStep
+from agentbook.durable.journal.records import Answer, Replay, Role
+from agentbook.durable.journal.repeated_calls import EarlierCall, RepeatCheck, StepCheck
+
+CallKind = Literal["model", "tool", "step", "agent", "question", "sleep"]
+
+POLL = 0.02
+"""Seconds after which a call that waits for the replay asks the gate again."""
+
+
+class StepRepeatsError(Exception):
+    """An unsafe step might repeat a tool call. `DurableStep` turns this into a halt."""
+
+    def __init__(self, earlier: EarlierCall) -> None:
+        self.earlier = earlier
+
+
+class ForkDiverged(JournalError):
+    """A fork makes a new call before its point. A step waits in the halt, because it may be the loser of a race."""
+
+    reason = "replay_mismatch"
+
+
+@dataclass(frozen=True, slots=True)
+class NewCall:
+    """A call for which the journal has no outcome.
+
+    Attributes:
+        kind: what is called. A step with a role has the kind of its role.
+        name: the name of the model, tool, step or agent, as the code uses it.
+        replay: ``unsafe`` if executing it twice is harmful.
+        input: its arguments; of a model request that is no step, the digest of the request.
+        key: its key without the book's id; the name of a question or a sleep.
+        approved: True if the user has approved exactly this call.
+        read_only: True if it is declared to have no effects.
+        within: the key of the running tool or step that makes the call, if any.
+        origin: the model request whose reply asked for the call, if an agent's loop knows it (`ToolOrigin`).
+    """
+
+    kind: CallKind
+    name: str
+    replay: Replay
+    input: object = None
+    key: str = ""
+    approved: bool = False
+    read_only: bool = False
+    within: str = ""
+    origin: object = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NewToolCall(NewCall):
+    """A new call of a tool or a sub-agent.
+
+    Attributes:
+        approval: set if the tool itself requires an approval: a note for the user, which may be empty.
+        repeat_check: set if the call needs an approval when it may repeat an earlier one. It is called only if there
+            are earlier calls, which is rare.
+    """
+
+    approval: str | None = None
+    repeat_check: Callable[[], RepeatCheck] | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NewStep(NewCall):
+    """A new step, of any role.
+
+    Attributes:
+        asked: its name in the code.
+        arguments: returns the digest of its arguments, with one prefix of idempotency keys replaced by another.
+        repeat_check: set if the step halts when it may repeat a tool call.
+    """
+
+    asked: str
+    arguments: Callable[[str, str], str]
+    role: Role | None = None
+    repeat_check: StepCheck | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Execute:
+    """The call is new: start it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Use:
+    """Do not start the call: record `value`, or `error` if there is one, as its outcome.
+
+    `source` names the interceptor in the record that starts the call: nothing ran, so there is nothing to reconcile.
+    Concurrent steps with an `order` end in that order. `printed` and `shown` are the stored output of a copied call.
+    """
+
+    value: object = None
+    error: BaseException | None = None
+    source: str = "interceptor"
+    order: int = 0
+    printed: str = ""
+    shown: Sequence[JsonValue] = ()
+
+    async def outcome(self, *_: object, **__: object) -> object:
+        output = CallOutput.current()
+        if output is not None:
+            output.restore(self.printed, self.shown)
+        if self.error is not None:
+            raise self.error
+        return self.value
+
+
+@dataclass(frozen=True, slots=True)
+class AskApproval:
+    """Start the call only after an approval. `reason` is shown, and `repeats` are the calls that it may repeat."""
+
+    reason: str
+    repeats: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class WaitForReplay:
+    """Do not start the call yet: the replay may still catch up. Ask again when the state has changed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Halt:
+    """Do not start the call: raise `reason`, which explains why and what the user can do.
+
+    A `JournalError` halts the run even if the calling code catches it, as a `ReplayMismatch` does.
+    """
+
+    reason: BaseException
+
+
+Decision = Execute | Use | AskApproval | WaitForReplay | Halt
+
+Admission = Execute | Use | AskApproval
+"""The gate's decisions that `TurnJournal.admit` returns. It handles `WaitForReplay` and `Halt` itself."""
+
+Interceptor = Callable[[NewCall], Decision | None]
+"""Decides about a call before the gate's own rules do, or returns None to leave the decision to them."""
+
+
+class ReplayState(NamedTuple):
+    """The progress of a replay at the moment when its code makes an unsafe call.
+
+    Attributes:
+        name: the name by which an override refers to that call.
+        unmatched: a recorded unsafe call that the execution has not made yet (`replay_catch_up.py`).
+        stalled: True if the execution cannot make progress, or has made none for `Settings.catch_up_timeout`.
+        abandoned: an unsafe call whose result a timeout or a cancellation kept from the caller (`abandoned_calls.py`).
+        refusal: why an earlier call of the execution was refused, or did not return its recorded result.
+    """
+
+    name: str = ""
+    unmatched: str | None = None
+    stalled: bool = False
+    abandoned: str | None = None
+    refusal: Exception | None = None
+
+
+CAUGHT_UP = ReplayState()
+
+
+class GateState(NamedTuple):
+    """What the gate needs to know about the run of a call.
+
+    Attributes:
+        interceptors: consulted first, in order.
+        earlier_calls: the unsafe calls in the run's tree that may have taken effect without the model knowing.
+        removed_tools: tools of those calls that the agent no longer has. They may have been renamed.
+        steps: the recorded steps of the run.
+        run: the id of the run, for the commands in a halt's message.
+    """
+
+    interceptors: tuple[Interceptor, ...] = ()
+    earlier_calls: Sequence[EarlierCall] = ()
+    removed_tools: Collection[str] = ()
+    steps: Collection[NamedStep] = ()
+    replay: ReplayState = CAUGHT_UP
+    run: str = ""
+
+
+EXECUTE = Execute()
+
+
+def admit(call: NewCall, state: GateState) -> Decision:
+    """Decide about a call: first by the interceptors, then by the replay, by earlier calls, and by its approval."""
+    approval = call.approval if isinstance(call, NewToolCall) else None
+    intercepted = _intercept(call, state.interceptors)
+    if isinstance(intercepted, AskApproval):  # the rules below still apply, and may add to the reason
+        approval = f"{intercepted.reason} {approval or ''}".strip()
+    elif intercepted is not None:
+        return intercepted
+
+    if call.replay == "unsafe":
+        held_back = _check_replay(state.run, state.replay)
+        if held_back is not None:
+            return held_back
+
+    repetition = None
+    if isinstance(call, NewStep):
+        repetition = _check_step(call, state)
+    elif isinstance(call, NewToolCall):
+        repetition = _check_tool_call(call, state, approval)
+    if repetition is not None:
+        return repetition
+
+    if approval is not None and not call.approved:
+        return AskApproval(approval)
+    return EXECUTE
+
+
+def needs_earlier_calls(call: NewCall) -> bool:
+    """Return whether `admit` reads `GateState.earlier_calls`, which may take a read of other journals."""
+    return isinstance(call, (NewStep, NewToolCall)) and call.repeat_check is not None
+
+
+def _intercept(call: NewCall, interceptors: Sequence[Interceptor]) -> Decision | None:
+    for interceptor in interceptors:
+        decision = interceptor(call)
+        if isinstance(decision, AskApproval) and call.approved:
+            continue
+        if decision is not None:
+            return decision
+    return None
+
+
+def _check_step(call: NewStep, state: GateState) -> Halt | None:
+    if call.repeat_check is None:
+        return None
+    unknown_first = sorted(state.earlier_calls, key=lambda earlier: earlier.status != "unknown")
+    for earlier in unknown_first:
+        if call.repeat_check.may_repeat(earlier, state.steps):
+            return Halt(StepRepeatsError(earlier))
+    return None
+
+
+def _check_tool_call(call: NewToolCall, state: GateState, approval: str | None) -> AskApproval | None:
+    if call.approved or call.repeat_check is None or not state.earlier_calls:
+        return None
+    check = call.repeat_check()
+    warnings: dict[str, str] = {}
+    for earlier in state.earlier_calls:
+        if check.may_repeat(call.name, call.replay, state.removed_tools, earlier):
+            warnings.setdefault(earlier.key, earlier.warning)
+    if not warnings:
+        return None
+    reasons = filter(None, (approval, *warnings.values()))
+    return AskApproval(" ".join(reasons), tuple(warnings))
+
+
+def refuse_new_call(call: NewCall) -> Decision | None:
+    """Intercept the calls of a turn that is being stopped. A sub-agent may start, so that it can stop itself."""
+    if call.kind == "tool":
+        outcome = "finished" if call.replay == "safe" else "started"
+        return Use(error=ToolError("Stopped", f"the user stopped the answer before this call {outcome}"), source="stop")
+    if call.kind == "model" or (call.kind == "step" and call.replay == "unsafe"):
+        return Halt(AnswerStopped())
+    return None
+
+
+def supplied(answer: Answer) -> Use:
+    """Return the outcome of a call whose approval was answered with a value."""
+    return Use(supplied_value(answer), source=SUPPLIED)
+
+
+def _check_replay(run: str, replay: ReplayState) -> WaitForReplay | Halt | None:
+    """Hold an unsafe call back while it might repeat, or replace, one that has taken effect."""
+    if replay.refusal is not None:
+        return Halt(replay.refusal)
+    if replay.abandoned is not None:
+        return Halt(mismatches.mismatch(run, replay.abandoned, replay.name, abandoned=True))
+    if replay.unmatched is not None:
+        if not replay.stalled:
+            return WaitForReplay()
+        return Halt(mismatches.mismatch(run, replay.unmatched, replay.name))
+    return None

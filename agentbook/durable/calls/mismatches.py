@@ -1,0 +1,146 @@
+"""The errors for calls that the gate refuses: what has changed, and how the user can continue."""
+
+from __future__ import annotations
+
+from agentbook.base import codec
+from agentbook.base.errors import OutcomeUnknown, StepMismatch
+from agentbook.base.halt_messages import DETAIL, handle_code
+from agentbook.base.ids import OTHER_RUN
+from agentbook.base.notices import NOT_EXECUTED
+from agentbook.durable.journal.fold import NamedStep
+
+
+def repetition(earlier: str) -> OutcomeUnknown:
+    """Build the error for a step that might repeat the completed tool call with the key `earlier`."""
+    return OutcomeUnknown(
+        f"{NOT_EXECUTED}: {earlier} took effect, and may have done its work{DETAIL}"
+        "if you execute it, the steps after it run too"
+    )
+
+
+def mismatch_of_tool(run: str, step: str, recorded: str, instead: str) -> StepMismatch:
+    """Build the error for a tool call that a replay has not made. `recorded` and `instead` are `call_text`s."""
+    what = f"this code calls {instead:.200} instead" if instead else "this code continues without calling it"
+    lines = [
+        f"{recorded:.200} is recorded, and {what}.",
+        "Nothing was started, because that might do the same work twice.",
+        *_how_to_remove(run, step),
+    ]
+    return StepMismatch("\n".join(lines), step, "")
+
+
+def mismatch(
+    run: str,
+    recorded: str,
+    attempted: str,
+    *,
+    abandoned: bool = False,
+    arguments: str = "",
+    step: NamedStep | None = None,
+) -> StepMismatch:
+    """Build the `StepMismatch` for a call that the gate has refused. `step` is the recorded one."""
+    if abandoned and step is not None and step.is_unserved_duplicate:
+        lines = _explain_duplicate(run, step, attempted)
+    elif abandoned:
+        lines = _explain_fallback(run, recorded, attempted, step)
+    elif attempted:
+        lines = [_describe_change(recorded, attempted), *_recorded_result(step)]
+        if arguments:
+            lines.append(f"The refused call: {attempted}({brief(arguments)})")
+        lines += _how_to_confirm(run, recorded, attempted, step)
+    else:
+        lines = [
+            f"step {recorded!r} is recorded, and this code ends without calling it.",
+            *_how_to_remove(run, recorded),
+        ]
+    return StepMismatch("\n".join(lines), recorded, attempted, abandoned=abandoned, arguments=arguments)
+
+
+def why_abandoned(step: NamedStep | None) -> str:
+    """Say why the code has not received the result of a step."""
+    if step is None or OTHER_RUN in step.asked:
+        return "its caller has stopped waiting, or has received an error"
+    if step.resolution is not None:
+        return "its outcome was unknown at the time"
+    return "a timeout, a cancellation, a race or a halt has abandoned it"
+
+
+def _explain_duplicate(run: str, step: NamedStep, attempted: str) -> list[str]:
+    once = step.effect_key
+    assert once is not None, "a duplicate has a key"
+    state = "may still do" if step.waits_for_key else "has already done"
+    return [
+        f"{attempted!r} was not started: it may be a fallback for step {step.asked!r}.",
+        f"Another call {state} {once.key!r}.",
+        f"Give {attempted!r} a once= key: the same one if it is a fallback, and its own if it is other work.",
+        f"Then call {handle_code(run)}.resume(), or run the cell again.",
+        f"To execute it as it is, call .override('added', {attempted!r}) instead.",
+    ]
+
+
+def brief(text: str) -> str:
+    """Shorten a text to one line."""
+    line = text.replace("\n", ", ")
+    if len(line) > 120:
+        return line[:120] + "…"
+    return line
+
+
+def _recorded_result(step: NamedStep | None) -> list[str]:
+    """Identify a recorded call by its result, because the journal has only a digest of its arguments."""
+    if step is None or step.value is None or step.value.value is None or step.invokes_adapter:
+        return []
+    label = "The recorded run" if OTHER_RUN in step.asked else "The recorded call returned"
+    return [f"{label}: {brief(repr(codec.plain(step.value.value)))}"]
+
+
+def _explain_fallback(run: str, recorded: str, attempted: str, step: NamedStep | None) -> list[str]:
+    resume = f"call {handle_code(run)}.resume(), or run the cell again."
+    otherwise = (
+        f"If {attempted!r} must run anyway, or is refused again, call .override('added', {attempted!r}) instead."
+    )
+    if OTHER_RUN in recorded:
+        return [
+            f"{attempted!r} was not started: it may be a fallback for another run.",
+            "The code has not received the result of a run or batch that it started.",
+            *_recorded_result(step),
+            f"Once that run can give its result, {resume}",
+            otherwise,
+        ]
+    return [
+        f"{attempted!r} was not started: it may be a fallback for step {recorded!r}.",
+        f"The code has not received the result of step {recorded!r}: {why_abandoned(step)}.",
+        f"To continue with that result, {resume}",
+        otherwise,
+        "To let a step such as an alert run after a timeout, give it a once= key.",
+    ]
+
+
+def _describe_change(recorded: str, attempted: str) -> str:
+    if recorded.partition("·")[0] != attempted:
+        return f"step {recorded!r} is recorded, and this code asks for {attempted!r} instead."
+    if OTHER_RUN in recorded:
+        return "a run is recorded, and this code starts a run with another id instead."
+    return f"step {recorded!r} is recorded with other arguments, so this call was refused."
+
+
+def _how_to_confirm(run: str, recorded: str, attempted: str, step: NamedStep | None) -> list[str]:
+    has_same_name = recorded.partition("·")[0] == attempted
+    added = f".override('added', {attempted!r}) for a new call"
+    others = f"Otherwise use {added}, or .override('removed', {recorded!r}) for a deleted one."
+    resume = f"call {handle_code(run)}.resume(), or run the cell again."
+    if has_same_name and OTHER_RUN in recorded:
+        return [f"Pass the recorded id as run_id=. Then {resume}", f"Otherwise use {added}."]
+    if step is None or OTHER_RUN in recorded or OTHER_RUN in attempted:  # no recorded result can replace the call
+        return [f"Restore the old code. Then {resume}", others]
+    if has_same_name:
+        others = f"Or use {added}. Reads, random values and the time belong in replay='safe' steps."
+    renamed = f".override('renamed', {recorded!r}, {attempted!r})"
+    return [f"If both are the same call, keep its result: {handle_code(run)}{renamed}", others]
+
+
+def _how_to_remove(run: str, recorded: str) -> list[str]:
+    return [
+        f"If you have removed the call on purpose: {handle_code(run)}.override('removed', {recorded!r})",
+        "That does not undo its effect. Otherwise restore the old code and resume.",
+    ]

@@ -1,0 +1,314 @@
+"""Provenance: which code produced a result, so that reusing it with other code gives a warning.
+
+It is stored as one short digest for each part of a function or an agent (durable/calls/README.md, Results of other code).
+Only a cell's safe step runs again because of it (`reruns.py`). Unlike a `Fingerprint`, it is read at each call, covers
+global constants, and ignores comments.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import re
+import sys
+import sysconfig
+from collections.abc import Callable, Mapping
+from enum import Enum
+from functools import partial
+from operator import attrgetter, call
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import NamedTuple, cast
+
+from agentbook.base.notices import redacted
+from agentbook.base.wrappers import try_wrap_foreign
+from agentbook.durable.calls.code_fingerprints import EMPTY_CELL, Declared, captured_values, compiled
+from agentbook.durable.journal.error_locations import warn
+from agentbook.durable.journal.records import StepValue
+
+_DIGITS = 6
+_MOST_FUNCTIONS = 32
+"""Limits the cost of a step whose function can reach a whole application. The nearest functions are read first."""
+
+_MOST_ITEMS = 100
+_MOST_CACHED = 256
+_PYTHON = chr(ord("a") + sys.version_info.minor - 11)
+"""A prefix for the Python version in a stored provenance: bytecode is not comparable across versions."""
+
+_LIBRARIES = ("<frozen", *{sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+_code_of = attrgetter("__code__")
+_SCALARS = frozenset({str, bytes, int, float, bool})
+_SECRET_NAME = re.compile(
+    r"(?<![a-z])(key|apikey|token|secret|passw\w+|pwd|pin|credentials?|auth|headers|dsn)(?![a-z])"
+)
+_URL_PASSWORD = re.compile(r"(?<=://)[^/@\s]+@")
+
+
+class Provenance(NamedTuple):
+    """The code that produces a result.
+
+    Attributes:
+        stored: the digests of its parts, as a record holds them.
+        parts: each part's contents, by its name for users, such as ``instructions`` or ``variable PROMPT``.
+        modules: the globals of its functions.
+    """
+
+    stored: str
+    parts: Mapping[str, list[object]]
+    modules: list[dict[str, object]]
+
+    def changes(self, recorded: str | None) -> str:
+        """Return the names of the parts that differ from a stored provenance; an empty string if none does."""
+        if not recorded or recorded == self.stored or not self.is_comparable(recorded):
+            return ""
+        before = {recorded[at : at + _DIGITS] for at in range(1, len(recorded), _DIGITS)}
+        changed = [name for name, items in self.parts.items() if _digest(name, *items) not in before]
+        return ", ".join(name for name in changed if not self._is_counter(name))
+
+    def is_comparable(self, recorded: str) -> bool:
+        """Return whether a stored provenance comes from this version of Python."""
+        return recorded.startswith(_PYTHON)
+
+    def _is_counter(self, part: str) -> bool:
+        """Return whether a part is a number or flag that some function assigns. Such a value may differ in a replay."""
+        if not part.startswith("variable ") or not isinstance(self.parts[part][0], int | float):
+            return False
+        values = [value for module in self.modules for value in list(module.values())]
+        functions = (
+            vars(member).get("function") if issubclass(type(member), Declared) else member for member in values
+        )
+        name = part.removeprefix("variable ")
+        return any(name in compiled(member.__code__).assigned for member in functions if type(member) is FunctionType)
+
+
+def provenance_of(subject: object, *, entries: bool = False, **more: object) -> Provenance:
+    """Compute the provenance of a step's function or of a definition. `more` are additional parts, by name.
+
+    Args:
+        entries: For a definition, also cover strings that its code reads from a global dict or object by a fixed name,
+            such as ``PROMPTS["system"]``. These may be state that the code itself changes.
+    """
+    function = subject.__func__ if type(subject) is MethodType else subject
+    last = _walks.get(id(function.__code__)) if type(function) is FunctionType else None
+    if last is not None and last.state == last.state_now(subject, cast("FunctionType", function)):
+        return last.result
+    walk = _Walk(entries)
+    subject = try_wrap_foreign(subject)
+    if isinstance(subject, Declared):
+        for name, code in subject.tool_code.items():  # first, so that the part "tools" is left with their list
+            walk.add(f"tool {name}", code)
+            walk.add("tools", name)
+        for part, value in {**subject.made_of, "settings": subject.model_settings, **more}.items():
+            if part not in ("name", "deps"):
+                walk.add(part, value)
+    else:
+        walk.add("code", subject)
+    walk.finish(function)
+    if type(function) is FunctionType and walk.is_reusable:
+        if len(_walks) >= _MOST_CACHED:
+            _walks.clear()
+        walk.state = walk.state_now(subject, function)
+        _walks[id(function.__code__)] = walk
+    return walk.result
+
+
+class ChangeWarnings:
+    """Warns that code has changed, once for each kind of change."""
+
+    def __init__(self) -> None:
+        self._warned: set[tuple[str, ...]] = set()
+
+    def reset(self) -> None:
+        """Allow each warning again: rerunning a cell erases its output."""
+        self._warned.clear()
+
+    def check_step(self, name: str, now: Provenance | None, recorded: StepValue | None, why: str = "") -> None:
+        if now is not None and recorded is not None and recorded.made_by != now.stored:
+            what = f"Step {name!r}"
+            advice = f"{why}To execute the step again with the new code, give it another name, or use a new run id."
+            if recorded.role is not None and recorded.role.kind != "tool":  # an adapter has named this step
+                what = "The agent"
+                advice = "For a new result, use a new run id."
+            self.check(what, now, recorded.made_by, advice)
+
+    def check(self, what: str, now: Provenance, recorded: str | None, advice: str) -> None:
+        changes = now.changes(recorded)
+        if not changes:
+            return
+        # Without the variables: those of a cell's loop differ for each step.
+        key = (
+            changes,
+            *(_digest(name, *items) for name, items in now.parts.items() if not name.startswith("variable ")),
+        )
+        if key not in self._warned:
+            self._warned.add(key)
+            warn(f"{what} returns a result that was recorded with other code (changed: {changes}). {advice}")
+
+
+class _Walk:
+    """One walk through the functions that some code can call, and the constants that they read.
+
+    Attributes:
+        is_reusable: True if `result` holds for every function of the same code object while `state` is equal.
+    """
+
+    result: Provenance
+
+    def __init__(self, entries: bool) -> None:
+        self._entries = entries
+        self.is_reusable = True
+        self.state: list[object] = []
+        self._lookups: list[Callable[[], object]] = []  # each returns the present value of a variable
+        self._functions: list[FunctionType] = []
+        self._kept: list[object] = []  # so that nothing else gets their ids
+        self._parts: dict[str, list[object]] = {}
+        self._queue: list[tuple[str, FunctionType]] = []
+        self._seen: dict[int, object] = {}  # with the object, or another one might get its id
+
+    def state_now(self, subject: object, function: FunctionType) -> list[object]:
+        """Return the inputs of this walk, to check whether its cached result is valid. This is faster than a walk."""
+        state: list[object] = [id(function.__globals__), id(function.__defaults__), id(function.__kwdefaults__)]
+        if subject is not function:
+            state.append(type(cast("MethodType", subject).__self__))
+        for cell in function.__closure__ or ():
+            state.append(None if cell == EMPTY_CELL else type(cast("object", cell.cell_contents)))
+        # Every step pays for this, so the loops are left to `map`.
+        state += map(id, map(call, self._lookups))
+        state += map(id, map(_code_of, self._functions))
+        return state
+
+    def add(self, part: str, value: object) -> None:
+        items = self._parts.setdefault(part, [])
+        constant = None if type(value) is FunctionType else _constant(value)
+        if constant is not None:
+            items.append(constant)
+        elif id(value) not in self._seen:
+            self._seen[id(value)] = value
+            if type(value) is FunctionType:
+                self._queue.append((part, value))
+            else:
+                self.is_reusable &= not isinstance(value, Declared)
+                for item in _contents(value):
+                    self.add(part, item)
+
+    def finish(self, root: object) -> None:
+        """Read the functions that were added and those that they call, and set `result`."""
+        modules: list[dict[str, object]] = []
+        assigned: set[str] = set()
+        for part, function in self._queue:  # the list grows during the loop
+            module = function.__globals__
+            if len(modules) == _MOST_FUNCTIONS or str(module.get("__name__")).startswith("agentbook."):
+                continue
+            code = compiled(function.__code__)
+            modules.append(module)
+            self._kept += function.__code__, function.__defaults__, function.__kwdefaults__
+            self._functions += [] if function is root else [function]
+            self._parts[part].append(code.digest)
+            assigned |= code.assigned
+            for name in code.globals:
+                self._lookups.append(partial(module.get, name))
+                self._read(part, name, module.get(name), function)
+            # The constants in a step's own closure identify the step, as its arguments do.
+            is_own = function is root and "<" in function.__qualname__
+            for name, value in captured_values(function).items():
+                if not (is_own and type(value) in _SCALARS):
+                    self._read(part, name, value, None)
+                    if function is root and function.__closure__ and (callable(value) or _constant(value)):
+                        self.is_reusable = False  # the next closure of this code may hold something else
+        for name in assigned:
+            self._parts.pop(f"variable {name}", None)
+        stored = _PYTHON + "".join([_digest(name, *items) for name, items in self._parts.items()])
+        self.result = Provenance(stored, self._parts, modules)
+        self._seen = {}
+        self._queue = []  # a cached walk must not keep the step's closure or object alive
+
+    def _read(self, part: str, name: str, value: object, reader: FunctionType | None) -> None:
+        """Include a variable if it holds a constant or user code. `reader` is the function whose global it is."""
+        kind = type(value)
+        if kind is FunctionType:
+            function = cast("FunctionType", value)
+            is_near = reader is None or function.__globals__ is reader.__globals__
+            if is_near or not function.__code__.co_filename.startswith(_LIBRARIES):
+                self.add(part, function)
+        elif kind is ModuleType or kind is type:
+            if reader is not None and _is_users(value):
+                members = vars(value)
+                for attribute in reader.__code__.co_names:
+                    if attribute in members and (attribute.isupper() or type(members[attribute]) is FunctionType):
+                        self._lookups.append(partial(members.get, attribute))
+                        self._read(part, attribute, members[attribute], None)
+        elif (constant := _constant(value)) is not None:
+            self._kept.append(value)
+            if not _is_secret(name):
+                self._parts.setdefault(f"variable {name}", []).append(constant)
+        elif kind is functools.partial or issubclass(type(value := try_wrap_foreign(value)), Declared):
+            self.add(part, value)
+        elif self._entries and reader is not None and (kind in (dict, SimpleNamespace) or _is_users(kind)):
+            members = cast("dict[object, object]", value if kind is dict else getattr(value, "__dict__", {}))
+            for key in _names_in(reader.__code__):
+                if type(members.get(key)) is str:
+                    self._read(part, f"{name}.{key}", members[key], None)
+
+
+_walks: dict[int, _Walk] = {}
+"""The last walk from each step's function, by the id of its code object."""
+
+
+def _contents(value: object) -> list[object]:
+    """Return the parts of a definition, a container or an object. An object contributes its methods, not its state."""
+    if isinstance(value, Declared):
+        return [*(value.made_of | {"deps": None, "settings": value.model_settings}).values(), *value.tool_code.values()]
+    if isinstance(value, list):
+        return cast("list[object]", value)
+    if isinstance(value, dict):
+        named = {str(name): item for name, item in cast("dict[object, object]", value).items()}
+        return [[name, named[name]] for name in sorted(named) if not _is_secret(name)]
+    if isinstance(value, functools.partial):
+        return [cast("object", value.func)]
+    if isinstance(value, BuiltinFunctionType):
+        return [value.__qualname__]
+    first, owner = ([value.__func__], value.__self__) if isinstance(value, MethodType) else ([], value)
+    members = vars(type(owner)).values() if _is_users(type(owner)) else ()
+    return [*first, *(item for item in members if type(item) is FunctionType)]
+
+
+def _names_in(code: CodeType) -> list[str]:
+    """Return the attribute names and string constants of a function and its nested functions."""
+    nested = (name for inner in code.co_consts if type(inner) is CodeType for name in _names_in(inner))
+    return sorted({*code.co_names, *(text for text in code.co_consts if type(text) is str), *nested})
+
+
+def _constant(value: object) -> object:
+    """Return a hashable form of an immutable plain value that is equal in every process; None for any other value."""
+    kind = type(value)  # not `isinstance`: that would wake lazy proxies
+    if kind in _SCALARS:
+        return value
+    if issubclass(kind, Enum):
+        return cast("Enum", value).name
+    if issubclass(kind, tuple | frozenset):
+        members = cast("tuple[object, ...]", value)
+        if len(members) > _MOST_ITEMS:
+            return None
+        items = [_constant(member) for member in members]
+        return tuple(sorted(items, key=ascii) if kind is frozenset else items)
+    return None
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_users(holder: object) -> bool:
+    module = vars(sys.modules.get(holder.__module__, sys) if isinstance(holder, type) else holder)
+    name = str(module.get("__name__"))
+    file = module.get("__file__") or "<frozen"
+    return name == "__main__" or not (name.partition(".")[0] == "agentbook" or file.startswith(_LIBRARIES))
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_secret(name: str) -> bool:
+    return _SECRET_NAME.search(name.lower()) is not None
+
+
+@functools.lru_cache(maxsize=_MOST_CACHED, typed=True)
+def _digest(*items: object) -> str:
+    # In hexadecimal, because a very long integer has no `repr`.
+    spelled = " ".join(hex(item) if type(item) is int else repr(item) for item in items)
+    text = _URL_PASSWORD.sub("", redacted(spelled))
+    return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:_DIGITS]

@@ -1,0 +1,104 @@
+"""Roles, which mark a step as a model request or a tool call (durable/calls/README.md, Roles).
+
+A role does not affect matching or replay. It is used for costs, budgets, views and traces.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+from typing import Any, Generic, ParamSpec, Protocol, TypeVar
+
+from pydantic import JsonValue
+
+from agentbook.base import codec, tracing
+from agentbook.base.usage import amounts
+from agentbook.durable.calls.gate import Use
+from agentbook.durable.journal.model_requests import RequestPart, digest_of, parts_of
+from agentbook.durable.journal.records import Replay, Role
+
+log = logging.getLogger(__name__)
+
+P = ParamSpec("P")
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class TallyPort(Protocol):
+    """Checks the spending of a run and its ancestors against their budgets (`agents/worker/usage_tally.py`)."""
+
+    def request(self, *, is_model_call: bool = True) -> AbstractContextManager[None]: ...
+    def add(self, usage: dict[str, JsonValue] | None) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class WithRole(Generic[P, T_co]):
+    """A step's function together with its role.
+
+    Attributes:
+        input: a tool's serialized arguments.
+        read: extracts further fields of the role, such as usage, from a model's reply.
+        sent: takes the function's arguments and returns a model's request, in any form that `parts_of` accepts.
+        origin: as `NewCall.origin`.
+        convert: converts an interceptor's outcome to the form that the function would return.
+    """
+
+    function: Callable[P, T_co]
+    role: Role
+    input: JsonValue = None
+    read: Callable[[Any], Mapping[str, object]] = lambda _: {}
+    sent: Callable[..., object] | None = None
+    origin: object = None
+    convert: Callable[[Use], Use] = lambda use: use
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co:
+        return self.function(*args, **kwargs)
+
+    @property
+    def start(self) -> dict[str, object]:
+        return {"role": self.role, "input": self.input}
+
+    def request_parts(self, args: Sequence[object], kwargs: Mapping[str, object]) -> list[RequestPart]:
+        try:
+            return [] if self.sent is None else parts_of(self.sent(*args, **kwargs))
+        except Exception:
+            log.exception("A request to %s is sent without being recorded.", self.role.name)
+            return []
+
+    def with_request(self, parts: Sequence[RequestPart]) -> WithRole[P, T_co]:
+        """Add the digest of a model request to the role. An adapter's request without `sent` equals no other."""
+        if self.role.kind != "model" or (self.role.form and not parts):
+            return self
+        digest = codec.digest([self.role.name, digest_of(parts)])
+        return replace(self, role=self.role.model_copy(update={"request": digest}))
+
+    def without_usage(self) -> WithRole[P, T_co]:
+        return WithRole(self.function, self.role, self.input, sent=self.sent)
+
+    def ended(self, value: object, error: BaseException | None, ms: float) -> Role:
+        fields: Mapping[str, object] = self.read(value) if error is None else {}
+        return self.role.model_copy(update={"ms": ms, **fields})
+
+
+def step_span(
+    name: str, described: WithRole[..., object] | None, replay: Replay, redact: tracing.Redact
+) -> AbstractContextManager[tracing.Span]:
+    """Return the span of a step. A step with a role gets the span that the same call has in an `Agent`."""
+    if described is None:
+        return tracing.span(f"step {name}", {"agentbook.replay": replay}, redact)
+    role, more = described.role, {"agentbook.call": name, "agentbook.replay": replay}
+    if role.kind == "model":
+        return tracing.model_span(role.name, more, redact)
+    return tracing.tool_span(role.name, role.call_id or name, more, redact) if role.kind == "tool" else tracing.NO_SPAN
+
+
+def model_step(function: Callable[P, T], model: str, sent: Callable[..., object] | None = None) -> Callable[P, T]:
+    """Mark the function of a safe step as a model request. It returns a dumped `ModelReply`. See `WithRole.sent`."""
+    return WithRole(function, Role(kind="model", name=model), read=_usage_of, sent=sent)
+
+
+def _usage_of(reply: Mapping[str, Any]) -> dict[str, object]:
+    usage = reply.get("usage")
+    return {} if usage is None else {"usage": amounts(usage)}

@@ -1,0 +1,426 @@
+"""The types of a tool call: the call, its outcome, and the signals of a blocked call. `tool_calls.py` runs the calls.
+
+A blocked call raises a `Paused` signal whose `seq` is 0, because no pause is recorded yet. The run pauses after the
+call's siblings have finished and are recorded, since a pause is the holder's last record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import math
+import types
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from typing import Literal, NamedTuple, Protocol, TypeVar, cast, overload
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.base.errors import (
+    HaltSignal,
+    OutcomeUnknown,
+    Paused,
+    QuestionPending,
+    ResumeHalt,
+    Sleeping,
+    ToolError,
+    UsageError,
+)
+from agentbook.base.halt_messages import DETAIL, describe_unknown, handle_code, how_to_resolve
+from agentbook.base.ids import outside_key, root_of
+from agentbook.durable.calls.call_output import CallOutput
+from agentbook.durable.calls.effect_naming import Effect
+from agentbook.durable.journal.fold import Fold
+from agentbook.durable.journal.records import ErrorInfo, Interruption, OnUnknown, Pause, Replay, ToolResult, Wait
+from agentbook.durable.journal.unknown_outcomes import cause_of_halts
+
+T = TypeVar("T")
+
+How = Literal["ran", "replayed", "re-ran", "interrupted", "reused", "resolved"]
+
+
+class ToolContextPort(Protocol):
+    """The durable operations of a running tool, which reaches them through `ToolCall`. See `ToolContext`."""
+
+    slot: asyncio.Semaphore | None
+
+    @property
+    def only_waits(self) -> bool: ...
+
+    def code(self) -> AbstractContextManager[None]: ...
+
+    async def invoke(self, method: str, /, *args: object, **kwargs: object) -> object: ...
+
+    async def finish(self, *, cancel: bool) -> None: ...
+
+
+class Binding(NamedTuple):
+    """The context of a running tool call.
+
+    Attributes:
+        key: the idempotency key, without the prefix `book`.
+        intent: the sequence of the call's intent.
+        inside: its durable operations; None unless a worker runs the tool.
+        fence: returns the current fencing token, which changes after a wait.
+        on_late: receives a value that the tool returns after a timeout or cancellation; None if the call is safe.
+    """
+
+    run: str
+    iteration: int
+    position: int
+    key: str
+    intent: int
+    emit: Callable[[object], Awaitable[None]]
+    inside: ToolContextPort | None = None
+    book: str = ""
+    fence: Callable[[], int] = int
+    on_late: Callable[[object], None] | None = None
+    once: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ToolCall:
+    """A call of a tool, by name.
+
+    Create one for a `ScriptedModel` or a `Journal`. A tool with a keyword parameter ``call: ToolCall`` receives its own
+    call. Only that object has the properties and methods below; on any other they raise `UsageError`.
+
+    Attributes:
+        name: The name of the tool.
+        input: The arguments, as a JSON value.
+        id: The model's id for the call, or None.
+
+    Example:
+        >>> ToolCall("search", {"query": "order 42"}).input
+        {'query': 'order 42'}
+    """
+
+    name: str
+    input: JsonValue = field(default_factory=dict[str, JsonValue])
+    id: str | None = None
+    binding: Binding | None = field(default=None, repr=False, compare=False, kw_only=True)
+
+    def __dir__(self) -> list[str]:
+        return [name for name in object.__dir__(self) if name != "binding"]  # only the worker reads it
+
+    @property
+    def key(self) -> str:
+        """The idempotency key, ``{book}.{run}.{step}.{iteration}.{position}``.
+
+        It is the same on every delivery and attempt of this call, and unique across runs and books. Pass it to any
+        service that deduplicates requests.
+        """
+        bound = self._bound("key")
+        return bound.once or outside_key(bound.book, bound.key)
+
+    @property
+    def subject(self) -> str:
+        """The id of this call in timelines, halts and approvals: `key` without the book's id."""
+        return self._bound("subject").key
+
+    @property
+    def fencing_token(self) -> int:
+        """A number that increases whenever a worker claims the run, including after each wait.
+
+        Pass it to a store that rejects writes with a lower token than it has seen for this run. A stalled worker that
+        has lost the run then cannot overwrite its successor's data.
+        """
+        return self._bound("fencing_token").fence()
+
+    @property
+    def run(self) -> str:
+        """The run id."""
+        return self._bound("run").run
+
+    @property
+    def iteration(self) -> int:
+        """The index of the turn, from 0."""
+        return self._bound("iteration").iteration
+
+    @property
+    def position(self) -> int:
+        """The index of this call within its turn, from 0."""
+        return self._bound("position").position
+
+    @staticmethod
+    def show(*values: object) -> None:
+        """Show values to the user, and not to the model. In a step or another library's tool, write ``ToolCall.show``.
+
+        The values are stored with the running call's outcome, and appear under it in the run's card and on the web
+        page. Tables, images and matplotlib figures are displayed as such, and an unserializable value as its `repr`. A
+        call keeps up to 20 values and 8 MB. Outside a call, nothing is shown.
+
+        Example:
+            >>> from agentbook import ToolCall, tool
+            >>> @tool(replay="safe")
+            ... def find_orders(customer: str, *, call: ToolCall) -> str:
+            ...     call.show([{"order": 41, "cents": 590}, {"order": 42, "cents": 1200}])
+            ...     return "The user sees two orders."
+        """
+        output = CallOutput.current()
+        if output is not None:
+            for value in values:
+                output.add(value)
+
+    async def emit(self, chunk: object) -> None:
+        """Record a chunk of partial output. If the tool is interrupted, the model still sees the chunks."""
+        await self._bound("emit").emit(chunk)
+
+    @overload
+    async def ask(self, prompt: str, schema: type[T], *, name: str = ...) -> T: ...
+    @overload
+    async def ask(self, prompt: str, schema: object = None, *, name: str = ...) -> object: ...
+    async def ask(self, prompt: str, schema: object = None, *, name: str = "question") -> object:
+        """Ask a user a question, and return the first valid answer. Only a safe tool may ask.
+
+        The waiting tool occupies no worker. Use `asyncio.timeout` to limit the wait.
+
+        Args:
+            prompt: The text of the question.
+            schema: The type or JSON Schema of the answer. None accepts any value.
+            name: Distinguishes the questions of one call. The question's id is ``{subject}/{name}``, with the suffix
+                ``·2`` for a second question of the same name.
+
+        Raises:
+            ConfigError: The tool is unsafe, or an argument is invalid. Nothing was written.
+            ValueError: The recorded answer does not match `schema`.
+
+        Example:
+            >>> from agentbook import tool
+            >>> @tool(replay="safe")
+            ... async def choose_hotel(city: str, *, call: ToolCall) -> str:
+            ...     return await call.ask(f"Which hotel in {city}?", str)
+        """
+        return await self._invoke("ask", name, prompt, schema)
+
+    async def sleep(self, name: str, seconds: float | timedelta) -> None:
+        """Sleep durably, without occupying a worker. Only a safe tool may sleep.
+
+        Raises:
+            ConfigError: The tool is unsafe, or `seconds` is not a valid duration. Nothing was written.
+        """
+        await self._invoke("sleep", name, seconds)
+
+    async def sleep_until(self, name: str, when: datetime) -> None:
+        """Sleep durably until a timezone-aware time. See `sleep`."""
+        await self._invoke("sleep_until", name, when)
+
+    @overload
+    async def step(
+        self, name: str, fn: Callable[..., Awaitable[T]], *args: object, replay: Replay = ..., **options: object
+    ) -> T: ...
+    @overload
+    async def step(
+        self, name: str, fn: Callable[..., T], *args: object, replay: Replay = ..., **options: object
+    ) -> T: ...
+    async def step(
+        self, name: str, fn: Callable[..., object], *args: object, replay: Replay = "unsafe", **options: object
+    ) -> object:
+        """Call a function durably, so that it is not repeated when the tool is restarted. See `WorkflowContext.step`.
+
+        The idempotency key is ``{book}.{run}.{step}.@{subject}/{name}``. Only a safe tool may have unsafe steps.
+        """
+        return await self._invoke("step", name, fn, *args, replay=replay, **options)
+
+    def _invoke(self, method: str, /, *args: object, **kwargs: object) -> Awaitable[object]:
+        inside = self._bound(method).inside
+        if inside is None:
+            raise UsageError(f"call.{method} is available only when a book or a worker runs the tool.")
+        return inside.invoke(method, *args, **kwargs)
+
+    def _bound(self, attribute: str) -> Binding:
+        if self.binding is None:
+            raise UsageError(
+                f"ToolCall.{attribute} exists only while the tool runs: declare a keyword parameter "
+                "`call: ToolCall` in the tool and use that one."
+            )
+        return self.binding
+
+
+ToolFunction = Callable[[ToolCall], Awaitable[object]]
+
+Approve = bool | Callable[[JsonValue], object]
+"""Whether a call needs an approval: a flag, or a sync or async function of the call's input."""
+
+Reconcile = Callable[[JsonValue, str], Awaitable[object]]
+"""Looks up a call's outcome from its input and key. Returns `happened(value)`, `did_not_happen` or `unknown`."""
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedCall:
+    """A tool call with its function and the options of its tool.
+
+    Attributes:
+        replay: the replay policy; None if the tool is no longer registered.
+        child: True if the tool runs a sub-agent, which has its own journal.
+        transactional: True in a saga, where the outcome of a safe call matters too.
+        durable: True if the tool receives its `ToolCall`, and so may ask, sleep and run steps.
+        origin: as `NewCall.origin`.
+        function: the name of the tool's function, if known.
+        read_only: as `NewCall.read_only`.
+        parameters: the JSON Schema of the input, if `run` takes all its arguments from the call that it receives.
+    """
+
+    call: ToolCall
+    replay: Replay | None
+    run: ToolFunction
+    on_unknown: OnUnknown = "ask"
+    child: bool = False
+    approve: Approve = False
+    reconcile: Reconcile | None = None
+    transactional: bool = False
+    durable: bool = True
+    origin: object = None
+    function: str | None = None
+    read_only: bool = False
+    parameters: JsonValue = None
+    effect: Callable[[JsonValue], Effect] | None = None
+
+
+class CallProgress(NamedTuple):
+    """The start or end of the call at a position, for observers."""
+
+    position: int
+    kind: Literal["model", "tool"]
+    name: str
+    how: How | Literal["started"]
+
+
+@dataclass(frozen=True, slots=True)
+class ToolOutcome:
+    """The outcome of a tool call. Exactly one of `output`, `error` and `interrupted` applies.
+
+    Attributes:
+        name: The name of the tool.
+        output: The return value, decoded from the journal.
+        error: The ``type`` and ``message`` of the exception that the tool raised.
+        interrupted: Set if the outcome is unknown. ``cause`` is the reason, and ``partial`` holds the emitted chunks.
+        source: Where the outcome came from, for example ``ran`` or ``replayed``.
+    """
+
+    name: str
+    output: object = None
+    error: ErrorInfo | None = None
+    interrupted: Interruption | None = None
+    source: How = "ran"
+
+    @property
+    def replayed(self) -> bool:
+        """True if the outcome came from the journal, and the tool did not run."""
+        return self.source in ("replayed", "reused")
+
+    def value(self) -> object:
+        """Return the output. Raise `ToolError` if the tool raised, or `OutcomeUnknown` if it was interrupted."""
+        if self.error is not None:
+            raise ToolError(self.error.type, self.error.message)
+        if self.interrupted is not None:
+            raise OutcomeUnknown(f"{self.name} may or may not have happened: {self.interrupted.cause}")
+        return self.output
+
+
+def outcome_of(name: str, record: ToolResult, how: How) -> ToolOutcome:
+    """Return the outcome in a result record. For a reused result, pass the original record."""
+    if record.error is not None:
+        return ToolOutcome(name, error=record.error, source=how)
+    if record.interrupted is not None:
+        return ToolOutcome(name, interrupted=record.interrupted, source=how)
+    return ToolOutcome(name, output=codec.decode(record.output), source=how)
+
+
+@dataclass(frozen=True, slots=True)
+class Blocked:
+    """The result of a tool call that must wait, before the pause is recorded. The call's intent stays open."""
+
+    signals: tuple[Paused, ...]
+
+
+class CodeHost(Protocol):
+    """Keeps a turn's code suspended while the run waits. `gone` is True once that code must never continue."""
+
+    gone: bool
+
+    async def suspend(self, signal: BaseException, *, early: bool) -> None: ...
+
+
+def is_unpaused(signal: Paused) -> bool:
+    return isinstance(signal, ResumeHalt | QuestionPending | Sleeping | HaltSignal) and not signal.seq
+
+
+def halt_for_other_run(signal: BaseException, run: str) -> HaltSignal | None:
+    """Return the halt of `run` if `signal` is the `ResumeHalt` of another run, such as that of `book.once`."""
+    if not isinstance(signal, ResumeHalt) or root_of(signal.run) == root_of(run):
+        return None
+    what = f"it waits for run {signal.run}{DETAIL}{describe_unknown(signal.name, signal.cause)}"
+    advice = how_to_resolve(signal.run, signal.subject, signal.key, signal.cause)
+    return HaltSignal(run, f"{what}\n{advice} Then call {handle_code(run)}.resume().")
+
+
+def pause_of(signals: Sequence[Paused], fold: Fold) -> tuple[Pause, Paused]:
+    """Merge the signals of blocked calls into one pause record. Also return the first signal of the highest rank.
+
+    An unknown outcome outranks any other halt, a halt outranks a question, and a question outranks a sleep. Questions
+    are listed in the order in which they were asked, followed by those of sub-agents.
+    """
+    head = fold.head or 0
+    own = fold.facts.questions
+    halts = {signal.subject: signal for signal in reversed(signals) if isinstance(signal, ResumeHalt)}
+    pending = {signal.question: signal for signal in signals if isinstance(signal, QuestionPending)}
+    questions = sorted(pending, key=lambda id_: own[id_].seq if id_ in own else math.inf)
+    sleeps = sorted((signal for signal in signals if isinstance(signal, Sleeping)), key=lambda sleep: sleep.until)
+    if halts:
+        ordered = list(reversed(halts.values()))
+        subjects = [signal.subject for signal in ordered]
+        return Pause(reason="halt", subjects=subjects, cause=cause_of_halts(ordered), head=head), ordered[0]
+    halt = next((signal for signal in signals if isinstance(signal, HaltSignal)), None)
+    if halt is not None:
+        pause = Pause(reason="parked", cause=halt.cause, head=head)
+        details = {"over": halt.over, "mismatch": halt.mismatch, "busy_key": halt.busy_key}
+        return pause.model_copy(update={name: value for name, value in details.items() if value is not None}), halt
+    wait: dict[str, object] = {"until": sleeps[0].until} if sleeps else {}
+    busy_keys = [sleep.busy_key for sleep in sleeps if sleep.busy_key is not None]
+    if busy_keys:
+        wait["busy_key"] = busy_keys[0]
+    if questions:
+        wait["questions"] = questions
+        return Pause(reason="question", wait=Wait.model_validate(wait), head=head), pending[questions[0]]
+    return Pause(reason="sleep", wait=Wait.model_validate(wait), head=head), sleeps[0]
+
+
+@dataclass(frozen=True, slots=True)
+class SubmittedAnswer:
+    """A user's answer to a question: the serialized value, its author, and an optional reason."""
+
+    value: JsonValue
+    by: str | None = None
+    reason: str | None = None
+
+
+Answers = Callable[[str], Awaitable[SubmittedAnswer | None]]
+"""Looks up the answer to a question by its id. Returns None if there is none yet."""
+
+
+async def no_answers(_: str) -> SubmittedAnswer | None:
+    return None
+
+
+def is_async(function: object) -> bool:
+    """Return whether a callable is async: an async function, a partial of one, or an object with an async call."""
+    if type(function) is types.FunctionType and function.__code__.co_flags & inspect.CO_COROUTINE:
+        return True  # the common case, for which `inspect` takes ten times as long
+    plain = without_partial(function)
+    return inspect.iscoroutinefunction(plain) or inspect.iscoroutinefunction(type(plain).__call__)
+
+
+def function_name(function: object) -> str:
+    function = without_partial(function)
+    return str(getattr(function, "__name__", type(function).__name__))
+
+
+def without_partial(function: object) -> object:
+    while isinstance(function, functools.partial):
+        function = cast("object", function.func)
+    return function

@@ -1,0 +1,4 @@
+"""The journal (write-ahead log): its records, its single writer, and the rules for replay (durable/journal/README.md).
+
+This package is internal. Import public names from `agentbook`.
+"""

@@ -1,0 +1,162 @@
+"""Approval requests in the journal: their ids, their prompts, and the meaning of their answers.
+
+An approval is a question with the id ``approve:{key}`` and a digest of the tool name and exact arguments, so approving
+one call never approves another. Its answer is true, false, ``{"arguments": changes}`` or ``{"value": result}``. An
+intent holds the approved arguments, and is matched by the requested ones. `durable/calls/approvals.py` asks for approvals.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Literal, cast
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.durable.journal.fold import Facts
+from agentbook.durable.journal.records import Answer, Question, ToolIntent
+
+APPROVAL_PREFIX = "approve:"
+APPROVAL_SCHEMA: JsonValue = {"type": "boolean"}
+BY_RULE = "the tool's rule"
+"""The approver recorded when a tool's approval rule allowed the call without asking the user."""
+
+SUPPLIED = "supplied"
+"""The `Call.source` of a call that did not run, because the user supplied its result instead of an approval."""
+
+_LINE = 200
+
+_BLANK = re.compile(
+    r"[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
+)
+"""Fillers and variation selectors. Python counts them as printable, but they have no glyph."""
+
+
+def approval_id(key: str) -> str:
+    return APPROVAL_PREFIX + key
+
+
+def key_of_approval(question: str) -> str | None:
+    return question.removeprefix(APPROVAL_PREFIX) if question.startswith(APPROVAL_PREFIX) else None
+
+
+def approval_digest(name: str, value: JsonValue) -> str:
+    return codec.digest([name, value])
+
+
+def approval_question(facts: Facts, key: str, name: str, value: JsonValue) -> Question | None:
+    question = facts.questions.get(approval_id(key))
+    return question if question is not None and question.digest == approval_digest(name, value) else None
+
+
+def verdict(value: JsonValue) -> Literal["approved", "supplied", "denied"]:
+    """Classify the answer to an approval. Only ``approved`` lets the call run."""
+    fields = list(value) if isinstance(value, dict) else None
+    return "approved" if value is True or fields == ["arguments"] else "supplied" if fields == ["value"] else "denied"
+
+
+def changed_arguments(answer: Answer | None) -> dict[str, JsonValue]:
+    """Return the arguments that an approval replaces, by name."""
+    if answer is None or answer.value is True or verdict(answer.value) != "approved":
+        return {}
+    return cast("dict[str, dict[str, JsonValue]]", codec.decode(answer.value))["arguments"]
+
+
+def approved_input(facts: Facts, key: str, value: JsonValue) -> JsonValue:
+    """Return the input that a tool call runs with: the model's `value`, with the changes of its approval."""
+    changes = changed_arguments(facts.answers.get(approval_id(key))) if facts.answers else None
+    return {**cast("dict[str, JsonValue]", value), **changes} if changes else value
+
+
+def supplied_value(answer: Answer) -> object:
+    return cast("dict[str, object]", codec.decode(answer.value))["value"]
+
+
+def denial(facts: Facts, key: str, name: str, value: JsonValue) -> Answer | None:
+    answer = facts.answers.get(approval_id(key))
+    is_denied = answer is not None and verdict(answer.value) == "denied"
+    return answer if is_denied and approval_question(facts, key, name, value) is not None else None
+
+
+def denial_of(facts: Facts, intent: ToolIntent) -> Answer | None:
+    return denial(facts, intent.key, intent.name, intent.input)
+
+
+def approvals_under(facts: Facts, prefix: str) -> Iterator[tuple[str, str | None]]:
+    for id_, question in facts.questions.items():
+        key = key_of_approval(id_)
+        if key is not None and key.startswith(prefix):
+            yield key, question.digest
+
+
+def approval_prompt(name: str, value: JsonValue, reason: str = "") -> str:
+    """Return the prompt of an approval request, which shows every argument in full.
+
+    A short call takes one line. A longer one has a line for the reason and for each argument, with long values last.
+    Line breaks and invisible characters are escaped, so a value can neither forge a line nor hide one.
+    """
+    question, details = f"May {call_text(name, value)} run?", [reason] if reason else []
+    if len(question) > _LINE:
+        question = f"May {name} run with these arguments?"
+        details += argument_lines(value)
+    elif reason and len(reason) <= _LINE:
+        question, details = f"{question} ({reason})", []
+    return "\n  ".join(map(escape_invisible, [question, *details]))
+
+
+def call_in(prompt: str) -> str:
+    """Return the call that an `approval_prompt` asks about, as ``name(argument=value)``."""
+    question, *details = prompt.split("\n  ")
+    if short := re.match(r"May (.*\)) run\?", question):
+        return short[1]
+    name = question.removeprefix("May ").removesuffix(" run with these arguments?")
+    return f"{name}({', '.join(line for line in details if re.match(r'[^ =]+=', line))})"
+
+
+def name_in(prompt: str) -> str:
+    """Return the name of the tool or step that an `approval_prompt` asks about."""
+    return call_in(prompt).partition("(")[0]
+
+
+def argument_lines(value: JsonValue) -> list[str]:
+    lines = [line for key, item in _arguments(value) for line in _argument_lines(key, item)]
+    return sorted(lines, key=lambda line: len(line) > _LINE)
+
+
+def call_text(name: str, value: JsonValue) -> str:
+    return f"{name}({', '.join(f'{key}={_json(item)}' for key, item in _arguments(value))})"
+
+
+def _arguments(value: JsonValue) -> list[tuple[str, JsonValue]]:
+    """Return a call's argument names and values. Unusual names are quoted, so they cannot imitate other arguments."""
+    arguments = value if isinstance(value, dict) else {"input": value}
+    return [(key if key.isidentifier() else _json(key), item) for key, item in arguments.items()]
+
+
+def _argument_lines(path: str, value: JsonValue) -> list[str]:
+    """Format an argument as ``path=value`` lines. Split a long structure, so that no member is hidden by a long one."""
+    text = _json(value)
+    if len(text) > _LINE and isinstance(value, dict):
+        return [line for key, item in _arguments(value) for line in _argument_lines(f"{path}.{key}", item)]
+    if len(text) > _LINE and isinstance(value, list) and any(isinstance(v, str | dict | list) for v in value):
+        return [line for index, item in enumerate(value) for line in _argument_lines(f"{path}[{index}]", item)]
+    return [f"{path}={text}"]
+
+
+def _json(value: JsonValue) -> str:
+    normalized = json.loads(codec.canonical(value))
+    return escape_invisible(json.dumps(normalized, ensure_ascii=False, separators=(",", ":")))
+
+
+def is_visible(text: str) -> bool:
+    """Return whether a reader can see every character: no controls, direction marks or unusual spaces."""
+    return text.isprintable() and _BLANK.search(text) is None
+
+
+def escape_invisible(text: str) -> str:
+    """Replace the characters that a reader cannot see with their JSON escapes."""
+    if is_visible(text):
+        return text
+    return "".join(char if is_visible(char) else json.dumps(char)[1:-1] for char in text)

@@ -1,0 +1,674 @@
+"""Audit a journal against the invariants of a correct history (durable/journal/README.md, Check).
+
+Each rule is a function that yields violations, and `_RULES` lists them all. The audit is pure. It shares only the
+record types with the code that writes and replays journals, so that one bug cannot hide another.
+"""
+
+# Each rule reads only some kinds of record.
+# pyright: reportMatchNotExhaustive=false
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+from agentbook.base import codec
+from agentbook.base.notices import one_message
+from agentbook.durable.journal.approval_requests import approval_digest, changed_arguments, verdict
+from agentbook.durable.journal.payloads import is_blob
+from agentbook.durable.journal.records import (
+    FENCING,
+    Answer,
+    Claim,
+    Commit,
+    InputPlaced,
+    ModelResponse,
+    Observed,
+    Pause,
+    Purged,
+    Question,
+    QuestionClosed,
+    Record,
+    Resolution,
+    SagaCompensated,
+    SagaFailed,
+    StepAttempt,
+    StepError,
+    StepRuling,
+    StepValue,
+    Timer,
+    TimerFired,
+    ToolIntent,
+    ToolResult,
+)
+
+__all__ = ["CheckReport", "Violation", "check"]
+
+_UNSTORED = ("PayloadTooLarge", "ValueNotJournalable")
+
+
+@dataclass(frozen=True, slots=True)
+class Violation:
+    """A record that breaks a rule.
+
+    Attributes:
+        rule: a short name of the rule.
+        seq: the sequence of the offending record, or 0 if the fault is not in a record.
+        records: all records involved, including the offending one.
+    """
+
+    rule: str
+    seq: int
+    text: str
+    records: tuple[Record, ...]
+
+    def __str__(self) -> str:
+        return one_message(f"{f'record {self.seq}: ' if self.seq else ''}{self.rule}: {self.text}")
+
+
+@dataclass(frozen=True, slots=True)
+class CheckReport:
+    """The result of a journal audit. Truthy if there are no violations. `seal` describes the run's seal, if valid."""
+
+    records: int
+    violations: tuple[Violation, ...]
+    seal: str | None = None
+
+    def __bool__(self) -> bool:
+        return not self.violations
+
+    def __str__(self) -> str:
+        if not self.violations:
+            return one_message(f"✓ the journal is sound ({self.records} records)\n{self.seal or ''}".rstrip())
+        return "\n".join([f"{len(self.violations)} violations in {self.records} records", *map(str, self.violations)])
+
+    __repr__ = __str__
+
+
+def check(records: Sequence[Record], *, turns: int | None = None, settled: bool = True) -> CheckReport:
+    """Audit the records of one journal.
+
+    Args:
+        turns: the number of turns that the engine has counted, if known.
+        settled: False if the last event may not be accepted yet, or if the run was ended externally. The journal may
+            then be one commit ahead of the engine.
+    """
+    found = [violation for rule in _RULES for violation in rule(records)]
+    if turns is not None:
+        found += _turns(records, turns, settled)
+    return CheckReport(len(records), tuple(sorted(found, key=lambda violation: violation.seq)))
+
+
+def combined(audits: Sequence[tuple[CheckReport, list[Record]]]) -> CheckReport:
+    """Merge the audits of the journals of a run tree, and check the rule that spans them."""
+    violations = [violation for report, _ in audits for violation in report.violations]
+    if len(audits) > 1:
+        merged = sorted((record for _, records in audits for record in records), key=lambda record: record.seq)
+        violations += [violation for violation in repetitions(merged) if violation not in violations]
+    return CheckReport(sum(report.records for report, _ in audits), tuple(violations))
+
+
+def _violation(rule: str, text: str, *records: Record | None) -> Violation:
+    """Report that the last of `records` breaks a rule. The others, unless None, are the evidence."""
+    involved = tuple(record for record in records if record is not None)
+    return Violation(rule, involved[-1].seq, text, involved)
+
+
+def _head(records: Sequence[Record]) -> Iterator[Violation]:
+    rule = "head present"
+    if not records or isinstance(first := records[0], Purged):
+        return  # a purged journal has only its tombstone
+    if not isinstance(first, Claim) or first.head is not None:
+        named = first.head if isinstance(first, Claim) else "unknown"
+        yield _violation(rule, f"the journal's first record ({named}) is missing", first)
+        return
+    for record in records[1:]:
+        if isinstance(record, Claim | Commit | Pause) and record.head != first.seq:
+            yield _violation(rule, f"its head is {record.head}, but the first record is {first.seq}", first, record)
+
+
+def _order(records: Sequence[Record]) -> Iterator[Violation]:
+    for before, after in pairwise(records):
+        if after.seq <= before.seq:
+            yield _violation("ascending sequences", f"it follows record {before.seq}", before, after)
+        if after.iteration < before.iteration:
+            text = f"turn {after.iteration + 1} follows turn {before.iteration + 1}"
+            yield _violation("turns in order", text, before, after)
+
+
+def _fence(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that a writer appends nothing after it is fenced, or after its own pause or commit."""
+    fence: Record | None = None
+    ended: Record | None = None
+    for record in records:
+        if record.kind in FENCING and (fence is None or record.claim != fence.claim):
+            fence, ended = record, None
+        elif fence is None or record.claim != fence.claim:
+            by = f"fenced by claim {fence.claim[:8]} at record {fence.seq}" if fence else "no claim precedes it"
+            yield _violation("no record after the fence", f"claim {record.claim[:8]}: {by}", fence, record)
+        elif ended is not None:
+            text = f"its writer ended with the {ended.kind} at record {ended.seq}"
+            yield _violation(f"no record after its own {ended.kind}", text, ended, record)
+        if isinstance(record, Pause | Commit):
+            ended = record
+
+
+def _dispatches(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that after a pause, only a claim with a higher dispatch number resumes the run."""
+    claim: Claim | None = None
+    paused: Pause | None = None
+    for record in records:
+        if isinstance(record, Claim):
+            if claim is not None and paused is not None and record.dispatch <= claim.dispatch:
+                text = f"dispatch {record.dispatch} was paused at record {paused.seq}"
+                yield _violation("a pause ends its dispatch", text, paused, record)
+            claim, paused = record, None
+        elif isinstance(record, Pause):
+            paused = record
+
+
+def _numbers(records: Sequence[Record]) -> Iterator[Violation]:
+    last: dict[str, Record] = {}
+    for record in records:
+        before = last.get(record.claim)
+        expected = 0 if before is None else before.n + 1
+        if record.n != expected:
+            text = f"n is {record.n}, expected {expected} for claim {record.claim[:8]}"
+            yield _violation("n contiguous per claim", text, before, record)
+        last[record.claim] = record
+
+
+def _commits(records: Sequence[Record]) -> Iterator[Violation]:
+    advancing: dict[int, Commit] = {}
+    of_attempt: dict[tuple[int, int], Commit] = {}
+    for record in records:
+        ended = advancing.get(record.iteration)
+        # A call that was reported to the model as unknown can be resolved after its turn has ended.
+        if ended is not None and not isinstance(record, Resolution):
+            text = f"turn {record.iteration + 1} already ended with the commit at record {ended.seq}"
+            again = isinstance(record, Commit) and record.advancing
+            rule = "one advancing commit per turn" if again else "no record in a committed turn"
+            yield _violation(rule, text, ended, record)
+        if not isinstance(record, Commit):
+            continue
+        attempt = (record.iteration, record.attempt)
+        if attempt in of_attempt:
+            text = f"turn {attempt[0] + 1}, attempt {attempt[1]} was committed at record {of_attempt[attempt].seq}"
+            yield _violation("one commit per attempt", text, of_attempt[attempt], record)
+        of_attempt[attempt] = record
+        if record.advancing:
+            advancing[record.iteration] = record
+
+
+def _iterations(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that turns are consecutive, and that each claim refers to the commit that ended the previous turn."""
+    last: Commit | None = None
+    for record in records:
+        if isinstance(record, Claim):
+            named, actual = record.prev, last.seq if last else None
+            if named != actual:
+                text = f"the claim's last commit is {named}, but the journal's is {actual}"
+                yield _violation("claims name the last commit", text, last, record)
+            expected = 0 if last is None else last.iteration + 1
+            if record.iteration != expected:
+                text = f"turn {record.iteration + 1}, expected {expected + 1}"
+                yield _violation("consecutive turns", text, record)
+        if isinstance(record, Commit) and record.advancing:
+            last = record
+
+
+def _answers(records: Sequence[Record]) -> Iterator[Violation]:
+    intents: dict[int, ToolIntent] = {}
+    results: dict[int, ToolResult] = {}
+    for record in records:
+        if isinstance(record, ToolIntent):
+            intents[record.seq] = record
+        if not isinstance(record, ToolResult) or record.reused is not None:
+            continue
+        intent, before = intents.get(record.intent), results.setdefault(record.intent, record)
+        if intent is None:
+            text = f"it refers to record {record.intent}, which is not an intent"
+            yield _violation("every result has an intent", text, record)
+        elif before is not record:
+            text = f"the intent at record {record.intent} already has a result at record {before.seq}"
+            yield _violation("one result per intent", text, before, record)
+        elif (intent.iteration, intent.position) != (record.iteration, record.position):
+            text = f"the result is at position {record.position}, but its intent is at {intent.position}"
+            yield _violation("every result has an intent", text, intent, record)
+
+
+def _open_intents(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that each tool intent is closed by a result, pause or resolution before the run moves past its attempt."""
+    unanswered: dict[int, ToolIntent] = {}
+    for record in records:
+        match record:
+            case ToolIntent():
+                unanswered[record.seq] = record
+            case ToolResult(reused=None):
+                unanswered.pop(record.intent, None)
+            case Resolution():
+                unanswered.pop(record.of, None)
+            case Pause():
+                named = set(record.subjects)
+                unanswered = {seq: intent for seq, intent in unanswered.items() if intent.key not in named}
+            case Commit(reason="restart_limit"):
+                pass  # an attempt that restarted too often may leave calls open
+            case Commit() | ModelResponse():
+                # An advancing commit ends the turn. A new attempt closes the open calls of earlier attempts before it
+                # runs anything.
+                ends = isinstance(record, Commit) and record.advancing
+                for seq, intent in list(unanswered.items()):
+                    if intent.iteration == record.iteration and (ends or intent.attempt < record.attempt):
+                        del unanswered[seq]
+                        text = f"{intent.name} has no result by record {record.seq}"
+                        yield Violation("every intent has a result", seq, text, (intent, record))
+
+
+def _inputs(records: Sequence[Record]) -> Iterator[Violation]:
+    placed: dict[str, InputPlaced] = {}
+    for record in records:
+        if isinstance(record, InputPlaced):
+            before = placed.setdefault(record.request_id, record)
+            if before is not record:
+                text = f"input {record.request_id!r} was already placed at record {before.seq}"
+                yield _violation("each input placed once", text, before, record)
+
+
+def _keys(records: Sequence[Record]) -> Iterator[Violation]:
+    by_key: dict[str, ToolIntent] = {}
+    intents: dict[int, ToolIntent] = {}
+    places: dict[tuple[int, int, str], ToolIntent | ToolResult] = {}
+    for record in records:
+        if isinstance(record, ToolIntent):
+            intents[record.seq] = record
+            key = record.key
+            before = by_key.setdefault(key, record)
+            if before.name != record.name or not codec.equal(before.input, record.input):
+                text = f"key {key} belongs to another call at record {before.seq}"
+                yield _violation("one call per key", text, before, record)
+        elif isinstance(record, ToolResult) and record.reused is not None and record.intent in intents:
+            key = intents[record.intent].key
+        else:
+            continue
+        same = places.setdefault((record.iteration, record.attempt, key), record)
+        if same.position != record.position:
+            text = f"it shares key {key} with record {same.seq} at another position"
+            yield _violation("one position per key and attempt", text, same, record)
+
+
+def _reuse(records: Sequence[Record]) -> Iterator[Violation]:
+    intents: dict[int, ToolIntent] = {}
+    results: dict[int, ToolResult] = {}
+    taken: dict[tuple[int, int, int], ToolResult] = {}
+    for record in records:
+        if isinstance(record, ToolIntent):
+            intents[record.seq] = record
+        if not isinstance(record, ToolResult):
+            continue
+        if record.reused is None:
+            results[record.seq] = record
+            continue
+        original, intent = results.get(record.reused), intents.get(record.intent)
+        if original is None or intent is None or original.intent != record.intent:
+            text = f"it reuses record {record.reused}, which is not a result of that call"
+            yield _violation("a reused result exists in an earlier attempt", text, record)
+        elif intent.iteration != record.iteration or intent.attempt >= record.attempt:
+            text = f"it reuses a call of turn {intent.iteration + 1}, attempt {intent.attempt}"
+            yield _violation("a reused result exists in an earlier attempt", text, intent, record)
+        before = taken.setdefault((record.iteration, record.attempt, record.reused), record)
+        if before is not record:
+            text = f"record {record.reused} was already reused in this attempt, at record {before.seq}"
+            yield _violation("each result reused once per attempt", text, before, record)
+
+
+def _states(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that each state delta refers to the previous commit and to the latest full copy of the state."""
+    last: Commit | None = None
+    full: int | None = None
+    for record in records:
+        if not isinstance(record, Commit) or record.action not in ("continue", "complete"):
+            continue
+        if record.snapshot is None:
+            full = record.seq
+        else:
+            base = record.state.get("base") if isinstance(record.state, dict) else None
+            if last is None or base != last.seq or record.snapshot != full:
+                actual = f"the last commit is {last and last.seq}, the last full state {full}"
+                text = f"it builds on record {base} and the full state {record.snapshot}; {actual}"
+                yield _violation("state builds on the last commit", text, last, record)
+        last = record
+
+
+def _turns(records: Sequence[Record], turns: int, settled: bool) -> Iterator[Violation]:
+    commits = [record for record in records if isinstance(record, Commit) and record.advancing]
+    ahead = len(commits) - turns
+    if ahead != 0 and not (ahead == 1 and not settled):
+        seq = commits[-1].seq if commits else 0
+        text = f"the journal has {len(commits)} advancing commits, the engine counted {turns}"
+        yield Violation("commits agree with the engine", seq, text, tuple(commits[-1:]))
+
+
+def steps(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that a step has one value and one open intent at a time, and that each outcome closes an open intent."""
+    values: dict[str, StepValue] = {}
+    newest: dict[str, _Marker] = {}
+    by_seq: dict[int, _Marker] = {}
+    for record in records:
+        if isinstance(record, StepValue | StepError) and record.replaces:
+            replaced = values.pop(record.name, None)
+            if replaced is None or replaced.seq != record.replaces or record.name in newest:
+                text = f"record {record.replaces} is not the value of the safe step {record.name!r}"
+                yield _violation("only the value of a safe step is replaced", text, record)
+        match record:
+            case StepAttempt():
+                before = newest.get(record.name)
+                if record.name in values:
+                    yield _conflict("no step starts after it has a value", record, values[record.name])
+                elif before is not None and not before.runs_again:
+                    yield _conflict("one open intent per step", record, before.ended or before.record)
+                newest[record.name] = by_seq[record.seq] = _Marker(record)
+            case StepValue():
+                yield from _value(record, values, newest.get(record.name))
+            case StepError():
+                marker, safe = newest.get(record.name), record.args is not None
+                if not safe and (marker is None or marker.ended is not None):
+                    yield _no_marker(record, marker)
+                if marker is not None and not safe:
+                    marker.ended = record
+            case Resolution() if record.of in by_seq:
+                marker = by_seq[record.of]
+                unknown = isinstance(marker.ended, StepError | Resolution) and marker.ended.outcome == "unknown"
+                if marker.ended is not None and not unknown:
+                    yield _conflict("a resolution closes an open intent", record, marker.ended)
+                marker.ended = record
+
+
+def _conflict(rule: str, record: Record, before: Record) -> Violation:
+    return _violation(rule, f"it conflicts with the earlier record {before.seq} ({before.kind})", before, record)
+
+
+@dataclass(slots=True)
+class _Marker:
+    """A step's intent, and the record that closed it (None while it is open)."""
+
+    record: StepAttempt
+    ended: Record | None = None
+
+    @property
+    def runs_again(self) -> bool:
+        """True if the step ended with a definite error or was resolved as ``did_not_happen``, so it may rerun."""
+        if isinstance(self.ended, StepError):
+            return self.ended.outcome != "unknown"
+        return isinstance(self.ended, Resolution) and self.ended.outcome == "did_not_happen"
+
+
+def _value(record: StepValue, values: dict[str, StepValue], marker: _Marker | None) -> Iterator[Violation]:
+    before = values.setdefault(record.name, record)
+    if before is not record:
+        yield _conflict("one value per step", record, before)
+    elif marker is not None and marker.ended is None:
+        marker.ended = record
+    elif marker is not None and not marker.runs_again:
+        yield _no_marker(record, marker)
+
+
+def _no_marker(record: StepValue | StepError, marker: _Marker | None) -> Violation:
+    rule = "an outcome closes an open intent"
+    if marker is None or marker.ended is None:
+        return _violation(rule, f"step {record.name!r} has no intent", record)
+    text = f"the intent at record {marker.record.seq} was already closed at record {marker.ended.seq}"
+    return _violation(rule, text, marker.record, marker.ended, record)
+
+
+def facts(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that each timer and question is recorded once and ends once, and that a saga fails once."""
+    first: dict[tuple[str, str], Record] = {}
+    tries = 0
+    for record in records:
+        needs: tuple[str, str] | None = None
+        tries += isinstance(record, Pause) and record.reason == "parked"
+        match record:
+            case Timer():
+                rule, place = "each timer once", ("timer", record.name)
+            case TimerFired():
+                # The code's own timers are set again in every turn and every retry.
+                of = record.name or f"code {record.code} of retry {record.iteration}.{record.attempt}.{tries}"
+                rule, place = "each timer fires once", ("fired", of)
+                needs = None if record.name is None else ("timer", record.name)
+            case Question():
+                rule, place = "each question once", ("question", record.id)
+            case Answer():
+                rule, place = "one answer per question", ("answer", record.id)
+                needs = "question", record.id
+            case QuestionClosed():
+                rule, place = "each question closed once", ("closed", record.id)
+                needs = "question", record.id
+            case SagaFailed():
+                rule, place = "a saga fails once", ("saga", record.saga or "")
+            case _:
+                continue
+        if needs is not None and needs not in first:
+            rule = f"every {'answer' if isinstance(record, Answer) else 'end'} has its {needs[0]}"
+            yield _violation(rule, f"there is no {needs[0]} {needs[1]!r} before it", record)
+        before = first.setdefault(place, record)
+        if before is not record:
+            yield _conflict(rule, record, before)
+
+
+def closed_questions(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that a question is answered or closed but not both, and that no pause waits for a closed question."""
+    answers: dict[str, Answer] = {}
+    closed: dict[str, QuestionClosed] = {}
+    for record in records:
+        match record:
+            case Answer():
+                answers.setdefault(record.id, record)
+                if record.id in closed:
+                    yield _conflict("no answer to a closed question", record, closed[record.id])
+            case QuestionClosed():
+                closed.setdefault(record.id, record)
+                if record.id in answers:
+                    yield _conflict("an answered question is not closed", record, answers[record.id])
+            case Pause() if record.wait is not None:
+                for question in record.wait.questions or ():
+                    if question in closed:
+                        yield _conflict("no pause waits for a closed question", record, closed[question])
+
+
+def pinned_errors(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that a record pins only earlier errors or timeouts. A pinned error is one that replay must raise again.
+
+    Also check that a step whose error is pinned does not run again, unless the user has overridden that.
+    """
+    errors: dict[int, Record] = {}
+    newest: dict[str, StepError] = {}
+    pinned_by: dict[int, Record] = {}
+    retried: set[int] = set()
+    for record in records:
+        match record:
+            case StepError():
+                errors[record.seq] = newest[record.name] = record
+            case Resolution(outcome="failed" | "unknown") | TimerFired() | QuestionClosed():
+                errors[record.seq] = record
+            case Observed(escaped=int() as escaped):
+                pinned_by.pop(escaped, None)
+            case StepRuling(ruling="retried"):
+                retried.update(newest[name].seq for name in record.steps if name in newest)
+            case StepAttempt() | StepValue() if (error := newest.get(record.name)) is not None:
+                if error.seq in pinned_by and error.seq not in retried:
+                    text = f"its error at record {error.seq} is pinned by record {pinned_by[error.seq].seq}"
+                    yield _violation("a step with a pinned error does not run again", text, error, record)
+        for seq in record.after if isinstance(record, StepAttempt | Question | StepRuling | Observed) else ():
+            pinned_by.setdefault(seq, record)
+            if seq not in errors:
+                text = f"it pins record {seq}, which is not an earlier error"
+                yield _violation("only earlier errors are pinned", text, record)
+
+
+def rulings(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that each of the user's overrides for changed code (`StepRuling`) refers to a recorded step."""
+    known: set[str] = set()
+    completed: set[str] = set()
+    for record in records:
+        match record:
+            case StepValue():
+                known.add(record.name)
+                completed.add(record.name)
+            case StepAttempt() | StepError():
+                known.add(record.name)
+                completed.discard(record.name)
+            case StepRuling() if record.ruling not in ("added", "withdrawn"):
+                retried = record.ruling == "retried"
+                for target in record.steps or [record.was or record.name]:
+                    if target not in known or (retried and target in completed):
+                        text = f"no step {target!r} {'has failed' if retried else 'is recorded'} before it"
+                        yield _violation("an override refers to a recorded step", text, record)
+
+
+def replay_caught_up(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that no unsafe step starts before replay has reached all recorded ones, unless the user marked it added."""
+    markers: dict[int, StepAttempt] = {}
+    added: dict[str, int] = {}
+    for record in records:
+        if isinstance(record, StepRuling) and record.ruling == "added":
+            added[record.name] = record.seq
+        elif isinstance(record, StepAttempt):
+            markers[record.seq] = record
+            if record.unmatched is not None and added.get(record.asked or record.name, 0) < record.unmatched:
+                text = f"step {record.name!r} started while the step at record {record.unmatched} was unmatched"
+                yield _violation(
+                    "no unsafe call starts before the replay has caught up", text, markers.get(record.unmatched), record
+                )
+
+
+def undos(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that each compensation belongs to a started call, follows a saga failure, and succeeds at most once."""
+    starts: dict[int, Record] = {}
+    undone: dict[int, SagaCompensated] = {}
+    failed = False
+    for record in records:
+        match record:
+            case ToolIntent() | StepAttempt() | StepValue():
+                starts[record.seq] = record
+            case SagaFailed():
+                failed = True
+            case SagaCompensated():
+                if record.of not in starts:
+                    text = f"it compensates record {record.of}, which does not start a call"
+                    yield _violation("a compensation belongs to a call", text, record)
+                if not failed:
+                    yield _violation("a compensation follows a failure", "no saga has failed before it", record)
+                before = undone.get(record.of)
+                if before is not None:
+                    text = f"record {record.of} was already compensated at record {before.seq}"
+                    yield _violation("a call is compensated once", text, before, record)
+                elif record.error is None:
+                    undone[record.of] = record
+
+
+def resolutions(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that only calls with an unknown outcome are resolved."""
+    intents: set[int] = set()
+    results: dict[int, ToolResult] = {}
+    for record in records:
+        match record:
+            case ToolIntent():
+                intents.add(record.seq)
+            case ToolResult(reused=None):
+                results[record.intent] = record
+            case Resolution() if record.of in intents:
+                result = results.get(record.of)
+                if result is not None and result.interrupted is None and not _unstored(result):
+                    text = f"the intent at record {record.of} already has a result at record {result.seq}"
+                    yield _violation("only unknown outcomes are resolved", text, result, record)
+
+
+def _unstored(result: ToolResult) -> bool:
+    return result.error is not None and result.error.type in _UNSTORED
+
+
+def approvals(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that a call that needs approval starts only after the answer, and that a denial becomes its result."""
+    rule = "no call runs without its approval"
+    questions: dict[str, Question] = {}
+    answers: dict[str, Answer] = {}
+    denied: dict[int, ToolIntent] = {}
+    for record in records:
+        match record:
+            case Question():
+                questions.setdefault(record.id, record)
+            case Answer():
+                answers.setdefault(record.id, record)
+            case ToolIntent() if (question := questions.get(f"approve:{record.key}")) is not None:
+                answer = answers.get(question.id)
+                if not _is_call_of(question, answer, record):
+                    yield _violation(rule, "the approval was requested for a different call", question, record)
+                elif answer is None:
+                    yield _violation(rule, "the approval is unanswered", question, record)
+                elif verdict(answer.value) == "supplied" and record.source is None:
+                    yield _violation(rule, "its result was supplied", answer, record)
+                elif verdict(answer.value) == "denied" and not is_blob(answer.value):
+                    denied[record.seq] = record
+            case ToolResult(reused=None) if record.intent in denied:
+                if record.error is None or record.error.type not in ("Denied", "PayloadTooLarge"):
+                    yield _violation(rule, "it was denied", denied[record.intent], record)
+
+
+def repetitions(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that a model repeats an unsafe tool call whose outcome is unknown only with the user's approval.
+
+    Args:
+        records: one journal, or all journals of a run tree in sequence order.
+    """
+    reply_of = _replies(records)
+    reuses = {(item.intent, reply_of[item.seq]) for item in records if isinstance(item, ToolResult) and item.reused}
+    intents: dict[int, ToolIntent] = {}
+    unknown: dict[int, ToolResult] = {}
+    allowed: set[str] = set()
+    for record in records:
+        match record:
+            case Answer():
+                allowed.add(record.id.removeprefix("approve:"))  # `approvals` checks that a denied call does not run
+            case ToolResult() if record.intent in intents and (record.interrupted is not None or _unstored(record)):
+                unknown[record.intent] = record
+            case Resolution():
+                unknown.pop(record.of, None)
+            case ToolIntent(replay="unsafe"):
+                reply, intents[record.seq] = reply_of[record.seq], record
+                is_answered = record.source is not None  # its tool was not called, as for a duplicate of an effect key
+                exempt = is_answered or record.key in allowed or record.on_unknown == "tell_model"
+                for seq, result in () if exempt else unknown.items():
+                    later = reply_of[seq] != reply if result.run == record.run else result.seq < reply[-1]
+                    if later and intents[seq].name == record.name and (seq, reply) not in reuses:
+                        text = f"{record.name} was started, but the outcome of its call at record {seq} is unknown"
+                        yield _violation("no repetition without an approval", text, intents[seq], record)
+                allowed.add(record.key)
+
+
+def _replies(records: Sequence[Record]) -> dict[int, tuple[int, int, int]]:
+    newest: dict[str, int] = {}
+    found: dict[int, tuple[int, int, int]] = {}
+    for record in records:
+        if isinstance(record, ModelResponse):
+            newest[record.run] = record.seq
+        found[record.seq] = record.iteration, record.attempt, newest.get(record.run, 0)
+    return found
+
+
+def _is_call_of(question: Question, answer: Answer | None, intent: ToolIntent) -> bool:
+    """Return True if an intent is the call that was approved. Values in the object store are not compared."""
+    if any(map(is_blob, (intent.input, question.input, answer and answer.value))):
+        return True
+    if not (changes := changed_arguments(answer)):
+        return question.digest == approval_digest(intent.name, intent.input)
+    asked = codec.plain(question.input)
+    is_as_approved = isinstance(asked, dict) and codec.equal(asked | changes, codec.plain(intent.input))
+    return is_as_approved and question.digest == approval_digest(intent.name, question.input)
+
+
+_RULES: tuple[Callable[[Sequence[Record]], Iterable[Violation]], ...] = (
+    _head, _order, _fence, _dispatches, _numbers, _commits, _iterations, _answers, _open_intents, _inputs, _keys,
+    _reuse, _states, steps, facts, closed_questions, pinned_errors, rulings, replay_caught_up, undos, resolutions,
+    approvals, repetitions,
+)  # fmt: skip

@@ -1,0 +1,98 @@
+"""Locate the line of user code that raised an error, or that a warning is about."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import re
+import sys
+import warnings
+from contextvars import ContextVar
+from pathlib import Path, PureWindowsPath
+
+from agentbook.base.notices import AgentbookWarning
+from agentbook.durable.journal.records import ErrorInfo
+
+_FRAME = re.compile(
+    r'^  File "(?P<file>[^"\n]+)", line (?P<line>\d+), in (?P<name>\S+)(?:\n    (?P<code>\S.*))?$', re.M
+)
+_LIBRARY_PATH = re.compile(r"[\\/](site-packages|dist-packages|lib[\\/]python3[^\\/]*)[\\/]|^<frozen ")
+_LIBRARIES = tuple(str(folder / "_")[:-1] for folder in (Path(__file__).parents[2], Path(re.__file__).parents[1]))
+"""The directories of agentbook and the standard library. On Windows the latter has no recognizable name."""
+
+_CELL = re.compile(r"[\\/]ipykernel_\d+[\\/]|^<ipython-input-(?P<number>\d+)")
+
+_user_line: ContextVar[tuple[str, int]] = ContextVar("user_line", default=("agentbook", 0))
+"""The file and line from which user code has last called agentbook."""
+
+
+def warn(message: str) -> None:
+    """Issue an `AgentbookWarning` for the line of user code that has called agentbook.
+
+    Unlike `warnings.warn`, this repeats an equal warning: it is about another run, or about a cell that was run again.
+    """
+    remember_user_line()
+    file, line = _user_line.get()
+    warnings.warn_explicit(message, AgentbookWarning, file, line)
+
+
+def remember_user_line() -> None:
+    """Keep the calling line for `warn`. Call it before work moves to a task whose stack has no user code."""
+    frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage] - documented
+    while frame is not None:
+        file = frame.f_code.co_filename
+        if _is_user_file(file):
+            _user_line.set((file, frame.f_lineno))
+            return
+        if file == asyncio.events.__file__:
+            return  # the outer frames only run the event loop
+        frame = frame.f_back
+
+
+def with_cell_numbers(trace: str) -> str:
+    """Replace cell file names in a traceback with cell numbers, which only this kernel knows."""
+    shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
+    name_of = getattr(getattr(shell, "compile", None), "format_code_name", None)  # missing in IPython 7
+    if name_of is None:
+        return trace
+    for file in {frame["file"] for frame in _FRAME.finditer(trace)}:
+        if number := re.search(r"In\[(\d+)]", str(name_of(file))):
+            trace = trace.replace(f'"{file}"', f'"<ipython-input-{number[1]}>"')
+    return trace
+
+
+def place_in_user_code(error: ErrorInfo) -> str | None:
+    """Return the innermost frame in user code, such as ``billing.py:12, in answer: return rates[currency]``.
+
+    In a notebook the format is ``cell [2], line 4, in answer: …``. Returns None if no frame is in user code.
+    """
+    if (frame := _innermost(error)) is None:
+        return None
+    return f"{_place(frame)}, in {frame['name']}" + (f": {frame['code']}" if frame["code"] else "")
+
+
+def describe_origin(error: ErrorInfo) -> str:
+    """Return a sentence like ``brain() raised an AttributeError in cell [4], line 2.``, or "" without a user frame."""
+    if (frame := _innermost(error)) is None:
+        return ""
+    culprit = f"{frame['name']}()" if frame["name"].isidentifier() else "The code"
+    return f"{culprit} raised {'an' if error.type[:1] in 'AEIO' else 'a'} {error.type} in {_place(frame)}."
+
+
+def _innermost(error: ErrorInfo) -> re.Match[str] | None:
+    frames = [frame for frame in _FRAME.finditer(error.traceback or "") if _is_user_file(frame["file"])]
+    return frames[-1] if frames else None
+
+
+def _place(frame: re.Match[str]) -> str:
+    if frame["file"] == "<dynamic-code>":  # cloudpickle's name for a cell that was sent to a child process
+        return f"line {frame['line']}"
+    if (cell := _CELL.search(frame["file"])) is None:
+        # Accept both path separators, because the journal may come from another operating system.
+        return f"{PureWindowsPath(frame['file']).name}:{frame['line']}"
+    return f"cell [{cell['number'] or '?'}], line {frame['line']}"
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_user_file(file: str) -> bool:
+    return not file.startswith(_LIBRARIES) and _LIBRARY_PATH.search(file) is None

@@ -1,0 +1,586 @@
+"""The only way to write a journal. It implements fencing: of two processes that hold a run, only one can write.
+
+Every record is published with the sequence of the last record that its writer saw, and the server stores it only if
+that is still the tail. A stalled holder therefore cannot write once a newer claim is stored (durable/journal/README.md,
+Append).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TypeVar, overload
+
+from pydantic_core import to_json
+
+from agentbook.base.errors import (
+    AgentbookError,
+    Committed,
+    ConfigError,
+    Fenced,
+    JournalFull,
+    JournalTruncated,
+    JournalUnavailable,
+    PayloadTooLarge,
+    Signal,
+    UsageError,
+)
+from agentbook.base.failpoints import failpoint
+from agentbook.durable.journal.fold import Fold
+from agentbook.durable.journal.fold_cache import Memo, compressed, memo_name
+from agentbook.durable.journal.payloads import spill, store_value
+from agentbook.durable.journal.records import (
+    Claim,
+    Commit,
+    Pause,
+    Purged,
+    Record,
+    Resolution,
+    StepDraft,
+    StepRuling,
+    StepSkipped,
+    decode,
+    timestamp,
+)
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.outages import impatiently, is_patient
+from agentbook.jetstream.client.refusals import (
+    ApiError,
+    PermissionDenied,
+    PublishError,
+    StreamFull,
+    TooLarge,
+    Undecided,
+    WrongLastSequence,
+)
+from agentbook.jetstream.client.streams import JOURNAL
+
+log = logging.getLogger(__name__)
+
+R = TypeVar("R", bound=Record)
+
+Before = Callable[[], Awaitable[None]] | None
+"""Awaited just before a record is sent, when no other record of its writer can come between."""
+
+HOST = "Agentbook-Host"
+"""Header of a pause record: the id of the book whose process holds the suspended code and gets first try to resume."""
+
+SERVER = "Agentbook-Server"
+"""Header of a claim, used to detect a server restart since the claim (`Connection.server_instance`)."""
+
+TAKEOVER = "Agentbook-Takeover"
+"""Header of a claim that continues an interrupted attempt of a root run. The metrics count such claims."""
+
+_OUTCOMES = frozenset({"model", "tool.partial", "tool.result", "step.value", "step.error", "saga.compensated"})
+"""Record kinds that report work that has already happened."""
+
+_RESULTS = _OUTCOMES - {"tool.partial"}
+
+_LOCAL_KNOWLEDGE = _RESULTS | {"tool.intent", "step.attempt"}
+"""Record kinds that, until stored, leave only this process knowing a call's outcome or that it has not started."""
+
+_SMALLEST_MEMO = 32 * 1024
+"""Below this many bytes, reading the records is faster than reading and verifying a memo."""
+
+_JUST_NOW = 0.0005
+"""Seconds after a confirmed write in which no other process can have read the journal and claimed it."""
+
+
+_HEADERS = 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    run: str
+    step: str
+    iteration: int
+    attempt: int
+
+
+@dataclass(slots=True)
+class _Pending:
+    """A record that was sent and is not confirmed yet.
+
+    Attributes:
+        record: the record as the caller passed it.
+        n: its number within the claim.
+        read: the record as a replay will read it, including its large values.
+    """
+
+    record: Record | StepDraft
+    n: int
+    data: bytes
+    read: Record
+    what: str
+    ttl: str | None
+
+
+class TailMoved(Exception):
+    """Another writer has appended to the journal: this writer is fenced, or lost the race to claim the run."""
+
+
+class Writer:
+    """Appends records to a journal under one claim, and applies each stored record to `fold`.
+
+    Attributes:
+        claimed_at: sequence of the claim, or 0 until it is stored.
+        book: a copy of `Fold.book`, because a paused run releases its fold.
+        fold: the run's state, derived from all records up to this writer's last one.
+        parent: the parent run's writer for a sub-agent, otherwise None.
+        ended_by: the signal that ended this writer. Every later append raises it again.
+        host: the id of the book that hosts the code of a paused run, or "".
+        before_call: set in a dry run, where it never returns. Await it, with a name and a key, before any call starts.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        place: Place,
+        claim: str,
+        fold: Fold,
+        *,
+        deadline: float,
+        redactor: Redactor,
+        parent: Writer | None = None,
+    ) -> None:
+        self.place = place
+        self.parent = parent
+        self.redactor = redactor
+        self.claim = claim
+        self.claimed_at = 0
+        self.book = fold.book
+        self.fold = fold
+        self.ended_by: Signal | None = None
+        self.host = ""
+        self.before_call: Callable[[str, str], Awaitable[None]] | None = None
+        self.clock = connection.clock
+        self._connection = connection
+        self._subject = connection.names.journal(place.run, place.step)
+        self._deadline = deadline
+        self._next = 0
+        self._stored_at = -math.inf
+        self._ended = ""
+        self._pending: _Pending | None = None
+        self._orphaned: tuple[tuple[Record | StepDraft, str], ...] = ()
+        self._sending: asyncio.Task[None] | None = None
+        self._outcomes_in_flight = 0
+        self._lock = asyncio.Lock()
+        self._closing: asyncio.Event | None = None
+        self._folded: asyncio.Event | None = None
+
+    @property
+    def connection(self) -> Connection:
+        return self._connection
+
+    @property
+    def tail(self) -> int:
+        return self.fold.upto
+
+    @property
+    def unwritten(self) -> str:
+        return "" if self._pending is None else self._pending.what
+
+    @property
+    def has_unsaved_outcomes(self) -> bool:
+        """True while the writer has information about a call that is not in the journal yet. Thread-safe."""
+        pending = self._pending
+        undecided = pending is not None and pending.record.kind in _LOCAL_KNOWLEDGE
+        return self.ended_by is None and bool(self._outcomes_in_flight or self._orphaned or undecided)
+
+    def end(self, signal: Signal) -> Signal:
+        """Stop the writer, so that later appends raise `signal`. Return the signal in effect: the first one wins."""
+        self.ended_by = self.ended_by or signal
+        return self.ended_by
+
+    @overload
+    async def append(self, record: R, *, what: str = ..., before: Before = ...) -> R: ...
+    @overload
+    async def append(self, record: StepDraft, *, what: str = ..., before: Before = ...) -> Record: ...
+    async def append(self, record: Record | StepDraft, *, what: str = "a record", before: Before = None) -> Record:
+        """Add the envelope to a record, append it at this writer's tail, and return it as stored.
+
+        A patient task (durable/journal/README.md, Outages) waits out an unavailable server or a full stream.
+
+        Raises:
+            Fenced: a newer claim holds the journal.
+            JournalTruncated: the journal is unexpectedly empty.
+            JournalUnavailable: the server did not confirm the write before the deadline.
+            JournalFull: the stream is full.
+            PayloadTooLarge: the message exceeds the server's size limit.
+        """
+        if (self._closing or self.parent) and record.kind not in _OUTCOMES:
+            await self.wait_while_closing()
+        is_local_only = record.kind in _LOCAL_KNOWLEDGE
+        self._outcomes_in_flight += is_local_only
+        try:
+            async with self._lock:
+                try:
+                    await self._check_writable()
+                    if before is not None:
+                        await before()
+                    return await self._append(record, what)
+                except TailMoved:
+                    raise self.end(await self.fenced_signal()) from None
+        except asyncio.CancelledError:
+            self._keep(record, what)
+            raise
+        finally:
+            self._outcomes_in_flight -= is_local_only
+
+    def append_soon(self, record: Record) -> None:
+        """Queue a record without waiting for it. It is stored at once, and before any later call starts."""
+        if not self._ended:
+            self._orphaned += ((record, "a record"),)
+            self._sending = self._sending or asyncio.create_task(self._send(), name=f"records of {self.place.run}")
+
+    async def _send(self) -> None:
+        """Store the queued records.
+
+        The lock is released after each batch, so that a time limit can interrupt a series of steps.
+        """
+        try:
+            while self._orphaned and not self._ended:
+                await self.decide_pending()
+        except (Signal, AgentbookError, ApiError, PublishError) as error:
+            # The values stay queued. The writer's next caller either stores them or gets the error.
+            log.debug("Failed to store the queued values of run %s: %r", self.place.run, error)
+        finally:
+            self._sending = None
+
+    def _keep(self, record: Record | StepDraft, what: str) -> None:
+        """Queue a result whose caller was cancelled before sending it. The writer's next operation stores it."""
+        if record.kind in _RESULTS and (self._pending is None or self._pending.record is not record):
+            self._orphaned += ((record, what),)
+
+    @contextmanager
+    def closing(self) -> Generator[None]:
+        """Within this block, append only call outcomes. This also applies to the writers of sub-agents.
+
+        Other records wait, so that no call starts and no turn ends.
+        """
+        closing = self._closing = asyncio.Event()
+        try:
+            yield
+        finally:
+            self._closing = None
+            closing.set()
+
+    async def wait_while_closing(self) -> None:
+        """Wait while this writer or an ancestor is in a `closing` block. Raise if the writer was stopped meanwhile."""
+        if self.parent is not None:
+            await self.parent.wait_while_closing()
+        if self._closing is not None:
+            await self._closing.wait()
+            if self.ended_by is not None:
+                raise self.ended_by
+
+    async def settled(self) -> None:
+        async with self._lock:
+            pass
+
+    async def unsafe_calls_ended(self) -> None:
+        """Wait until every unsafe call of this claim has a recorded outcome."""
+        while self.fold.has_unsafe_in_flight():
+            self._folded = self._folded or asyncio.Event()
+            self._folded.clear()
+            await self._folded.wait()
+
+    async def append_last(self, record: Commit | Pause) -> Commit | Pause | None:
+        """Append a commit or pause from outside the run's code, as on a timeout. Later appends raise `Committed`.
+
+        Returns the stored record, or None if the turn already has its last record. Raises as `append` does.
+        """
+        async with self._lock:
+            try:
+                if not self._ended:
+                    await self._ready()
+                if self._ended:
+                    return None
+                stored = await self._append(record, "a timeout")
+            except TailMoved:
+                raise self.end(await self.fenced_signal()) from None
+            self.end(Committed(stored.seq))
+            return self.fold.closed_by
+
+    async def append_claim(
+        self,
+        claim: Claim | Resolution | StepRuling | StepSkipped | Purged,
+        *,
+        what: str = "the claim",
+        ttl: str | None = None,
+    ) -> Record:
+        """Append this writer's first record, which fences all other writers.
+
+        Raises:
+            TailMoved: another record was written first. The caller must read it and decide again.
+        """
+        async with self._lock:
+            record = await self._append(claim, what, ttl)
+        self._invalidate_parent_cache()
+        return record
+
+    async def claim_again(self, claim: Claim, claim_id: str) -> None:
+        """Append a new claim for code that has been waiting in this process. Raises as `append_claim` does."""
+        async with self._lock:
+            self.claim = claim_id
+            self.ended_by = None
+            self._next = 0
+            self._ended = ""
+            await self._append(claim, "the claim")
+        self._invalidate_parent_cache()
+
+    def _invalidate_parent_cache(self) -> None:
+        """Mark this sub-agent as unchecked in `Fold.checked_children` of its parent, since it can now make calls."""
+        if self.parent is not None:
+            self.parent.fold.child_claims[self.place.run] += 1
+            self.parent.fold.checked_children.discard(self.place.run)
+
+    async def confirm_held(self) -> None:
+        """Check that no newer claim holds the journal, so that a fenced holder does not pay for a model call.
+
+        The read is skipped if the leader has just confirmed a write. Raises as `confirm_tail` does.
+        """
+        if self._closing or self.parent:
+            await self.wait_while_closing()
+        if self.parent is not None:
+            await self.parent.confirm_held()
+        if self._orphaned:
+            await self.decide_pending()
+        just_confirmed = asyncio.get_running_loop().time() - self._stored_at <= _JUST_NOW
+        if not just_confirmed or self._pending or self._ended or self.ended_by:
+            await self._confirm()
+
+    async def confirm_tail(self) -> None:
+        """Check the tail at the stream leader. For a sub-agent, also check its ancestors, whose new holders fence it.
+
+        Raises:
+            Fenced: a newer claim holds the journal.
+            JournalTruncated: the journal is unexpectedly empty.
+        """
+        if self.parent is not None:
+            await self.parent.confirm_tail()
+        await self._confirm()
+
+    async def _confirm(self) -> None:
+        async with self._lock:
+            try:
+                await self._check_writable()
+                if await self._tail() is not None:
+                    raise TailMoved
+            except TailMoved:
+                raise self.end(await self.fenced_signal("a request to the model")) from None
+
+    async def remember(self) -> None:
+        """Cache the journal's derived state as a memo, once the records since the last memo exceed that memo's size.
+
+        That threshold bounds the total cost of memos. Failures are ignored: they only make the next open slower.
+        """
+        fold = self.fold
+        place = self.place
+        if fold.bytes_since_memo <= max(fold.memo_size, _SMALLEST_MEMO):
+            return
+        found = Memo(fold.upto, self.claim, self._next - 1, fold)
+        encoded = found.encode_fold()  # before any await, because the next turn may take the fold over
+        fold.memo_size = len(encoded)
+        fold.bytes_since_memo = 0
+        try:
+            data = await compressed(found.encode(encoded))
+            if len(data) > self._connection.max_payload - _HEADERS:
+                large = await compressed(encoded)
+                with impatiently():
+                    blob = await store_value(self._connection, place.run, large, "a memo", name=memo_name(place.step))
+                data = found.encode(to_json({"$blob": blob}))
+            await self._connection.publish(self._connection.names.memo(place.run, place.step), data)
+        except (ApiError, PublishError, PayloadTooLarge, JournalUnavailable) as error:
+            log.debug("Failed to store a memo of run %s: %s", place.run, error)
+
+    async def decide_pending(self) -> None:
+        """Flush queued values and any append that a cancelled caller left unconfirmed. Raises as `append` does."""
+        async with self._lock:
+            try:
+                await self._ready()
+            except TailMoved:
+                raise self.end(await self.fenced_signal()) from None
+
+    async def _check_writable(self) -> None:
+        await self._ready()
+        # Check after `_ready`: the append that a cancelled caller left pending may have been the last record.
+        if self._ended:
+            raise UsageError(
+                f"Run {self.place.run} cannot write another record after its {self._ended}. Return from the handler "
+                "after that call."
+            )
+
+    async def _ready(self) -> None:
+        if self.ended_by is not None:
+            raise self.ended_by
+        if self._pending is not None:
+            # A cancelled caller left this record pending. It keeps its number until it is confirmed or rejected.
+            await self._decide(self._pending)
+        while self._orphaned and not self._ended:
+            orphan = self._orphaned[0]
+            try:
+                await self._append(*orphan)
+            except asyncio.CancelledError:
+                self._keep(*orphan)
+                raise
+            finally:
+                self._orphaned = self._orphaned[1:]
+
+    def _encoded(self, record: Record | StepDraft, at: str) -> bytes:
+        place = self.place
+        envelope = {
+            "run": place.run,
+            "step": place.step,
+            "iteration": place.iteration,
+            "attempt": place.attempt,
+            "claim": self.claim,
+            "n": self._next,
+            "at": at,
+        }
+        return record.encode_with(envelope)
+
+    async def _append(self, record: Record | StepDraft, what: str, ttl: str | None = None) -> Record:
+        whole = self.redactor.encoded(self._encoded(record, timestamp(self.clock.now())))
+        read = record.read_back(whole)  # validate first, so that nothing unreadable is stored
+        data = await spill(self._connection, self.place.run, whole, what)
+        self._pending = _Pending(record, self._next, data, read, what, ttl)
+        return await self._decide(self._pending)
+
+    async def _decide(self, pending: _Pending) -> Record:
+        try:
+            seq = await self._publish(pending)
+        except (JournalFull, PayloadTooLarge, ConfigError):
+            self._pending = None  # definitely not stored, so its number can be reused
+            raise
+        self._pending = None
+        self._next = pending.n + 1
+        stored = pending.read.stored_at(seq)
+        self.fold.add(stored, len(pending.data))
+        if self._folded is not None:
+            self._folded.set()
+        if pending.n == 0:
+            self.claimed_at = seq
+            self.book = self.fold.book
+        self._ended = stored.kind if stored.kind in ("commit", "pause") else ""
+        failpoint("after_append", stored.iteration, stored.kind)
+        return stored
+
+    async def _publish(self, pending: _Pending) -> int:
+        """Publish a record until it is confirmed, and return its sequence. Raises `TailMoved` if fenced."""
+        last: PublishError | None = None
+        headers = {HOST: self.host} if self.host and isinstance(pending.record, Pause) else None
+        if pending.n == 0:
+            life = self._connection.server_instance
+            headers = {SERVER: life} if life else {}
+            if self._takes_over(pending.record):
+                headers[TAKEOVER] = "1"
+        tries = self._connection.api.tries(self._deadline)
+        async for remaining in tries:
+            try:
+                ack = await self._connection.publish(
+                    self._subject,
+                    pending.data,
+                    expect=self.tail,
+                    msg_id=f"{self.claim}.{pending.n}",
+                    ttl=pending.ttl,
+                    headers=headers,
+                    timeout=min(5.0, remaining),
+                )
+                self._stored_at = asyncio.get_running_loop().time()
+                return ack.seq
+            except WrongLastSequence as error:
+                last = tries.error = error
+                seq = await self._own_record(pending)
+                if seq is not None:
+                    return seq
+            except Undecided as error:
+                last = tries.error = error
+            except TooLarge as error:
+                raise PayloadTooLarge(pending.what, error.size, error.limit) from None
+            except PublishError as error:
+                tries.error = self._refusal(pending, error)
+                # A writer that may not even claim has no results to lose, and leaves the task to another process.
+                if not is_patient() or (pending.n == 0 and isinstance(error, PermissionDenied)):
+                    raise tries.error from None
+        last = last or Undecided("the connection is closed")
+        code = f" (code {last.code})" if last.code else ""
+        raise JournalUnavailable(
+            f"The server did not confirm {pending.what} of run {self.place.run} within {self._deadline:g} s{code}: "
+            f"{last}. The run is retried when the server is available."
+        )
+
+    def _takes_over(self, record: Record | StepDraft) -> bool:
+        holder = self.fold.holder
+        interrupted = holder is not None and self.fold.closed_by is None and holder.attempt == self.place.attempt
+        return interrupted and self.parent is None and isinstance(record, Claim) and not record.in_place
+
+    def _refusal(self, pending: _Pending, error: PublishError) -> Exception:
+        if isinstance(error, StreamFull):
+            return JournalFull(
+                f"The journal has no room for {pending.what} of run {self.place.run} ({len(pending.data):,} bytes). "
+                "Purge ended runs (`agentbook purge RUN`) or raise the stream's limit. The run continues once there "
+                f"is room. Server error: {error}"
+            )
+        if isinstance(error, PermissionDenied):
+            return ConfigError(
+                f"This connection may not publish to {self._subject}. Grant its NATS user that permission. {error}"
+            )
+        return error
+
+    async def _own_record(self, pending: _Pending) -> int | None:
+        """Return the sequence if a rejected append was stored anyway, or None to retry. Raise `TailMoved` if fenced."""
+        tail = await self._tail()
+        if tail is None:
+            # With replication, a competing record can be proposed but not yet applied, so the tail looks unchanged.
+            return None
+        if (tail.claim, tail.n) == (self.claim, pending.n):
+            return tail.seq
+        raise TailMoved
+
+    async def _tail(self) -> Record | None:
+        stored = await self._connection.last(JOURNAL, self._subject)
+        if stored is None and self.tail:
+            raise JournalTruncated(
+                f"The journal of run {self.place.run} is empty, but it had a record {self.tail}: the run was purged "
+                "or the stream was replaced. The run cannot resume safely. Start it under another id."
+            )
+        if stored is None or stored.seq <= self.tail:
+            return None
+        return decode(stored.data, stored.seq)
+
+    async def fenced_signal(self, refused: str = "") -> Signal:
+        """Return a `Fenced` signal that names the first fencing record after this writer's tail.
+
+        `refused` is the action that the fence prevents, if it is not an append.
+        """
+        signal = await self._find_fence()
+        signal.refused = refused
+        return signal
+
+    async def _find_fence(self) -> Fenced:
+        tail = await self._connection.last(JOURNAL, self._subject)
+        if tail is not None:
+            async for stored in self._connection.read(JOURNAL, self._subject, start=self.tail + 1, upto=tail.seq):
+                record = decode(stored.data, stored.seq)
+                if record.claim != self.claim:
+                    return fenced_by(record)
+        return Fenced(self.place.run, "a newer claim", tail.seq if tail else 0, "unknown")
+
+
+def fenced_by(record: Record) -> Fenced:
+    match record:
+        case Claim():
+            owner = record.worker
+        case Resolution():
+            owner = f"a resolution by {record.by}"
+        case Purged():
+            owner = "a purge"
+        case _:
+            owner = f"claim {record.claim[:4]}"
+    return Fenced(record.run, owner, record.seq, record.at)

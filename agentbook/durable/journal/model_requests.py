@@ -1,0 +1,157 @@
+"""Store the requests that were sent to models, without storing anything twice (durable/journal/README.md, Requests).
+
+A request is a list of parts: its options, its tools, and then its messages. The journal numbers parts in the order of
+their first use, and later requests refer to them by ranges of these numbers.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, cast
+
+from pydantic import JsonValue
+from pydantic_core import to_json, to_jsonable_python
+
+from agentbook.base import codec
+from agentbook.durable.journal.payloads import is_blob
+from agentbook.durable.journal.records import ModelResponse, Record, StepValue, ToolResult
+
+SAME = "$same"
+"""The key of a reference to a value in an earlier record. The codec escapes user keys that start with ``$``."""
+
+Values = Mapping[str, tuple[int, int]]
+"""Long values that the journal holds, by key: the sequence of a record, and an index into its `_shareable` values."""
+
+_SHORTEST_SHARED = 100
+"""The size in bytes from which a reference replaces a repeated value."""
+
+_CREDENTIALS = re.compile(r"headers|api.?key|auth|secret|password|credential|cookie|(^|[_-])token$", re.IGNORECASE)
+_NESTED_SETTINGS = ("extra_body", "extra_query", "settings", "model_settings", "config", "http_options")
+
+
+class RequestPart(NamedTuple):
+    """The options, the tools or one message of a request.
+
+    Attributes:
+        value: the serialized content.
+        key: identifies the exact content, including the order of its keys.
+        digest: a digest of the canonical JSON, which ignores that order.
+    """
+
+    value: JsonValue
+    key: str
+    digest: str
+
+    @classmethod
+    def of(cls, value: object) -> RequestPart:
+        stored = codec.encode(value, "request")
+        return cls(stored, _key(to_json(stored)), codec.digest(stored))
+
+
+class HasParts(ABC):
+    """A request in agentbook's own format (`models.plain_values.Sent`)."""
+
+    @abstractmethod
+    def stored_parts(self) -> list[RequestPart]: ...
+
+
+def parts_of(request: object) -> list[RequestPart]:
+    """Split one of our requests, a client library's arguments or a prompt into parts. None has no parts."""
+    if request is None:
+        return []
+    if isinstance(request, HasParts):
+        return request.stored_parts()
+    body = _as_json(request)
+    if not isinstance(body, dict):
+        body = cast("Any", {"messages": body if isinstance(body, list) else [{"role": "user", "content": body}]})
+    rest = without_credentials(cast("dict[str, Any]", body))
+    field = next((name for name in ("messages", "input", "contents") if isinstance(rest.get(name), list)), None)
+    messages, tools = rest.pop(field) if field else (), rest.pop("tools", None)
+    return [RequestPart.of(part) for part in ({"body": rest, "field": field}, tools, *messages)]
+
+
+def without_credentials(settings: Mapping[str, object]) -> dict[str, Any]:
+    """Return settings as plain JSON, without HTTP headers and without settings that are named like a credential."""
+    kept = cast("dict[str, Any]", _as_json(dict(settings)))
+    for name in _NESTED_SETTINGS:
+        if isinstance(kept.get(name), dict):
+            kept[name] = without_credentials(kept[name])
+    return {name: value for name, value in kept.items() if not _CREDENTIALS.search(name)}
+
+
+def _as_json(value: object) -> Any:
+    """Copy a value as plain JSON. Other objects become the name of their class, since their `repr` may hold a key."""
+    try:
+        return to_jsonable_python(value, bytes_mode="base64", fallback=lambda other: f"<{type(other).__name__}>")
+    except ValueError as error:  # a request that cannot be shown must still be sent
+        return {"not_recorded": str(error)}
+
+
+def digest_of(parts: Sequence[RequestPart]) -> str:
+    """Return the SHA-256 that identifies a request in every process; empty without parts."""
+    return hashlib.sha256("".join([part.digest for part in parts]).encode()).hexdigest() if parts else ""
+
+
+def packed(parts: Sequence[RequestPart], numbers: Mapping[str, int], values: Values) -> dict[str, Any]:
+    """Return the record fields `parts` and `sent` for a request. `numbers` numbers the stored parts, by key."""
+    listed: list[str | list[int]] = []
+    new: dict[str, JsonValue] = {}
+    span = [-1, -1]
+    for value, key, _ in parts:
+        if (number := numbers.get(key)) is None:
+            listed.append(key)
+            new[key], span = with_references(value, values), [-1, -1]
+        elif number == span[1]:
+            span[1] += 1
+        else:
+            listed.append(span := [number, number + 1])
+    return {name: field for name, field in (("parts", listed), ("sent", new)) if field}
+
+
+def with_references(item: JsonValue, values: Values) -> JsonValue:
+    """Replace each field of a message or other item by a reference, if `values` has one for it."""
+    if not isinstance(item, dict) or not values:
+        return item
+    found = ((name, values.get(_key(to_json(field)))) for name, field in item.items() if field)
+    references: dict[str, JsonValue] = {name: {SAME: [*reference]} for name, reference in found if reference}
+    return item | references
+
+
+def references_in(item: JsonValue) -> Iterator[tuple[str, int, int]]:
+    """Yield the name of each field that is a reference, with the record's sequence and the value's index."""
+    for name, field in item.items() if isinstance(item, dict) else ():
+        if isinstance(field, dict) and SAME in field:
+            yield name, *cast("tuple[int, int]", field[SAME])
+
+
+def resolved(item: JsonValue, records: Mapping[int, Record]) -> JsonValue:
+    """Undo `with_references`. Raises `KeyError` with the sequence of a record that is missing or not loaded."""
+    for name, seq, index in list(references_in(item)):
+        if is_blob((values := _shareable(records[seq]))[0]):
+            raise KeyError(seq)
+        item = {**cast("dict[str, JsonValue]", item), name: values[index]}
+    return item
+
+
+def _shareable(record: Record) -> list[JsonValue]:
+    """Return the values of a record that a later message may repeat."""
+    if isinstance(record, ToolResult):
+        return [record.output]
+    value = record.response if isinstance(record, ModelResponse) else cast("StepValue", record).value
+    return [value, *value.values()] if isinstance(value, dict) else [value]
+
+
+def references_to(record: Record) -> Iterator[tuple[str, tuple[int, int]]]:
+    """Yield the key of each long value of a record, and a reference to that value."""
+    for index, value in enumerate(_shareable(record)):
+        if is_blob(value):
+            return
+        if value and len(data := to_json(value)) >= _SHORTEST_SHARED:
+            yield _key(data), (record.seq, index)
+
+
+def _key(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:16]

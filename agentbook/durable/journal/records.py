@@ -1,0 +1,865 @@
+"""Journal records: one frozen model per kind (durable/journal/README.md, Envelope).
+
+Callers set only the fields of a record's kind, and `Writer` fills in the envelope. Field names are part of the
+stored format and never change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, ClassVar, Literal, Self, cast, get_args
+
+from pydantic import BaseModel, ConfigDict, Field, JsonValue, ValidationError, model_validator
+from pydantic_core import PydanticSerializationError, from_json, to_json
+
+from agentbook.base import codec
+from agentbook.base.codec.scalars import escape_surrogates
+from agentbook.base.errors import FormatVersion, JournalError, StepMismatch, ValueNotJournalable
+from agentbook.base.ids import FORMAT_VERSION, other_format
+from agentbook.base.usage import Spent
+
+Replay = Literal["safe", "unsafe"]
+OnUnknown = Literal["ask", "refuse", "tell_model", "halt"]
+"""The policy for a tool call whose outcome is unknown; see `agentbook.tool`."""
+Action = Literal["continue", "complete", "abort", "fail"]
+ErrorOutcome = Literal["not_started", "failed", "unknown"]
+"""What an error implies about the effect: it did not start, it failed, or it may have happened."""
+
+_ENVELOPE = frozenset({"v", "kind", "run", "step", "iteration", "attempt", "claim", "n", "at"})
+
+
+def timestamp(instant: datetime) -> str:
+    """Format a timezone-aware datetime as UTC with milliseconds, such as ``2026-03-01T09:30:00.125Z``."""
+    if instant.tzinfo is not UTC:
+        instant = instant.astimezone(UTC)
+    return instant.isoformat(timespec="milliseconds").removesuffix("+00:00") + "Z"
+
+
+_no_numbers = cast("Callable[[], list[int]]", list)  # calling `list[int]` is ten times slower
+
+
+class Part(BaseModel, frozen=True):
+    """Base class of records and their nested models."""
+
+    # Defer building the schema: every process imports all kinds but uses few.
+    model_config = ConfigDict(extra="forbid", ser_json_inf_nan="constants", defer_build=codec.DEFER_BUILD)
+
+
+class ErrorInfo(Part, frozen=True):
+    """A stored exception."""
+
+    type: str
+    message: str
+    traceback: str | None = None
+
+
+class Interruption(Part, frozen=True):
+    """The reason that a call has no outcome, and its partial output."""
+
+    partial: list[JsonValue] = []
+    cause: str
+
+
+class BusyKey(Part, frozen=True):
+    """An effect key that a call waits for. The run `owner` took it at the time `since`."""
+
+    key: str
+    token: str
+    owner: str
+    since: str
+
+    def __str__(self) -> str:
+        return f"the key {self.key!r}, which run {self.owner} holds"
+
+
+class Wait(Part, frozen=True):
+    """The conditions that end a wait. The first one to hold wins.
+
+    Attributes:
+        until: a deadline (RFC 3339 UTC).
+        modes: input modes that wake the run.
+        questions: ids of questions whose answer wakes the run.
+        busy_key: an effect key for which the run asks again at the deadline.
+    """
+
+    until: str | None = None
+    modes: list[str] | None = None
+    questions: list[str] | None = None
+    busy_key: BusyKey | None = None
+
+
+ADAPTER = "adapter"
+"""`Role.form` of a step recorded by an adapter: its value has common fields plus the library's own ``payload``."""
+
+
+class EffectKey(Part, frozen=True):
+    """The effect key of a call.
+
+    Attributes:
+        entry: the sequence of the owner's entry in the ledger, if this call is a duplicate.
+        other_arguments: True if the duplicate got the result of a call with other arguments, as `Book.once` does.
+    """
+
+    key: str
+    token: str
+    generation: int
+    entry: int | None = None
+    other_arguments: bool = False
+
+    @property
+    def outside(self) -> str:
+        """The idempotency key for services."""
+        return f"{self.token}.{self.generation}"
+
+
+class Role(Part, frozen=True):
+    """Describes a named step for views and budgets. Replay ignores it.
+
+    Attributes:
+        kind: a ``model`` request, a ``tool`` call, an agent's ``prompt``, or an ``internal`` step of a library, which
+            is shown only if it fails.
+        agent: the agent that made the request, if the run has several.
+        call_id: the model's own id for a tool call.
+        form: `ADAPTER` if the step's value is an adapter's, and not the plain reply or output.
+        on_unknown: the policy of an adapter's tool.
+        ms: the duration of a request in milliseconds.
+        request: a digest of the requested model and of what was sent, by which a fork finds an equal request.
+    """
+
+    kind: Literal["model", "tool", "prompt", "internal"]
+    name: str = ""
+    agent: str | None = None
+    call_id: str | None = None
+    form: str | None = None
+    on_unknown: OnUnknown | None = None
+    usage: dict[str, JsonValue] | None = None
+    ms: float = 0.0
+    request: str | None = None
+
+    @property
+    def is_bookkeeping(self) -> bool:
+        """True if the step has no effects, so that a fork runs it. An internal step with a name may have some."""
+        return self.kind in ("prompt", "internal") and not self.name
+
+
+class Envelope(Part, frozen=True):
+    """The fields common to all records. `seq` is the stream sequence and is not serialized."""
+
+    v: int = FORMAT_VERSION
+    kind: str
+    run: str = ""
+    step: str = ""
+    iteration: int = Field(default=0, ge=0)
+    attempt: int = Field(default=1, ge=1)
+    claim: str = ""
+    n: int = Field(default=-1, ge=0)
+    at: str = ""
+    seq: int = Field(default=0, exclude=True)
+
+    def stamped(
+        self, *, run: str, step: str, iteration: int, attempt: int, claim: str, n: int, at: str, seq: int = 0
+    ) -> Self:
+        envelope = {
+            "v": FORMAT_VERSION, "kind": self.kind, "run": run, "step": step,
+            "iteration": iteration, "attempt": attempt, "claim": claim, "n": n, "at": at, "seq": seq,
+        }  # fmt: skip
+        # Copy the way pickle does. `model_copy` is twice as slow, and this runs for every record.
+        stamped = object.__new__(type(self))
+        state = {"__dict__": self.__dict__ | envelope, "__pydantic_fields_set__": self.model_fields_set.union(envelope)}
+        stamped.__setstate__({**state, "__pydantic_extra__": None, "__pydantic_private__": None})
+        return stamped
+
+    def encode_with(self, envelope: dict[str, Any]) -> bytes:
+        """Serialize the record with the fields of its envelope, which are the arguments of `stamped`."""
+        return self.stamped(**envelope).encode()
+
+    def encode(self) -> bytes:
+        """Serialize to a UTF-8 JSON object without unset fields. Raises `ValueNotJournalable` for NaN or infinity."""
+        try:
+            data = self.__pydantic_serializer__.to_json(self, exclude_unset=True, by_alias=True)
+        except PydanticSerializationError:
+            # An unpaired surrogate in a prompt, reason or name. In values, the codec has already escaped them.
+            data = to_json(escape_surrogates(self.model_dump(exclude_unset=True, by_alias=True)))
+        if b"NaN" in data or b"Infinity" in data:
+            try:
+                from_json(data, allow_inf_nan=False)
+            except ValueError:
+                raise ValueNotJournalable(f"a record of kind {self.kind}", "it contains NaN or infinity") from None
+        return data
+
+    @classmethod
+    def read_back(cls, data: bytes) -> Self:
+        """Decode bytes whose record kind is already known. The record has no sequence until `stored_at` sets it."""
+        return cls.__pydantic_validator__.validate_json(data, strict=True)
+
+    def stored_at(self, seq: int) -> Self:
+        object.__setattr__(self, "seq", seq)
+        return self
+
+
+class Claim(Envelope, frozen=True):
+    """A worker acquires the run and fences all earlier holders.
+
+    Attributes:
+        book: in the journal's first claim, the book id that prefixes the run's idempotency keys.
+        changed: the parts of the agent that were edited since the previous claim, for views.
+        process: identifies the process for views. `worker` cannot, because containers share process ids.
+        in_place: True if the code continues without a replay, after a wait or in a remote worker.
+    """
+
+    kind: Literal["claim"] = "claim"
+    worker: str
+    dispatch: int
+    delivery: int
+    code: str
+    prev: int | None
+    head: int | None
+    forced: bool = False
+    book: str = ""
+    changed: str = ""
+    process: str = ""
+    in_place: bool = False
+
+
+class WithRequest(Envelope, frozen=True):
+    """A record that can hold what a model call sent (durable/journal/README.md, Requests).
+
+    Attributes:
+        parts: the request's parts in order: the key of a new part, or a range of the numbers of earlier parts.
+        sent: the new parts, by key.
+    """
+
+    parts: list[str | list[int]] | None = None
+    sent: JsonValue = None
+
+
+class ModelResponse(WithRequest, frozen=True):
+    """A model's response. `request` is a digest of the full request, including the model's settings."""
+
+    kind: Literal["model"] = "model"
+    position: int
+    model: str
+    request: str
+    response: JsonValue
+    usage: dict[str, JsonValue] | None = None
+    ms: float
+    source: str | None = None
+
+
+class FailedRequest(WithRequest, frozen=True):
+    """A failed model request. It is replayed only if `raised` is set; otherwise it is informational.
+
+    Attributes:
+        position: the position of the call, which a later response may still fill.
+        retriable: whether the same request may succeed later.
+        retry_after: the delay in seconds that the provider requested.
+        again: when the request will be retried, or None.
+        raised: the serialized exception, if the code took another path because of it. Replay raises it again.
+        response: a truncated reply, if any. It was paid for, so its usage counts.
+        stopped: True if the user stopped the answer while the request was in flight.
+        name: with `role`, the step of a stopped request, if it is one. `position` then has no meaning.
+    """
+
+    kind: Literal["model.failed"] = "model.failed"
+    position: int
+    model: str
+    error: ErrorInfo
+    retriable: bool
+    retry_after: float | None = None
+    again: str | None = None
+    raised: JsonValue = None
+    response: JsonValue = None
+    usage: dict[str, JsonValue] | None = None
+    ms: float
+    stopped: bool = False
+    name: str | None = None
+    role: Role | None = None
+
+
+class ToolIntent(Envelope, frozen=True):
+    """A tool call is about to start. If its approval changed `input`, `requested` is the digest of the model's."""
+
+    kind: Literal["tool.intent"] = "tool.intent"
+    position: int
+    name: str
+    input: JsonValue
+    replay: Replay
+    key: str
+    call_id: str | None = None
+    child: str | None = None
+    source: str | None = None
+    on_unknown: OnUnknown = "ask"
+    function: str | None = None
+    requested: str | None = None
+    once: EffectKey | None = None
+    reconciles: bool = False
+
+
+class ToolPartial(Envelope, frozen=True):
+    kind: Literal["tool.partial"] = "tool.partial"
+    intent: int
+    output: JsonValue
+
+
+class _Outcome(Envelope, frozen=True):
+    """Base class of records that set exactly one of the fields in `one_of`. The others are absent, not null."""
+
+    one_of: ClassVar[tuple[str, ...]] = ()
+    may_be_null: ClassVar[tuple[str, ...]] = ("output",)
+
+    @model_validator(mode="after")
+    def _exactly_one(self) -> Self:
+        present = [name for name in self.one_of if name in self.model_fields_set]
+        if len(present) != 1:
+            raise ValueError(f"{self.kind} needs exactly one of {', '.join(self.one_of)}, not {present or 'none'}")
+        if present[0] not in self.may_be_null and getattr(self, present[0]) is None:
+            raise ValueError(f"{self.kind}: {present[0]} is null")
+        return self
+
+
+class ToolResult(_Outcome, frozen=True):
+    """A tool call has ended. Replay ignores its text output, `printed`, and its displayed values, `shown`."""
+
+    one_of: ClassVar[tuple[str, ...]] = ("output", "error", "interrupted", "reused")
+
+    kind: Literal["tool.result"] = "tool.result"
+    position: int
+    intent: int
+    output: JsonValue = None
+    error: ErrorInfo | None = None
+    interrupted: Interruption | None = None
+    reused: int | None = None
+    ms: float = 0.0
+    printed: str = ""
+    shown: JsonValue = None
+
+
+class InputPlaced(Envelope, frozen=True):
+    """A message joined the conversation, ahead of the call at `position` or of the step named by `before`."""
+
+    kind: Literal["input.placed"] = "input.placed"
+    request_id: str
+    mode: str
+    content: JsonValue
+    by: str | None = None
+    position: int
+    before: str | None = None
+
+
+class Stopped(Envelope, frozen=True):
+    """The user has stopped the answer. `text` is what the model had streamed of its interrupted reply."""
+
+    kind: Literal["stopped"] = "stopped"
+    by: str | None = None
+    text: str = ""
+
+
+class HistoryEdited(Envelope, frozen=True):
+    """An agent's `history` hook has changed the conversation before the turn's model request.
+
+    Attributes:
+        length: the number of messages that the hook received. Messages that were placed later follow its result.
+        value: the resulting messages. A number stands for the received message with that index.
+    """
+
+    kind: Literal["history.edited"] = "history.edited"
+    length: int
+    value: JsonValue
+
+
+class _Named(Envelope, frozen=True):
+    """The record of a step, timer or question. Its `name` or `id` is unique within the run.
+
+    Attributes:
+        asked: the name that the code used, if it differs. Code may use a name several times.
+        branch: the path of the task that made the call. Empty for the main task.
+        fan_outs: for the outermost tasks of `branch`, the first call of their fan-out. Only views read it.
+        parallel: the first step of the `parallel`, `first_completed` or `as_completed` call that made this step. Only
+            views read it.
+        classes: the classes of a step's arguments with their fields, so that the step still matches after a class gains
+            a field.
+        source: the interceptor that supplies the outcome instead of the function.
+        approved: the digest of the arguments that a step ran with, if its approval changed them.
+        replaces: the sequence of a safe step's earlier value, if a cell has executed the step again with edited code.
+    """
+
+    asked: str | None = None
+    branch: list[int] = Field(default_factory=_no_numbers)
+    fan_outs: list[str] | None = None
+    parallel: str | None = None
+    classes: dict[str, list[str]] | None = None
+    source: str | None = None
+    approved: str | None = None
+    replaces: int | None = None
+
+
+class StepAttempt(_Named, frozen=True):
+    """The intent of an unsafe step, written before the step starts.
+
+    Attributes:
+        args: a digest of the arguments.
+        after: sequences of the errors that the code had received, unless already pinned. This record pins them.
+        repeat: True if equal calls are separate work, and not further tries of this call.
+        read_only: True for an agent whose tools only read.
+        unmatched: the intent of the newest unsafe step that the execution had not matched. Used only by the audit.
+        function: the called function. Recorded in cells, where steps run in any order, to detect a renamed step.
+        beside: a step or question that the cell was still waiting for. Its replay would answer at once, and so might
+            lead the cell past this step.
+        child: the id of the sub-agent that this step runs. It has its own journal, so resuming the step is `safe`.
+        within: the enclosing sagas other than `saga`. Their rollbacks also cover this step.
+        input: the arguments, if the step's `role` is a tool call.
+        reconciles: True if the step has a reconciler. Only views read it.
+    """
+
+    kind: Literal["step.attempt"] = "step.attempt"
+    name: str
+    replay: Replay
+    args: str
+    after: list[int] = Field(default_factory=_no_numbers)
+    repeat: bool = False
+    read_only: bool = False
+    unmatched: int | None = None
+    function: str | None = None
+    beside: str | None = None
+    child: str | None = None
+    saga: str | None = None
+    within: list[str] | None = None
+    role: Role | None = None
+    input: JsonValue = None
+    once: EffectKey | None = None
+    reconciles: bool = False
+
+
+class StepStarted(Envelope, frozen=True):
+    """A safe step that represents a tool call has started. Informational: replay ignores it."""
+
+    kind: Literal["step.started"] = "step.started"
+    name: str
+    role: Role
+    input: JsonValue
+
+
+class StepValue(_Named, WithRequest, frozen=True):
+    """A step has returned.
+
+    Attributes:
+        args: a digest of the arguments, for a safe step. An unsafe step has it in its `StepAttempt`.
+        made_by: digests of the code that produced the value. They never affect matching.
+        printed: with `shown`, the step's output, as in `ToolResult`.
+    """
+
+    kind: Literal["step.value"] = "step.value"
+    name: str
+    value: JsonValue
+    args: str | None = None
+    made_by: str | None = None
+    saga: str | None = None
+    role: Role | None = None
+    printed: str = ""
+    shown: JsonValue = None
+
+
+class StepError(_Named, WithRequest, frozen=True):
+    """A step has raised an exception.
+
+    Attributes:
+        args: see `StepValue`.
+        raised: the serialized exception, if the code received it. Replay raises it again.
+        made_by: as in `StepValue`, for a read-only tool.
+    """
+
+    kind: Literal["step.error"] = "step.error"
+    name: str
+    error: ErrorInfo
+    outcome: ErrorOutcome
+    args: str | None = None
+    raised: JsonValue = None
+    role: Role | None = None
+    made_by: str | None = None
+    printed: str = ""
+    shown: JsonValue = None
+
+
+class StepAbandoned(Envelope, frozen=True):
+    """A cell's call, `fallback`, was refused because the code had not received the result of the step `name`."""
+
+    kind: Literal["step.abandoned"] = "step.abandoned"
+    name: str
+    fallback: str
+
+
+SkipReason = Literal["equal", "prevented"]
+
+
+class StepSkipped(Envelope, frozen=True):
+    """The code has called a step, and its function was not executed. Informational: replay ignores it.
+
+    Attributes:
+        reason: ``equal``: the call got the result of the equal unsafe step `name`. ``prevented``: the run was cancelled
+            or rolling back.
+        number: counts the skipped calls of this step in one execution, from 1.
+    """
+
+    kind: Literal["step.skipped"] = "step.skipped"
+    name: str
+    reason: SkipReason
+    replay: Replay
+    number: int
+
+    @property
+    def identity(self) -> tuple[str, str, int]:
+        """A value that is equal for the same call in each replay."""
+        return self.name, self.reason, self.number
+
+
+class Observed(Envelope, frozen=True):
+    """The code has done something that affects later replays, and that no other record shows.
+
+    Attributes:
+        after: as in `StepAttempt`, for code that is about to start another run.
+        matched: a step that the code has matched after an override, which no longer excuses it.
+        args: the digest of the arguments that matched. A renamed step is identified by it from then on.
+        escaped: an error that has left the code. It is no longer pinned, unless `after` has it.
+        handled_by: the unsafe steps that the code started on its way out. A retry of that error need not match them.
+    """
+
+    kind: Literal["observed"] = "observed"
+    after: list[int] = Field(default_factory=_no_numbers)
+    matched: str | None = None
+    args: str | None = None
+    escaped: int | None = None
+    handled_by: list[int] | None = None
+
+
+class Timer(_Named, frozen=True):
+    """A durable sleep or, if `limit` is set, the deadline of a `run.timeout` block."""
+
+    kind: Literal["timer"] = "timer"
+    name: str
+    wake_at: str
+    limit: bool = False
+
+
+class TimerFired(Envelope, frozen=True):
+    """A timer has fired. Replay fires it at the same point in the order of records.
+
+    Attributes:
+        name: the name of a durable sleep that could have raced with other tasks.
+        code: identifies a timer that the code set itself, as with `asyncio.timeout`: the task's path and the timer's
+            number in that task. In a cell it is ``around`` and the name of the interrupted call.
+        waited: in a cell, the seconds that the block had run.
+        asked: with `args`, the identity of an interrupted safe step, which may have no record of its own.
+    """
+
+    kind: Literal["timer.fired"] = "timer.fired"
+    name: str | None = None
+    code: str | None = None
+    waited: float | None = None
+    asked: str | None = None
+    args: str | None = None
+
+
+class Question(_Named, frozen=True):
+    """A question to the user, or a request for approval.
+
+    Attributes:
+        digest: for an approval, the digest of the call.
+        repeats: for an approval, the keys of the earlier calls that this call may repeat.
+        input: for an approval, the call's arguments. None if the answer can only be yes or no.
+        parameters: for an approval, the JSON Schema of the arguments. None if they cannot be changed.
+        after: see `StepAttempt`.
+        content: in the stored record only, the reference to a large `prompt`.
+    """
+
+    kind: Literal["question"] = "question"
+    id: str
+    prompt: str
+    content: JsonValue = None
+    schema_: JsonValue = Field(alias="schema")
+    digest: str | None = None
+    repeats: list[str] = Field(default_factory=list[str])
+    input: JsonValue = None
+    parameters: JsonValue = None
+    until: str | None = None
+    after: list[int] = Field(default_factory=_no_numbers)
+
+
+class Answer(Envelope, frozen=True):
+    kind: Literal["answer"] = "answer"
+    id: str
+    value: JsonValue
+    by: str | None = None
+    reason: str | None = None
+    source: str | None = None
+
+
+class QuestionClosed(Envelope, frozen=True):
+    """The code has stopped waiting for an answer. Later answers are rejected."""
+
+    kind: Literal["question.closed"] = "question.closed"
+    id: str
+
+
+class SagaFailed(Envelope, frozen=True):
+    """A saga's rollback starts. `saga` is its name, or None for an agent's whole run."""
+
+    kind: Literal["saga.failed"] = "saga.failed"
+    cause: ErrorInfo
+    saga: str | None = None
+
+
+class SagaCompensated(Envelope, frozen=True):
+    """A compensation has run.
+
+    Attributes:
+        of: sequence of the record that started the compensated call.
+        error: the error that the compensation raised, if any. It then has to run again.
+        partial: True if the call is a `run.agent` whose rollback has left an unsafe call uncompensated.
+        skipped: True if no compensation ran, because the call was not executed either, as in a fork.
+    """
+
+    kind: Literal["saga.compensated"] = "saga.compensated"
+    of: int
+    error: ErrorInfo | None = None
+    partial: bool | None = None
+    skipped: bool | None = None
+
+
+class Overrun(Part, frozen=True):
+    """A limit that a run has reached.
+
+    Attributes:
+        run: the run that owns the limit, which may be another run of the same tree.
+        bound: the limit's name, such as ``max_cost`` or ``timeout``.
+        reached: the amount used, or None if the models do not report usage.
+    """
+
+    run: str
+    bound: str
+    limit: float
+    reached: float | None = None
+
+
+class Mismatch(BaseModel, frozen=True):
+    """An unsafe call that was rejected because the code no longer matches the journal; see `StepMismatch`.
+
+    Attributes:
+        after: the errors and timeouts that led to a fallback call. After an ``added`` override, replay repeats them.
+    """
+
+    recorded: str
+    attempted: str
+    abandoned: bool = False
+    arguments: str = ""
+    after: list[int] = Field(default_factory=_no_numbers)
+
+    @classmethod
+    def of(cls, error: StepMismatch) -> Mismatch:
+        return cls.model_validate(vars(error))
+
+    @property
+    def rulings(self) -> dict[str, tuple[str, ...]]:
+        """The overrides that can fix this mismatch: changes for `Run.override`, each with the step names to pass."""
+        added, removed = {"added": (self.attempted,)}, {"removed": (self.recorded,)}
+        if self.abandoned or not self.attempted:
+            return added if self.abandoned else removed
+        return {"renamed": (self.recorded, self.attempted), **added, **removed}
+
+
+class Pause(Envelope, frozen=True):
+    """The run stopped executing in mid-turn. `over` is the limit reached, and `error` the exception from user code."""
+
+    kind: Literal["pause"] = "pause"
+    reason: Literal["sleep", "question", "halt", "parked", "requested", "left"]
+    wait: Wait | None = None
+    subjects: list[str] = Field(default_factory=list[str])
+    cause: str | None = None
+    over: Overrun | None = None
+    mismatch: Mismatch | None = None
+    busy_key: BusyKey | None = None
+    error: ErrorInfo | None = None
+    head: int
+
+
+class Resolution(Envelope, frozen=True):
+    """A call's outcome as stated by an operator or reconciler, or ``unknown`` if the code continued without one."""
+
+    kind: Literal["resolution"] = "resolution"
+    of: int
+    outcome: Literal["happened", "failed", "did_not_happen", "unknown"]
+    value: JsonValue = None
+    error: ErrorInfo | None = None
+    by: str
+    evidence: str | None = None
+
+
+class StepRuling(Envelope, frozen=True):
+    """An override by the user: how changed code treats a named step.
+
+    Attributes:
+        name: the name that the code uses.
+        ruling: ``renamed``: this is the recorded step `was` under a new name. ``added``: this step differs from all
+            recorded calls. ``removed``: the code no longer makes the recorded calls of this name. ``retried``: the step
+            runs again although its error is pinned. ``undone``: the user has compensated the step manually.
+            ``withdrawn``: `name` is a placed input that no model has read. It leaves the conversation.
+        steps: for ``retried``, the journal's names of the failed calls of `name`.
+        after: see `StepAttempt`.
+    """
+
+    kind: Literal["step.ruling"] = "step.ruling"
+    name: str
+    ruling: Literal["renamed", "added", "removed", "retried", "undone", "withdrawn"]
+    was: str | None = None
+    steps: list[str] = Field(default_factory=list[str])
+    after: list[int] = Field(default_factory=_no_numbers)
+    by: str
+
+
+class Commit(Envelope, frozen=True):
+    """An attempt of a turn has ended.
+
+    Attributes:
+        below: the total model usage of all sub-agents, if it has changed.
+        doubts: for a commit that completes the run or gives an answer, the unsafe calls with an unknown outcome.
+    """
+
+    kind: Literal["commit"] = "commit"
+    action: Action
+    state: JsonValue = None
+    snapshot: int | None = None
+    output: JsonValue = None
+    error: ErrorInfo | None = None
+    retriable: bool | None = None
+    retry_after: float | None = None
+    reason: str | None = None
+    wait: Wait | None = None
+    inputs: list[str] = Field(default_factory=list[str])
+    below: Spent | None = None
+    doubts: list[str] = Field(default_factory=list[str])
+    head: int
+
+    @property
+    def advancing(self) -> bool:
+        """True if the commit ends the turn, which every action except ``fail`` does."""
+        return self.action != "fail"
+
+
+class Purged(Envelope, frozen=True):
+    kind: Literal["purged"] = "purged"
+
+
+Record = (
+    Claim | ModelResponse | FailedRequest | ToolIntent | ToolPartial | ToolResult | InputPlaced | StepAttempt
+    | StepStarted | StepValue | StepError | Timer | TimerFired | Question | Answer | QuestionClosed
+    | SagaFailed | SagaCompensated | Pause | Resolution | StepRuling | StepAbandoned | Commit | Purged
+    | Stopped | HistoryEdited | Observed | StepSkipped
+)  # fmt: skip
+"""Any record, discriminated by `kind`."""
+
+_MODELS: dict[object, type[Record]] = {model.model_fields["kind"].default: model for model in get_args(Record)}
+
+_PREFIX = f'{{"v":{FORMAT_VERSION},"kind":"'.encode()
+_KIND_AT = len(_PREFIX)
+_MODELS_BY_BYTES = {str(kind).encode(): model for kind, model in _MODELS.items()}
+
+RECORD_KINDS: tuple[str, ...] = tuple(map(str, _MODELS))
+
+FENCING = ("claim", "resolution", "step.ruling", "step.skipped", "purged")
+"""The record kinds that may carry a new claim id, which fences all earlier writers of the journal."""
+
+
+@dataclass(slots=True)
+class StepDraft:
+    """A step record's fields as JSON, which a writer accepts in place of the model.
+
+    The writer validates every record by reading it back, so building a model first would waste 5% of a step's time.
+    """
+
+    kind: Literal["step.attempt", "step.value"]
+    data: bytes
+
+    def encode_with(self, envelope: dict[str, Any]) -> bytes:
+        return b"%b,%b" % (to_json({"v": FORMAT_VERSION, "kind": self.kind, **envelope})[:-1], self.data[1:])
+
+    def read_back(self, data: bytes) -> Record:
+        return _MODELS[self.kind].read_back(data)
+
+
+def step_record(kind: Literal["step.attempt", "step.value"], fields: dict[str, object]) -> Record | StepDraft:
+    """Serialize `fields` into a `StepDraft`, or build the full model if they include a `Role`, which is not JSON."""
+    return _MODELS[kind].model_validate(fields) if "role" in fields else StepDraft(kind, to_json(fields))
+
+
+def usage_in(record: Record) -> dict[str, JsonValue] | None:
+    """Return the model usage that a record holds, or None."""
+    if isinstance(record, StepValue):
+        return None if record.role is None else record.role.usage
+    return record.usage if isinstance(record, ModelResponse | FailedRequest) else None
+
+
+def model_paid_by(record: Record) -> str | None:
+    """Return the model whose request a record holds, or None. Recorded and forked responses are free."""
+    match record:
+        case ModelResponse(source=None, model=model) | FailedRequest(model=model):
+            return model
+        case StepValue(source=None, role=Role(kind="model", name=model)):
+            return model
+        case _:
+            return None
+
+
+def decode(data: bytes, seq: int) -> Record:
+    """Decode a stored record.
+
+    Raises:
+        FormatVersion: the record has another version or an unknown kind.
+        JournalError: the data is not a valid record.
+    """
+    if data.startswith(_PREFIX):
+        # Fast path for the layout that `encode` writes: read the kind without parsing twice.
+        model = _MODELS_BY_BYTES.get(data[_KIND_AT : data.find(b'"', _KIND_AT)])
+        if model is not None:
+            try:
+                record = model.read_back(data).stored_at(seq)
+            except ValidationError:
+                return _read(data, seq)
+            if record.model_fields_set >= _ENVELOPE:
+                return record
+    return _read(data, seq)
+
+
+def _read(data: bytes, seq: int) -> Record:
+    try:
+        parsed: object = from_json(data, allow_inf_nan=False)
+    except ValueError as error:
+        raise JournalError(f"Record {seq} is not JSON: {error}") from None
+    fields = cast("dict[str, object]", parsed) if isinstance(parsed, dict) else {}
+    if "v" not in fields:
+        raise JournalError(f"Record {seq} is not a journal record: it has no version.")
+    if fields["v"] != FORMAT_VERSION:
+        raise other_format(f"record {seq}", repr(fields["v"]))
+    if fields.get("kind") not in RECORD_KINDS:
+        raise FormatVersion(f"Record {seq} has the unknown kind {fields.get('kind')!r}. Upgrade agentbook.")
+    missing = sorted(_ENVELOPE - fields.keys())
+    if missing or "seq" in fields:
+        raise JournalError(
+            f"Record {seq} is malformed: " + (f"no {', '.join(missing)}" if missing else "unexpected field 'seq'")
+        )
+    return from_fields(fields, seq)
+
+
+def from_fields(fields: dict[str, object], seq: int) -> Record:
+    """Build a record from its fields, including the envelope. Raises `JournalError` if they are invalid."""
+    try:
+        return _MODELS[fields["kind"]].model_validate({**fields, "seq": seq}, strict=True)
+    except ValidationError as error:
+        raise JournalError(f"Record {seq} ({fields.get('kind')}) is malformed: {_faults(error)}") from None
+
+
+def _faults(error: ValidationError) -> str:
+    return "; ".join(
+        ": ".join(filter(None, (".".join(map(str, fault["loc"])), fault["msg"].removeprefix("Value error, "))))
+        for fault in error.errors(include_url=False, include_context=False, include_input=False)
+    )

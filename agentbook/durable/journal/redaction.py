@@ -1,0 +1,267 @@
+"""Replace secrets with a visible placeholder before a record is written.
+
+Secrets are found in strings, bytes and arrays: verbatim, in base64 or hexadecimal, and with any characters escaped as
+in URLs, JSON, HTML or Python's `repr`.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import functools
+import html
+import json
+import logging
+import os
+import re
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from typing import cast
+
+from pydantic import JsonValue
+from pydantic_core import from_json, to_json
+
+from agentbook.base import system
+from agentbook.base.codec.scalars import FROM_STORED, TAG, TYPES, Fields, bytes_to_text
+from agentbook.base.errors import ConfigError
+
+log = logging.getLogger(__name__)
+
+SHORTEST = 6
+"""Minimum length of a secret. A shorter one would match ordinary text."""
+
+_STRUCTURAL_FIELDS = frozenset(
+    {
+        "kind", "run", "step", "claim", "at", "name", "replay", "key", "action", "reason", "outcome", "mode",
+        "code", "request", "subjects", "id", "request_id", "inputs", "args", "wake_at", "wait", "classes",
+        "asked", "saga", "within", "parts",
+    }
+)  # fmt: skip
+"""Structural fields that identify records and calls. They hold no tool, model or user values."""
+
+_CODEC_FIELDS = frozenset({TAG, "class", "kind", "zone", "dtype", "unset", "factory", TYPES})
+"""Structural fields of a serialized value."""
+
+_BINARY = ("bytes", "bytearray", "numpy.array", "arrow.ipc")
+
+_names_secrets = system.variable_check("AGENTBOOK_SECRETS")
+
+
+class Redactor:
+    """Holds a book's secrets and redacts them. Thread-safe.
+
+    Example:
+        >>> secrets = Redactor()
+        >>> secrets.add("sk-12345678", "KEY")
+        >>> secrets.value({"header": "Bearer sk-12345678"})
+        {'header': 'Bearer «redacted: KEY»'}
+    """
+
+    def __init__(self, variables: Iterable[str] = (), environ: Mapping[str, str] | None = None) -> None:
+        self._secrets: dict[str, _Secret] = {}
+        self._adding = threading.RLock()  # reentrant: a finalizer can log at any moment, and logging redacts
+        self._variables = tuple(variables)
+        self._environ = os.environ if environ is None else environ
+        self._too_short: set[str] = set()
+        for name in self._variables:
+            if self._environ.get(name):
+                self.add(self._environ[name], name)
+
+    def add(self, secret: str, name: str = "secret") -> None:
+        """Redact `secret` from now on, showing `name` in its place. Records that are already written do not change.
+
+        Raises `ConfigError` if the secret is shorter than `SHORTEST`.
+        """
+        if len(secret) < SHORTEST:
+            raise ConfigError(
+                f"{name} has {len(secret)} characters, but a secret needs at least {SHORTEST}. A shorter one would "
+                "match ordinary text"
+            )
+        with self._adding:
+            secrets = {**self._secrets, secret: _secret(secret, f"«redacted: {name}»")}
+            # Longest first, because one secret can contain another.
+            self._secrets = dict(sorted(secrets.items(), key=lambda pair: -len(pair[0])))
+
+    def encoded(self, data: bytes) -> bytes:
+        """Redact an encoded record. A record without secrets costs only a few substring searches per secret.
+
+        Structural fields are never redacted, because a record without its kind, run or key could not be read.
+        """
+        if not self._refresh():
+            return data
+        text = data.decode()
+        if '"base64"' not in text and not any(secret.may_be_in(text) for secret in self._secrets.values()):
+            return data
+        fields = cast("Fields", from_json(data))
+        clean = {name: value if name in _STRUCTURAL_FIELDS else self._walk(value) for name, value in fields.items()}
+        return data if clean == fields else to_json(clean)
+
+    def value(self, value: JsonValue) -> JsonValue:
+        return self._walk(value) if self._refresh() else value
+
+    def text(self, text: str) -> str:
+        return self._text(text) if self._refresh() else text
+
+    def refuse_in_name(self, name: str) -> None:
+        """Raise `ConfigError` if a name contains a secret. Names form keys, so they cannot be redacted."""
+        if len(name) >= SHORTEST and (redacted := self.text(name)) != name:
+            raise ConfigError(
+                f"The name {redacted!r} contains a secret, and names are stored unredacted. Remove the secret from it."
+            )
+
+    def partial_match_length(self, text: str) -> int:
+        """Return the length of the longest suffix of `text` that could be the start of a secret."""
+        return max((secret.partial_match_length(text) for secret in self._secrets.values()), default=0)
+
+    def _refresh(self) -> bool:
+        """Add secrets from the environment, which a later cell may have changed. Return whether any secret is known."""
+        if not self._variables and self._environ is os.environ and not _names_secrets():
+            return bool(self._secrets)
+        for name in (*self._variables, *self._environ.get("AGENTBOOK_SECRETS", "").replace(",", " ").split()):
+            secret = self._environ.get(name)
+            if secret and secret not in self._secrets and secret not in self._too_short:
+                try:
+                    self.add(secret, name)
+                except ConfigError as error:
+                    # Do not raise: the record being written may be the result of a payment.
+                    self._too_short.add(secret)
+                    log.warning("%s. It is not redacted. Use a longer secret, or keep it out of stored values.", error)
+        return bool(self._secrets)
+
+    def _text(self, text: str) -> str:
+        for secret in self._secrets.values() if len(text) >= SHORTEST else ():
+            if secret.may_be_in(text):
+                # Skip existing placeholders: stored values are redacted again for comparison.
+                marks = "|".join(re.escape(known.mark) for known in self._secrets.values())
+                pieces = re.split(f"({marks})", text)
+                text = "".join(piece if n % 2 else secret.replaced(piece) for n, piece in enumerate(pieces))
+        return text
+
+    def _walk(self, value: JsonValue) -> JsonValue:
+        match value:
+            case str():
+                return self._text(value)
+            case list():
+                return [self._walk(item) for item in value]
+            case dict():
+                # A conversation contains serialized values and is itself serialized, so the tag may be escaped.
+                if kind := value.get(TAG) or (value.get(f"${TAG}") in ("str", *_BINARY) and value[f"${TAG}"]):
+                    with contextlib.suppress(ValueError):  # user JSON that only resembles a serialized value
+                        return self._redact_serialized(value, kind)
+                return {self._text(key): self._walk(item) for key, item in value.items()}
+            case _:
+                return value
+
+    def _redact_serialized(self, stored: Fields, kind: JsonValue) -> JsonValue:
+        """Redact a serialized non-JSON value in a way that keeps it decodable."""
+        if kind in ("UUID", "Decimal") and (redacted := self._walk(stored.get("value"))) != stored.get("value"):
+            return redacted
+        clean: Fields = {}
+        is_tagged = TAG in stored  # otherwise it may be arbitrary JSON, and every part is redacted
+        for key, item in stored.items():
+            if is_tagged and (key in _CODEC_FIELDS or (key == "name" and kind == "enum")):
+                clean[key] = item
+            elif is_tagged and key == "fields" and isinstance(item, dict):
+                clean[key] = {name: self._walk(field) for name, field in item.items()}
+            elif key == "escaped" and kind == "str":
+                clean[key] = self._text(str(FROM_STORED["str"](stored))).encode("unicode_escape").decode()
+            elif key == "base64" and kind in _BINARY:
+                clean[key] = bytes_to_text(self._bytes(base64.b64decode(str(item), validate=True), stored.get("dtype")))
+            else:
+                clean[key if is_tagged else self._text(key)] = self._walk(item)
+        return clean
+
+    def _bytes(self, data: bytes, dtype: JsonValue) -> bytes:
+        """Redact bytes. An array must keep its length, so its secrets are replaced with asterisks."""
+        encoding = ("utf-32-le", "surrogatepass") if str(dtype).startswith("<U") else ("utf-8", "surrogateescape")
+        text = data.decode(*encoding)
+        if dtype is None:
+            return self._text(text).encode(*encoding)
+        for secret in self._secrets.values():
+            text = secret.replaced(
+                text, lambda found: "*" * (len(found[0].encode(*encoding)) // len("*".encode(*encoding)))
+            )
+        return text.encode(*encoding)
+
+
+class _Secret:
+    def __init__(self, secret: str, mark: str) -> None:
+        self.mark = mark
+        # A key read from a file is usually sent without its trailing newline.
+        self._secret = secret.strip() if len(secret.strip()) >= SHORTEST else secret
+        data = self._secret.encode("utf-8", "surrogateescape")
+        self._plain = [self._secret, data.hex(), data.hex().upper()]
+        # Base64 has three encodings, depending on alignment. Drop the edge characters, which depend on neighbors.
+        self._base64 = [
+            base64.b64encode(bytes(before) + data).decode()[(before * 8 + 5) // 6 : (before + len(data)) * 8 // 6]
+            for before in range(3)
+        ]
+        # Substrings for a fast pre-check. Escaping never changes letters or digits, and a base64 line break can split
+        # only one of two short pieces.
+        self._probes = [_longest_word(text) for text in self._plain]
+        for word in (_longest_word(text)[:32] for text in self._base64):
+            self._probes += [word[: len(word) // 2], word[len(word) // 2 :]]
+
+    def may_be_in(self, text: str) -> bool:
+        return any(map(text.__contains__, self._probes))
+
+    def replaced(self, text: str, by: Callable[[re.Match[str]], str] | None = None) -> str:
+        return self._pattern.sub(by or (lambda _: self.mark), text) if self.may_be_in(text) else text
+
+    def partial_match_length(self, text: str) -> int:
+        first = max(0, len(text) - 12 * len(self._secret))
+        starts = (
+            at
+            for at in range(first, len(text))
+            if any(_ends_within(text, at, spelling) for spelling in self._spellings)
+        )
+        return len(text) - next(starts, len(text))
+
+    @functools.cached_property
+    def _spellings(self) -> list[list[tuple[str, ...]]]:
+        """For each encoding, the possible escapes of each character."""
+        spellings = [[_escapes(character) for character in text] for text in self._plain]
+        for text in self._base64:
+            first, *rest = [(*{"+": "-", "/": "_"}.get(character, ""), *_escapes(character)) for character in text]
+            spellings.append([first, *((*ways, f"\n{ways[-1]}", f"\r\n{ways[-1]}") for ways in rest)])
+        return spellings
+
+    @functools.cached_property
+    def _pattern(self) -> re.Pattern[str]:
+        return re.compile(
+            "|".join(
+                "".join(f"(?:{'|'.join(map(re.escape, ways))})" for ways in spelling) for spelling in self._spellings
+            )
+        )
+
+
+_secret = functools.lru_cache(maxsize=64)(_Secret)
+"""Builds the matcher for a secret. Cached, because a model's API key is added again whenever a run starts."""
+
+
+def _longest_word(text: str) -> str:
+    return max(re.split("[^A-Za-z0-9]", text), key=len)
+
+
+def _escapes(character: str) -> tuple[str, ...]:
+    if character.isascii() and character.isalnum():
+        return (character,)
+    data, number = character.encode("utf-8", "surrogateescape"), ord(character)
+    percent = "".join(f"%{byte:02X}" for byte in data)
+    escaped = {json.dumps(character)[1:-1], ascii(character)[1:-1], repr(data)[2:-1], f"\\{character}"}
+    escaped |= {f"\\u{number:04x}", f"\\u{number:04X}"}
+    ways = {percent, percent.lower(), percent.replace("%", "%25"), *(("+", "%2B") if character == " " else ())}
+    ways |= {html.escape(character), f"&#{number};", f"&#x{number:X};", *escaped}
+    ways |= {twice for once in escaped for twice in (json.dumps(once)[1:-1], once.replace("\\", "\\\\"))}
+    return (*sorted(ways - {character}, key=len, reverse=True), character)
+
+
+def _ends_within(text: str, start: int, spelling: list[tuple[str, ...]]) -> bool:
+    reached = {start}
+    for ways in spelling:
+        if any(len(text) - at < len(way) and way.startswith(text[at:]) for at in reached for way in ways):
+            return True
+        reached = {at + len(way) for at in reached for way in ways if text.startswith(way, at)}
+        if not reached:
+            break
+    return False

@@ -1,0 +1,202 @@
+"""The rule that an unknown or unseen outcome blocks its repetition (durable/journal/README.md, Repetitions).
+
+`earlier_calls` finds such calls in a run tree, and `RepeatCheck` and `StepCheck` decide whether a new call may repeat
+one. The gate then asks for an approval, or halts the step. `Run.retry` and `Book.pending` use the unknown ones.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Literal, NamedTuple
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.base.errors import ResumeHalt
+from agentbook.base.ids import AGENT_STEP
+from agentbook.durable.journal.approval_requests import call_text, verdict
+from agentbook.durable.journal.fold import Fold, NamedStep, PastCall, tool_calls_in
+from agentbook.durable.journal.reader import FoldCache, read_fold, read_journal
+from agentbook.durable.journal.records import Replay, ToolIntent
+from agentbook.durable.journal.replay_by_position import was_requested
+from agentbook.durable.journal.unknown_outcomes import Call, Halted, start_of, started_calls, unpaused_halt
+from agentbook.jetstream.client.connection import Connection
+
+UNSEEN = "/unseen"
+"""The suffix of the step which records that an adapter sent a model request without the result of a tool call."""
+
+
+class EarlierCall(NamedTuple):
+    """An unsafe call that may have taken effect without the model's knowledge.
+
+    Attributes:
+        call: a tool call or a step.
+        intent: the intent of the tool call, or of the safe tool that ran the step. None for a step outside any tool.
+        status: ``unknown``: the outcome is unknown. ``unmatched``: the call completed in a replaced attempt, and no
+            later attempt made it again. ``resolved``: the call happened, but the model was told that its outcome is
+            unknown. ``unseen``: its caller was cancelled or skipped it, and the model was asked without its result.
+    """
+
+    call: Call
+    intent: ToolIntent | None
+    status: Literal["unknown", "unmatched", "resolved", "unseen"]
+
+    @property
+    def key(self) -> str:
+        return self.call.key
+
+    @property
+    def halted(self) -> Halted:
+        return Halted(self.call, self.call.why_unknown, self.intent and self.intent.input)
+
+    @property
+    def warning(self) -> str:
+        """What the approval of a call that may repeat this one says about it."""
+        assert self.intent is not None, "only a tool call is repeated"
+        text = f"It may repeat {call_text(self.intent.name, self.intent.input)},"
+        if self.status == "unknown":
+            return f"{text} whose outcome is unknown. Check whether that call took effect, and resolve it."
+        return f"{text} which took effect. The model has not seen its result."
+
+    def as_halt(self, book: str) -> ResumeHalt:
+        return unpaused_halt(self.halted, book=book)
+
+
+class RepeatCheck(NamedTuple):
+    """The facts that show whether a tool call repeats an earlier one.
+
+    Attributes:
+        input: the call's arguments, serialized as in an intent.
+        same_reply: the keys of the calls of the same model reply. The call repeats none of them.
+    """
+
+    input: JsonValue
+    same_reply: frozenset[str]
+
+    def may_repeat(self, tool: str, replay: Replay, removed_tools: Collection[str], earlier: EarlierCall) -> bool:
+        """Return True if this call may repeat an earlier one. Other arguments prove nothing: models reword them."""
+        intent = earlier.intent
+        if intent is None or intent.key in self.same_reply:
+            return False
+        if replay == "safe" and isinstance(earlier.call, PastCall):
+            return intent.name == tool and earlier.status == "unknown"  # its namesake may pay in an unsafe step
+        if isinstance(earlier.call, PastCall) and earlier.call.abandoned and earlier.call.result is None:
+            return True  # a handler has cancelled it, so any tool may be its fallback
+        if earlier.status == "resolved" and not (
+            codec.equal(intent.input, self.input) or was_requested(intent, self.input)
+        ):
+            return False
+        return intent.name == tool or intent.name in removed_tools
+
+
+class StepCheck(NamedTuple):
+    """The names of a step: in the journal (`name`) and in the code (`asked`)."""
+
+    name: str
+    asked: str
+
+    def may_repeat(self, earlier: EarlierCall, recorded: Iterable[NamedStep]) -> bool:
+        """Return True if this step may do the work of an earlier tool call, and the user has not decided yet."""
+        if not earlier.intent or earlier.status in ("unseen", "unmatched") or earlier.intent.on_unknown == "tell_model":
+            return False
+        since = (earlier.call.resolution or start_of(earlier.call)).seq
+        for other in recorded if earlier.status != "unknown" else ():
+            # Every step that has started since has halted here first, except an agent and a step inside a tool.
+            marker = other.marker
+            if marker is None or marker.seq < since or marker.child or marker.name.startswith(f"{marker.run}."):
+                continue
+            is_decided = other.final_record if other.asked == self.asked else other.value
+            if is_decided or marker.name == self.name:
+                return False
+        return True
+
+
+async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, Fold]) -> list[EarlierCall]:
+    """Return the earlier calls of a run and all its sub-agents, oldest first.
+
+    Args:
+        root: the fold of the root run's journal.
+        live: the folds of the runs that this process is executing, by run id. Empty if it does not hold the root. All
+            other journals are read from the server.
+    """
+    found: list[EarlierCall] = []
+    approved: list[tuple[str, int]] = []
+    held_since = root.holder.seq if live and root.holder is not None else math.inf
+
+    async def visit(fold: Fold, all_calls: list[PastCall] | None) -> None:
+        unmatched = fold.unmatched_calls() if all_calls is None else all_calls
+        is_live = fold.closed_by is None and fold.holder is not None and fold.holder.seq >= held_since
+        found.extend(_calls_in(fold, unmatched, is_live=is_live, is_replaced=all_calls is not None))
+        approved.extend(_approved_in(fold))
+        replaced = fold.children if all_calls is not None else {call.intent and call.intent.child for call in unmatched}
+        for child in [item for item in fold.children if item in replaced or item not in fold.checked_children]:
+            before = len(found), len(approved), fold.child_claims[child]
+            child_fold = live.get(child) or await read_fold(connection, child, AGENT_STEP, None, FoldCache())
+            # A stopped child changes only if the holder claims it again, which clears its cache entry.
+            stopped = child_fold.holder is None or child_fold.closed_by is not None
+            await visit(child_fold, await _all_calls(connection, child) if child in replaced else None)
+            if live and stopped and before == (len(found), len(approved), fold.child_claims[child]):
+                fold.checked_children.add(child)
+
+    await visit(root, None)
+    # The approved call may not have been the repetition, so keep guarding until the run has given a final answer.
+    settled = {key for key, seq in approved if seq < root.answered}
+    remaining = [item for item in found if item.status == "unknown" or item.key not in settled]
+    return sorted(remaining, key=lambda item: start_of(item.call).seq)
+
+
+def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool, is_replaced: bool) -> Iterator[EarlierCall]:
+    """Yield the unsafe calls in one journal that a new call could repeat. Omit running calls that are still awaited."""
+    running = fold.fence if is_live else None
+    replaced = {call.key: call for call in unmatched}
+    is_settled = not (replaced or fold.unknown_calls) and all(call.result for call in fold.intents.values())
+    # A key has several intents if a call ran again after `did_not_happen`. Only the newest counts.
+    for key, call in () if is_settled else (replaced | {call.key: call for call in started_calls(fold)}).items():
+        intent = call.intent
+        if intent is None or not call.is_unsafe or fold.facts.is_compensated(intent.seq):
+            continue
+        if call.outcome_unknown:
+            if call.result is not None or call.abandoned or intent.claim != running:
+                yield EarlierCall(call, intent, "unknown")
+        elif call.happened and key in replaced:
+            yield EarlierCall(call, intent, "unmatched")
+        elif call.happened and intent.seq in fold.unknown_calls:
+            yield EarlierCall(call, intent, "resolved")
+    for name, step in fold.facts.steps.items():
+        if step.marker is None or step.marker.replay == "safe" or fold.facts.is_compensated(step.marker.seq):
+            continue
+        intent = fold.step_owners.get(name.partition("/")[0]) or _adapter_intent(step)
+        if step.outcome_unknown:
+            if step.error is not None or step.marker.claim != running:
+                yield EarlierCall(step, intent, "unknown")
+            elif name + UNSEEN in fold.facts.steps:
+                yield EarlierCall(step, intent, "unseen")
+        elif step.interruption is not None and step.resolution is not None and step.resolution.outcome == "happened":
+            yield EarlierCall(step, intent, "resolved")
+        elif intent is None or step.final_record is None:
+            continue
+        elif is_replaced or intent.key in replaced:
+            yield EarlierCall(step, intent, "unmatched")
+        elif name + UNSEEN in fold.facts.steps:
+            yield EarlierCall(step, intent, "unseen")
+
+
+def _adapter_intent(step: NamedStep) -> ToolIntent | None:
+    if (marker := step.marker) is None or (role := marker.role) is None or role.on_unknown is None:
+        return None
+    return ToolIntent(
+        position=0, name=role.name, input=marker.input, key=step.key, replay="unsafe", on_unknown=role.on_unknown
+    )
+
+
+def _approved_in(fold: Fold) -> Iterator[tuple[str, int]]:
+    """Yield the key of each call that the user has allowed to be repeated, with the sequence of that approval."""
+    for id_, answer in fold.facts.answers.items():
+        if verdict(answer.value) == "approved" and id_ in fold.facts.questions:
+            yield from ((key, answer.seq) for key in fold.facts.questions[id_].repeats)
+
+
+async def _all_calls(connection: Connection, run: str) -> list[PastCall]:
+    """Read a sub-agent's tool calls of all turns from its journal, because a `Fold` keeps only the current turn's."""
+    return list(tool_calls_in(await read_journal(connection, run, AGENT_STEP)).values())

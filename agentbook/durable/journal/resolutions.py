@@ -1,0 +1,333 @@
+"""Record the user's resolution of a call with an unknown outcome: it happened, failed or did not happen.
+
+The first resolution wins. It is written only while no worker is executing the run, because a holder might still learn
+the real outcome. Like a claim, it fences earlier holders (durable/journal/README.md, Resolution).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Literal
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.base.clock import Clock
+from agentbook.base.errors import OperationRejected, RunEnded, UsageError
+from agentbook.base.ids import OTHER_RUN, new_claim_id, step_key
+from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer
+from agentbook.durable.journal.fold import Facts, Fold, NamedStep
+from agentbook.durable.journal.payloads import filled
+from agentbook.durable.journal.reader import FoldCache, read_fold, read_journal
+from agentbook.durable.journal.records import ErrorInfo, Pause, Record, Resolution, StepAttempt, StepRuling, ToolIntent
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.unknown_outcomes import Call, halt_pause, open_halts, start_of, started_calls
+from agentbook.jetstream.client.connection import Connection
+
+
+@dataclass(frozen=True, slots=True)
+class StatedOutcome:
+    """The outcome of a call, as stated by the user. `evidence` says how the user knows it.
+
+    For a call with an effect key, `intent` is the sequence of the only attempt to which the outcome applies.
+    """
+
+    outcome: Literal["happened", "failed", "did_not_happen"]
+    by: str
+    value: JsonValue = None
+    error: ErrorInfo | None = None
+    evidence: str | None = None
+    intent: int | None = None
+
+    def record(self, of: int) -> Resolution:
+        if self.intent not in (None, of):
+            raise OperationRejected("The call has started again in the meantime: see book.pending().", "moved_on")
+        fields: dict[str, object] = {"of": of, "outcome": self.outcome, "by": self.by}
+        if self.outcome == "happened":
+            fields["value"] = self.value
+        if self.outcome == "failed":
+            fields["error"] = self.error
+        if self.evidence is not None:
+            fields["evidence"] = self.evidence
+        return Resolution.model_validate(fields)
+
+    def same_as(self, recorded: Resolution) -> bool:
+        """Return whether a recorded resolution has the same outcome, ignoring its author and evidence."""
+        if self.outcome != recorded.outcome:
+            return False
+        if self.outcome == "failed":
+            return _type_and_message(self.error) == _type_and_message(recorded.error)
+        return self.outcome == "did_not_happen" or codec.same(recorded.value, self.value)
+
+
+async def resolve(
+    connection: Connection,
+    place: tuple[str, str],
+    subject: str,
+    stated: StatedOutcome,
+    *,
+    deadline: float,
+    redactor: Redactor,
+    head: int | None = None,
+    min_age: float | None = None,
+    ended: str | None = None,
+    is_idle: Callable[[], Awaitable[bool]] | None = None,
+) -> Resolution | None:
+    """Record the outcome of a halted call. The first resolution wins, and repeating it is allowed.
+
+    Args:
+        place: the run id and its ``{step}`` token.
+        subject: the call's key.
+        deadline: seconds for which an unconfirmed append is retried.
+        min_age: reject the resolution if the call started less than this many seconds ago.
+        ended: the run's status if it has ended. Nothing new is written in that case.
+        is_idle: returns whether no worker is executing the run. Used if the journal does not end in a pause or commit.
+
+    Returns:
+        The resolution that resumes the run. None if other calls still halt it, or if it has already resumed.
+
+    Raises:
+        OperationRejected: the call is not halted, may still be running, or has a different resolution.
+        RunEnded: the run has ended.
+    """
+    run, step = place
+    stated = replace(stated, value=redactor.value(stated.value))  # redact first, so that a repeat compares equal
+    while True:
+        fold = await read_fold(connection, run, step, head, FoldCache())
+        calls = _calls(fold, subject)
+        halts_run = subject in [halt.subject for halt in open_halts(fold)]
+        if not halts_run and not (_is_unknown(calls) and (fold.closed_by or (is_idle and await is_idle()))):
+            recorded = _last_resolution(calls) or await _older_resolution(connection, place, subject, calls)
+            if recorded is None:
+                raise _rejection(fold, run, subject, calls)
+            if not stated.same_as(recorded):
+                raise _already_resolved(subject, recorded)
+            return await _resuming_resolution(connection, place, fold)
+        if ended is not None:
+            raise RunEnded(f"Cannot resolve the call: run {run} is already {ended}.")
+        start = start_of(next(call for call in reversed(calls) if call.outcome_unknown))
+        check_age(subject, start.at, min_age, connection.clock)
+        assert fold.holder is not None, "a call has a claim"
+        at = Place(run, step, fold.holder.iteration, fold.holder.attempt)
+        writer = Writer(connection, at, new_claim_id(), fold, deadline=deadline, redactor=redactor)
+        try:
+            record = await writer.append_claim(stated.record(start.seq), what=f"the resolution of {start.name}")
+        except TailMoved:
+            continue
+        assert isinstance(record, Resolution)
+        return record if halts_run and not open_halts(writer.fold) else None
+
+
+async def rule(
+    connection: Connection, place: tuple[str, str], ruling: StepRuling, *, head: int | None, redactor: Redactor
+) -> None:
+    """Record an override for a named step of a halted run. `place` is the run id and its ``{step}`` token.
+
+    Raises:
+        OperationRejected: the run is not halted. Nothing was written.
+        UsageError: the override does not refer to a recorded step.
+    """
+    run, step = place
+    while True:
+        fold = await read_fold(connection, run, step, head, FoldCache())
+        closed = fold.closed_by
+        if not isinstance(closed, Pause) or closed.reason not in ("parked", "halt"):
+            raise OperationRejected(f"Cannot override a step: run {run} is not halted.", "not_halted")
+        deadline = connection.settings.append_deadline
+        at = Place(run, step, closed.iteration, closed.attempt)
+        writer = Writer(connection, at, new_claim_id(), fold, deadline=deadline, redactor=redactor)
+        try:
+            await writer.append_claim(named_in(fold, ruling), what=f"the override of step {ruling.name} by {ruling.by}")
+        except TailMoved:
+            continue
+        return
+
+
+def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
+    """Complete a user's override with the recorded step that it refers to. Raises `UsageError` if there is none."""
+    if ruling.ruling == "withdrawn":
+        is_repeated = any((each.ruling, each.name) == ("withdrawn", ruling.name) for each in fold.facts.rulings)
+        if not is_repeated and ruling.name not in fold.unread_inputs():
+            raise OperationRejected(f"Cannot withdraw input {ruling.name!r}: a model has read it.", "not_halted")
+        return ruling
+    if ruling.ruling == "renamed" and any(OTHER_RUN in (name or "") for name in (ruling.name, ruling.was)):
+        raise UsageError(f"Cannot rename {OTHER_RUN!r}: no recorded result replaces a run. Restore the old code.")
+    refused = fold.closed_by.mismatch if isinstance(fold.closed_by, Pause) else None
+    if ruling.ruling == "renamed" and refused is not None and refused.recorded.startswith(f"{ruling.was}·"):
+        raise UsageError(
+            f"The run has halted at {refused.recorded!r}, a later call of {ruling.was!r}. Each call is renamed "
+            f"separately: override('renamed', {refused.recorded!r}, {ruling.name!r})"
+        )
+    if ruling.ruling in ("added", "removed") and refused is None and (halts := open_halts(fold)):
+        raise UsageError(
+            f"The run is halted because the outcome of {halts[0].subject} is unknown, not because its code has "
+            "changed. Resolve it first: see book.pending()."
+        )
+    if ruling.ruling == "added":
+        pins = refused is not None and refused.attempted == ruling.name and refused.after
+        return ruling.model_copy(update={"after": pins}) if pins else ruling
+    target = ruling.was or ruling.name
+    same = [name for name, step in fold.facts.steps.items() if target in (name, step.asked)]
+    if not same:
+        raise UsageError(f"Run {fold.holder.run if fold.holder else ''} has no recorded step {target!r}.")
+    if ruling.ruling == "retried":
+        return ruling.model_copy(update={"steps": _retriable(fold.facts, target, same)})
+    return ruling.model_copy(update={"was": target if target in same else same[-1]})
+
+
+def _retriable(facts: Facts, target: str, calls: Sequence[str]) -> list[str]:
+    """Return the failed ones among the `calls` of the step `target`. Raise `UsageError` if there is none."""
+    unknown = {name for name in calls if facts.steps[name].outcome_unknown}
+    failed = set(facts.failed_steps()).intersection(calls) - unknown
+    if failed:
+        return sorted(failed)
+    if unknown:
+        raise UsageError(f"Cannot retry step {target!r}: its outcome is unknown. Resolve it first: see book.pending().")
+    raise UsageError(
+        f"Cannot retry step {target!r}: it has completed or was resolved. To continue the run, resume it or run its "
+        "cell again. To do the work again, add a step with another name."
+    )
+
+
+async def resolve_as_holder(
+    writer: Writer, subject: str, stated: StatedOutcome, *, in_flight: bool, min_age: float | None = None
+) -> Resolution | None:
+    """Record a named step's outcome under the current holder's claim, so that the holder is not fenced.
+
+    Args:
+        subject: the step's key.
+        in_flight: True if the step is running in this process, so that its outcome will become known.
+
+    Returns:
+        The record, or None if the same resolution is already recorded. Raises as `resolve` does.
+    """
+    stated = replace(stated, value=writer.redactor.value(stated.value))
+    await writer.decide_pending()
+    step, run = writer.fold.facts.by_key(subject), writer.place.run
+    if step is None:
+        raise OperationRejected(f"Run {run} has no halted call {subject}", "not_halted")
+    if step.resolution is not None:
+        if not stated.same_as(step.resolution):
+            raise _already_resolved(subject, step.resolution)
+        return None
+    if in_flight:
+        raise OperationRejected(
+            f"{start_of(step).name} ({subject}) is still running in this process. Wait for it, or cancel it first.",
+            "halt_in_flight",
+        )
+    if not step.outcome_unknown:
+        raise _already_ended(step, subject, "")
+    start = start_of(step)
+    check_age(subject, start.at, min_age, writer.clock)
+    return await writer.append(stated.record(start.seq), what=f"the resolution of {start.name}")
+
+
+def _calls(fold: Fold, subject: str) -> list[Call]:
+    calls: list[Call] = [call for call in started_calls(fold) if call.key == subject]
+    step = fold.facts.by_key(subject)
+    return calls if step is None else [*calls, step]
+
+
+def _is_unknown(calls: Sequence[Call]) -> bool:
+    if not calls or not (call := calls[-1]).outcome_unknown:
+        return False
+    return start_of(call).replay == "unsafe" if isinstance(call, NamedStep) else call.is_unsafe
+
+
+def _last_resolution(calls: Sequence[Call]) -> Resolution | None:
+    """Return a call's last resolution. There can be several, because the call runs again after ``did_not_happen``."""
+    resolutions = [call.resolution for call in calls if call.resolution is not None]
+    return resolutions[-1] if resolutions else None
+
+
+def _rejection(fold: Fold, run: str, subject: str, calls: Sequence[Call]) -> OperationRejected:
+    halts = open_halts(fold)
+    others = f". Halted calls: {', '.join(halt.subject for halt in halts)}" if halts else ""
+    if not calls:
+        return OperationRejected(f"Run {run} has no halted call {subject}{others}", "not_halted")
+    newest = calls[-1]
+    if isinstance(newest, NamedStep):
+        if not newest.outcome_unknown:
+            return _already_ended(newest, subject, others)
+    elif newest.result is not None and not _is_unknown(calls):
+        return OperationRejected(
+            f"{start_of(newest).name} ({subject}) already has a result{others}",
+            "not_halted",
+        )
+    assert fold.holder is not None, "a call has a claim"
+    return OperationRejected(
+        f"{start_of(newest).name} ({subject}) cannot be resolved now: {fold.holder.worker} claimed the run at record "
+        f"{fold.holder.seq} and has not halted for this call. Resolve it once the run halts or waits.",
+        "halt_in_flight",
+    )
+
+
+def _already_ended(step: NamedStep, subject: str, others: str) -> OperationRejected:
+    ended = step.value or step.error
+    assert ended is not None, "the step has a value or an error"
+    how = "already has a value" if step.value is not None else "has definitely failed"
+    return OperationRejected(f"{start_of(step).name} ({subject}) {how}{others}", "not_halted")
+
+
+def _already_resolved(subject: str, recorded: Resolution) -> OperationRejected:
+    error = recorded.error if recorded.outcome == "failed" else None
+    text = f": {error.type}: {error.message}" if error is not None else ""
+    if recorded.outcome == "happened":
+        text = f": {codec.canonical(recorded.value).decode('utf-8', 'backslashreplace')[:200]}"
+    return OperationRejected(
+        f"{subject} was already resolved by {recorded.by} at {recorded.at} as {recorded.outcome}{text}",
+        "already_resolved",
+    )
+
+
+def check_age(subject: str, started: str, min_age: float | None, clock: Clock) -> None:
+    """Reject a call that started less than `min_age` seconds ago or at an unknown time: it may still be running."""
+    if min_age is None:
+        return
+    try:
+        age = (clock.now() - datetime.fromisoformat(started)).total_seconds()
+    except (ValueError, TypeError):
+        age = None
+    if age is None or age < min_age:  # a start time in the future gives a negative age
+        known = "its start time is unknown" if age is None else f"it started {age:.1f} s ago"
+        raise OperationRejected(
+            f"Cannot resolve call {subject}, which may still be running: {known}, and min_age is {min_age:g} s. "
+            "Try again later, or omit min_age if you know that the call has ended.",
+            "halt_too_young",
+        )
+
+
+async def _resuming_resolution(connection: Connection, place: tuple[str, str], fold: Fold) -> Resolution | None:
+    """Return the journal's last record if it resolved the last halted call, so that its event can be republished."""
+    if halt_pause(fold) is None or open_halts(fold):
+        return None
+    tail = (await read_journal(connection, *place, start=fold.upto))[-1]
+    return tail if isinstance(tail, Resolution) else None
+
+
+async def _older_resolution(
+    connection: Connection, place: tuple[str, str], subject: str, calls: Sequence[Call]
+) -> Resolution | None:
+    """Search the journal for a resolution that `Fold` no longer holds: of an earlier turn, or an earlier step start."""
+    if calls and not isinstance(calls[-1], NamedStep):
+        return None
+    starts: set[int] = set()
+    found: Resolution | None = None
+    for record in await read_journal(connection, *place):
+        if _starts(record, subject):
+            starts.add(record.seq)
+        elif isinstance(record, Resolution) and record.of in starts:
+            found = record
+    return found and await filled(connection, found)
+
+
+def _starts(record: Record, subject: str) -> bool:
+    if isinstance(record, StepAttempt):
+        return step_key(record.run, record.step, record.name) == subject
+    return isinstance(record, ToolIntent) and record.key == subject
+
+
+def _type_and_message(error: ErrorInfo | None) -> tuple[str, str] | None:
+    return None if error is None else (error.type, error.message)

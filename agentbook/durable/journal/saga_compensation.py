@@ -1,0 +1,219 @@
+"""Plan a saga's rollback: which calls to compensate, in reverse order.
+
+The latest call is compensated first, because it may depend on earlier ones. The plan covers every call that *started*,
+not only those that returned:
+
+| the call | status |
+|---|---|
+| failed, did not start, or did not happen | ``skip`` |
+| has a compensation, but an interceptor supplied its result | ``undo``, which is only recorded, and then ``skip`` |
+| has an unknown outcome | ``unknown``: the rollback halts until the user resolves it |
+| completed, and has a compensation | ``undo``, or ``done`` once the compensation has run |
+| completed without a compensation, like any `run.step` inside the block | ``uncompensated`` |
+| completed, but the code no longer calls it | ``missed``: the rollback halts for the user |
+| was safe when it started, and has no compensation | ``skip``, regardless of its outcome |
+| started a sub-agent, or is a `run.agent` | ``child``: that run is rolled back, regardless of its outcome |
+
+Planning is pure. `durable/calls/saga.py` runs the compensations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from pydantic import JsonValue
+
+from agentbook.base.ids import OTHER_RUN
+from agentbook.durable.journal.fold import Facts, NamedStep, PastCall, tool_calls_in
+from agentbook.durable.journal.records import ErrorInfo, Record, SagaCompensated, StepAttempt, StepValue, ToolIntent
+from agentbook.durable.journal.unknown_outcomes import start_of
+
+UndoStatus = Literal["skip", "unknown", "undo", "done", "uncompensated", "missed", "child"]
+
+Undoable = Callable[[str], bool]
+"""A predicate: whether the tool or step with the given name has a compensation."""
+
+
+@dataclass(frozen=True, slots=True)
+class CallToUndo:
+    """A call in a rollback plan. Its `status` says whether to compensate it, skip it or halt."""
+
+    call: PastCall | NamedStep
+    status: UndoStatus
+
+    @property
+    def start(self) -> ToolIntent | StepAttempt | StepValue:
+        return self.call.start_record if isinstance(self.call, NamedStep) else start_of(self.call)
+
+    @property
+    def key(self) -> str:
+        return self.call.key
+
+    @property
+    def subject(self) -> str:
+        start = self.start
+        return start.key if isinstance(start, ToolIntent) else start.name
+
+    @property
+    def label(self) -> str:
+        start = self.start
+        return f"{start.name} ({start.key})" if isinstance(start, ToolIntent) else start.name
+
+    @property
+    def value(self) -> JsonValue:
+        if self.call.resolution is not None:
+            return self.call.resolution.value
+        if isinstance(self.call, NamedStep):
+            return self.call.value.value if self.call.value is not None else None
+        return self.call.result.output if self.call.result is not None else None
+
+    @property
+    def child(self) -> str | None:
+        start = self.start
+        return None if isinstance(start, StepValue) else start.child
+
+
+@dataclass(frozen=True, slots=True)
+class RollbackSummary:
+    """The result of a rollback.
+
+    Attributes:
+        cause: the error that started the rollback, or None if there was no rollback.
+        undone: the compensated calls in order, each as the sequence of its `saga.compensated` record and its name or
+            key. A sub-agent's calls are in its own journal.
+        uncompensated: the completed calls that were not compensated.
+        unknown: the calls whose outcome is unknown.
+        error: the error of the compensation that stopped the rollback.
+    """
+
+    cause: ErrorInfo | None = None
+    undone: tuple[tuple[int, str], ...] = ()
+    uncompensated: tuple[str, ...] = ()
+    unknown: tuple[str, ...] = ()
+    error: ErrorInfo | None = None
+
+    @property
+    def compensated(self) -> tuple[str, ...]:
+        return tuple(subject for _, subject in self.undone)
+
+
+def plan_run(records: Sequence[Record], undoable: Undoable) -> list[CallToUndo]:
+    """Plan the rollback of an agent's whole run, latest call first."""
+    facts = Facts.of(records)
+    calls = tool_calls_in(records)
+    steps = [step for step in facts.steps.values() if step.has_effect and not _is_end(step)]
+    plan: dict[int, CallToUndo] = {}
+    decided: set[str] = set()
+    resolved: set[str] = set()
+    for seq in sorted(calls, reverse=True):
+        call = calls[seq]
+        assert call.intent is not None
+        status = _status(
+            seq, call.intent.replay == "safe", _ending(call), undoable(call.intent.name), facts.compensated
+        )
+        if call.intent.child is not None:
+            status = "done" if status == "done" else "child"
+        elif call.intent.key in decided or (status == "unknown" and call.intent.key in resolved):
+            # A later start of the same call covers this one. Both had the same key, so the effect happened once.
+            status = "skip"
+        elif status != "skip":
+            decided.add(call.intent.key)
+        if call.resolution is not None:
+            resolved.add(call.intent.key)
+        plan[seq] = CallToUndo(call, status)
+    for step in steps:
+        plan[step.start_record.seq] = _of_step(step, facts, lambda _: False)
+    return [plan[seq] for seq in sorted(plan, reverse=True)]
+
+
+def plan_saga(
+    facts: Facts, saga: str, undoable: Undoable, known: Callable[[str], bool] = lambda _: True
+) -> list[CallToUndo]:
+    """Plan the rollback of a saga, latest step first.
+
+    Args:
+        known: returns whether the code has reached a step, and so has declared its compensation.
+    """
+    steps = [step for step in facts.steps.values() if saga in step.sagas and step.has_effect and not _is_end(step)]
+    plan: list[CallToUndo] = []
+    for step in sorted(steps, key=lambda step: step.start_record.seq, reverse=True):
+        call = _of_step(step, facts, undoable)
+        needs_code = call.status == "child" or (call.status == "uncompensated" and step.saga == saga)
+        plan.append(replace(call, status="missed") if needs_code and not known(call.start.name) else call)
+    return plan
+
+
+def open_sagas(facts: Facts) -> list[str]:
+    started = {saga: step.start_record.seq for step in facts.steps.values() for saga in step.sagas}
+    names = [name for name in started if not saga_has_ended(facts, name) and name not in facts.failed]
+    return sorted(names, key=lambda name: started[name], reverse=True)
+
+
+def saga_has_ended(facts: Facts, saga: str) -> bool:
+    step = facts.steps.get(saga)
+    return step is not None and _is_end(step)
+
+
+def summarize(records: Sequence[Record]) -> RollbackSummary:
+    facts = Facts.of(records)
+    made = plan_run(records, lambda _: False) if None in facts.failed else []
+    for saga in facts.failed:
+        if saga is not None and None not in facts.failed:
+            made += plan_saga(facts, saga, lambda _: False)
+    made = list({call.start.seq: call for call in made}.values())  # nested sagas share their calls
+    undone = {call.start.seq: call.subject for call in made if call.status == "done" and call.child is None}
+    stopped = [record.error for record in facts.compensated.values() if record.error is not None]
+    order = sorted((record.seq, of) for of, record in facts.compensated.items() if of in undone)
+    return RollbackSummary(
+        cause=next((failed.cause for failed in facts.failed.values()), None),
+        undone=tuple((seq, undone[of]) for seq, of in order),
+        uncompensated=tuple(call.subject for call in made if call.status == "uncompensated"),
+        unknown=tuple(call.subject for call in made if call.status == "unknown"),
+        error=stopped[-1] if stopped else None,
+    )
+
+
+Ending = Literal["returned", "unknown", "nothing"]
+"""Whether a call has an effect to compensate: yes (``returned``), possibly (``unknown``) or no (``nothing``)."""
+
+
+def _status(
+    seq: int, safe: bool, ending: Ending, undoable: bool, compensated: Mapping[int, SagaCompensated]
+) -> UndoStatus:
+    undo = compensated.get(seq)
+    if undo is not None and undo.error is None:
+        return "skip" if undo.skipped else "done"
+    if ending == "nothing" or (safe and not undoable):
+        return "skip"
+    if ending == "unknown":
+        return "unknown"
+    return "undo" if undoable else "uncompensated"
+
+
+def _of_step(step: NamedStep, facts: Facts, undoable: Undoable) -> CallToUndo:
+    start = step.start_record
+    ending: Ending = "nothing"
+    if step.outcome_unknown and step.interruption is None:
+        ending = "unknown"
+    elif step.final_record is not None and (step.value or not step.resolution or step.resolution.outcome == "happened"):
+        ending = "returned"
+    if any(ruling.ruling == "undone" and ruling.was == start.name for ruling in facts.rulings):
+        return CallToUndo(step, "skip")
+    if isinstance(start, StepAttempt) and start.child is not None:
+        undo = facts.compensated.get(start.seq)
+        return CallToUndo(step, "child" if undo is None or undo.error is not None else "done")
+    # Prompt and internal steps have an intent and no effect, unless they stand for another run.
+    is_marker = start.role is not None and start.role.kind in ("prompt", "internal") and OTHER_RUN not in step.asked
+    safe = isinstance(start, StepValue) or is_marker
+    return CallToUndo(step, _status(start.seq, safe, ending, undoable(start.name), facts.compensated))
+
+
+def _ending(call: PastCall) -> Ending:
+    return "unknown" if call.outcome_unknown else "returned" if call.happened else "nothing"
+
+
+def _is_end(step: NamedStep) -> bool:
+    """Return whether this is the record of a saga's exit, which is a step named after the saga."""
+    return step.value is not None and step.value.saga == step.value.name

@@ -1,0 +1,177 @@
+"""Calls whose outcome is unknown, which halt their run until the user resolves them.
+
+A call is a tool call or a named step. `resolutions.py` records the user's resolution.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from agentbook.base.errors import ResumeHalt
+from agentbook.base.ids import outside_key
+from agentbook.base.notices import what_happened
+from agentbook.durable.journal.fold import DIED, Fold, NamedStep, PastCall
+from agentbook.durable.journal.records import (
+    Pause,
+    Record,
+    Resolution,
+    StepAttempt,
+    StepError,
+    StepValue,
+    ToolIntent,
+    ToolResult,
+)
+
+Call = PastCall | NamedStep
+Start = ToolIntent | StepAttempt
+
+_SHOWN = 500
+
+
+@dataclass(frozen=True, slots=True)
+class Halted:
+    """A call whose unknown outcome halts its run. `input` holds the call's arguments if the journal does not."""
+
+    call: Call
+    why: str = DIED
+    input: object = None
+
+    @property
+    def subject(self) -> str:
+        return self.call.key
+
+
+def start_of(call: Call) -> Start:
+    start = call.intent if isinstance(call, PastCall) else call.marker
+    assert start is not None, "a started call has an intent"
+    return start
+
+
+def started_calls(fold: Fold) -> list[PastCall]:
+    return [call for _, call in sorted((fold.unknown_calls | fold.intents).items())]
+
+
+def unsettled_starts(records: Iterable[Record]) -> list[Start]:
+    """Return the intents of the unsafe calls whose outcome is unknown, in order."""
+    found: dict[int, Start] = {}
+    started: dict[int, Start] = {}
+    for record in records:
+        match record:
+            case ToolIntent(replay="unsafe", child=None) | StepAttempt(replay="unsafe"):
+                started[record.seq] = found[record.seq] = record
+            case ToolResult(reused=None) if record.intent in started:
+                if record.interrupted is None:
+                    found.pop(record.intent, None)
+                else:
+                    found[record.intent] = started[record.intent]
+            case StepValue() | StepError(outcome="not_started" | "failed"):
+                _settle(found, (record.step, record.name))
+            case Resolution() if record.of in started and record.outcome != "unknown":
+                # A resolution also covers the call's earlier intents.
+                _settle(found, _call(started[record.of]))
+            case _:
+                pass
+    return list(found.values())
+
+
+def may_have_happened_in(fold: Fold) -> list[str]:
+    """Return the names of the unsafe calls whose outcome is still unknown, for a run that is about to end."""
+    if not fold.unknown_calls and not any(
+        step.outcome_unknown or step.resolution for step in fold.facts.steps.values()
+    ):
+        return []
+    records = [*fold.facts.records()]
+    for call in fold.unknown_calls.values():
+        records += [record for record in (call.intent, call.result, call.resolution) if record is not None]
+    return [start.name for start in unsettled_starts(sorted(records, key=lambda record: record.seq))]
+
+
+def _settle(found: dict[int, Start], call: tuple[str, str]) -> None:
+    for seq in [seq for seq, start in found.items() if _call(start) == call]:
+        del found[seq]
+
+
+def _call(start: Start) -> tuple[str, str]:
+    return start.step, start.key if isinstance(start, ToolIntent) else start.name
+
+
+def pause_cause(halted: Sequence[Halted]) -> str:
+    return cause_of_halts([unpaused_halt(item, brief=True) for item in halted])
+
+
+def cause_of_halts(signals: Sequence[ResumeHalt]) -> str:
+    return "\n".join(_pause_line(item.name, item.subject, _line(item.cause)) for item in signals)
+
+
+def halt_pause(fold: Fold) -> Pause | None:
+    """Return the pause record with which the latest holder halted the run, even if since resolved, or None."""
+    closed = fold.closed_by
+    return closed if isinstance(closed, Pause) and closed.reason == "halt" else None
+
+
+def open_halts(fold: Fold, pause: Pause | None = None) -> list[ResumeHalt]:
+    """Return the unresolved calls that halt this run, or that halt an ancestor if its `pause` record is given."""
+    pause = pause or halt_pause(fold)
+    return [] if pause is None else [halt_signal(pause, call, fold.book) for call in _open(fold, pause)]
+
+
+def halt_signal(pause: Pause, call: Call, book: str) -> ResumeHalt:
+    """Return the `ResumeHalt` exception for a call listed in a pause record. `book` is the idempotency key prefix."""
+    lines = (pause.cause or "").splitlines()
+    causes = (line.partition(f" ({' '.join(call.key.split())}): ")[2] for line in lines)
+    why = next((cause for cause in causes if _pause_line(_name(call), call.key, cause) in lines), "")
+    return _signal(pause.run, Halted(call, why), pause.seq, book)
+
+
+def unpaused_halt(halted: Halted, *, brief: bool = False, book: str = "") -> ResumeHalt:
+    """Return the `ResumeHalt` exception for a call with no pause record: in a cell, or before the pause is written.
+
+    Args:
+        brief: shorten the reason to one line, as in a pause.
+        book: the book id that prefixes idempotency keys. Needed if the exception reaches the user.
+    """
+    return _signal(start_of(halted.call).run, replace(halted, why=_line(halted.why)) if brief else halted, 0, book)
+
+
+def _signal(run: str, halted: Halted, seq: int, book: str) -> ResumeHalt:
+    call, start = halted.call, start_of(halted.call)
+    return ResumeHalt(
+        run,
+        halted.subject,
+        _name(call),
+        halted.why,
+        input=start.input if isinstance(start, ToolIntent) or start.role is not None else halted.input,
+        attempted_at=start.at,
+        partial=tuple(call.partial) if isinstance(call, PastCall) else (),
+        seq=seq,
+        key=start.once.outside if start.once else outside_key(book, halted.subject),
+    )
+
+
+def _name(call: Call) -> str:
+    start = start_of(call)
+    role = None if isinstance(start, ToolIntent) else start.role
+    return role.name if role is not None and role.kind == "tool" else start.name
+
+
+def _open(fold: Fold, pause: Pause) -> Iterator[Call]:
+    calls: dict[str, PastCall] = {}
+    for call in started_calls(fold):
+        if call.outcome_unknown:
+            calls[call.key] = call
+        elif call.resolution is not None:
+            calls.pop(call.key, None)  # a resolution also covers the call's earlier intents
+    yield from (call for key, call in calls.items() if key in pause.subjects)
+    for step in fold.facts.steps.values():
+        if step.outcome_unknown and step.key in pause.subjects:
+            yield step
+
+
+def _pause_line(name: str, key: str, why: str) -> str:
+    # Collapse whitespace: a step name can be any string, and a pause has one line per call.
+    return f"{' '.join(name.split())} {what_happened(why)} ({' '.join(key.split())}): {why}"
+
+
+def _line(why: str) -> str:
+    return " ".join(why.split())[:_SHOWN]

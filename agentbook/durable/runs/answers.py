@@ -1,0 +1,401 @@
+"""User input that unblocks a run: answers, approvals, resolutions and overrides.
+
+`answer` accepts the first valid answer to a question. `resolve` records the outcome of a call whose outcome is unknown.
+`rule` records how changed code treats a step. `AnswersFromInputs` reads answers on behalf of the waiting run.
+`pending.py` lists everything that is waiting for the user.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Literal, NamedTuple, cast
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.base.codec import schemas
+from agentbook.base.errors import NotFound, OperationRejected, RunEnded, UsageError
+from agentbook.base.ids import check_any_run_id, root_of, run_of, step_key, subject_of
+from agentbook.base.notices import how_to_answer
+from agentbook.durable.calls.step_functions import check_name
+from agentbook.durable.calls.tool_call_types import SubmittedAnswer
+from agentbook.durable.journal import resolutions
+from agentbook.durable.journal.approval_requests import key_of_approval, verdict
+from agentbook.durable.journal.effect_ledger import has_holder
+from agentbook.durable.journal.records import Question, Resolution, StepRuling, timestamp
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.resolutions import StatedOutcome
+from agentbook.durable.runs import early_answers, inputs, storage
+from agentbook.durable.runs.control import resume
+from agentbook.durable.runs.dispatching import halts_of
+from agentbook.durable.runs.events import event_of
+from agentbook.durable.runs.inputs import StoredInput
+from agentbook.durable.runs.pending import asked_by, facts_asking, questions_of
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.messages import Message
+
+
+class Amendment(NamedTuple):
+    """An answer to an approval beyond yes and no: changed ``arguments``, or the ``value`` that replaces the call.
+
+    It has its own type, so that a caller who may only answer questions cannot send it as JSON.
+    """
+
+    field: Literal["arguments", "value"]
+    content: object
+
+
+async def answer(
+    connection: Connection, run: str, question: str, value: object, *,
+    by: str | None, reason: str | None, redactor: Redactor,
+) -> StoredInput:  # fmt: skip
+    """Answer a question of a run or of its sub-agents. The first answer wins.
+
+    Returns:
+        The stored answer. Repeating the first answer returns the original.
+
+    Raises:
+        RunNotFound: the run does not exist.
+        RunEnded: the run has ended.
+        UsageError: the run has not asked this question.
+        OperationRejected: the question has a different answer, has timed out, or does not accept the value.
+    """
+    # A sub-agent's questions are answered through the root run, because only the root waits and is woken.
+    run = root_of(run)
+    current = await storage.require(connection, run)
+    snapshot = current.snapshot
+    question = await _find_question_id(connection, snapshot, subject_of(question, run))
+    identity = f"{inputs.ANSWER}{question}"
+    amendment = value if isinstance(value, Amendment) else None
+    value = value if amendment is None else {amendment.field: amendment.content}
+    existing = await inputs.get(connection, run, snapshot.step_name, identity)
+    if existing is not None and existing.state not in ("withdrawn", "unanswered"):
+        return await _first_answer(connection, question, existing, value, redactor)
+    if snapshot.ended:
+        raise RunEnded(f"Cannot answer: run {run} is already {snapshot.status}.")
+    await _check_answer(connection, snapshot, question, value, amendment, redactor)
+    stored, created = await inputs.submit(
+        connection, run, None, request_id=identity, mode="answer", content=value, by=by, reason=reason,
+        redactor=redactor,
+    )  # fmt: skip
+    return stored if created else await _first_answer(connection, question, stored, value, redactor)
+
+
+async def keep(
+    connection: Connection, run: str, question: str, value: object, request_id: str | None, *,
+    by: str | None, reason: str | None, redactor: Redactor,
+) -> StoredInput:  # fmt: skip
+    """Keep an answer for the next open question with this name. Idempotent by `request_id`, which defaults to the name.
+
+    Raises:
+        UsageError: `question` is an approval.
+        OperationRejected: the id was used for a different answer, or the question has refused the value.
+    """
+    run, question = root_of(run), subject_of(check_name("question", question), run)
+    if key_of_approval(question) is not None:
+        raise UsageError(f"Cannot answer {question!r} early: a call can be approved only after it was requested.")
+    redactor.refuse_in_name(question)
+    stored, created = await inputs.submit(
+        connection, run, None, request_id=f"{inputs.EARLY}:{request_id or question}", mode=inputs.EARLY, content=value,
+        by=by, reason=reason, question=question, redactor=redactor,
+    )  # fmt: skip
+    if not created and stored.question != question:
+        raise OperationRejected(f"Request id {request_id!r} was used for {stored.question!r}.", "already_answered")
+    if not created and (warning := await inputs.why_dropped(connection, stored, inputs.EARLY, value, redactor)):
+        raise OperationRejected(warning, "already_answered")
+    await early_answers.deliver_if_asked(connection, stored)
+    stored = await inputs.get(connection, run, stored.step, stored.request_id) or stored
+    if stored.state == "refused":
+        raise OperationRejected(
+            f"Invalid answer to question {question!r} of run {run}: {stored.refusal}", "wrong_answer"
+        )
+    return stored
+
+
+async def _first_answer(
+    connection: Connection, question: str, first: StoredInput, value: object, redactor: Redactor
+) -> StoredInput:
+    if first.state == "closed":
+        raise _too_late(first.run, question, first.at)
+    answered = SubmittedAnswer(await inputs.content_of(connection, first), first.by)
+    _check_same(first.run, question, answered, value, redactor)
+    return first
+
+
+async def _find_question_id(connection: Connection, run: RunSnapshot, asked: str) -> str:
+    """Return the id of a question. An answer never goes to a later one of the same name, which the user has not read.
+
+    Raises:
+        UsageError: such a question is open, and this one is answered or its task no longer asks it.
+        OperationRejected: such a question is open, and this one has timed out.
+    """
+    if run.ended:
+        return asked
+    if (call := key_of_approval(asked)) is not None:
+        # Accept a step name in place of its key. An ambiguous name is rejected later, with the list of keys.
+        approvals = filter(key_of_approval, await questions_of(connection, run))
+        named = [candidate for candidate in approvals if candidate.endswith((f".@{call}", f"/{call}"))]
+        return named[0] if len(named) == 1 else asked
+    facts = await facts_asking(connection, run, asked)
+    for later in reversed(facts.questions.values()):
+        if later.asked != asked or later.id in facts.answers or later.id in facts.closed:
+            continue
+        instead = f"The open question is {later.id!r}: {later.prompt} {how_to_answer(run.run, later.id)}"
+        if asked in facts.closed:
+            raise OperationRejected(f"{_too_late(run.run, asked, facts.closed[asked].at)} {instead}", "answer_too_late")
+        if asked in facts.answers:
+            raise UsageError(f"Question {asked!r} of run {run.run} is already answered. {instead}")
+        if asked in facts.questions and later.branch == facts.questions[asked].branch and asked not in asked_by(run):
+            raise UsageError(f"Question {asked!r} of run {run.run} has been replaced. {instead}")
+    return asked
+
+
+async def _check_answer(
+    connection: Connection, run: RunSnapshot, question: str, value: object, amendment: Amendment | None,
+    redactor: Redactor,
+) -> None:  # fmt: skip
+    facts = await facts_asking(connection, run, question)
+    first = facts.answers.get(question)
+    if first is not None:
+        _check_same(run.run, question, SubmittedAnswer(first.value, first.by), value, redactor)
+    if (closed := facts.closed.get(question)) is not None:
+        raise _too_late(run.run, question, closed.at)
+    asked = facts.questions.get(question)
+    if asked is not None and asked.until is not None and asked.until < timestamp(connection.clock.now()):
+        # The worker may have crashed before it could close the question.
+        await inputs.close_question(connection, run.run, run.step_name, question)
+        raise _too_late(run.run, question, asked.until)
+    if asked is not None and amendment is not None:
+        if fault := _amendment_error(asked, amendment, redactor):
+            raise OperationRejected(f"Cannot approve call {key_of_approval(question)}: {fault}", "wrong_answer")
+        return
+    if asked is not None:
+        fault = schemas.validation_error(value, asked.schema_)
+        if fault:
+            schema = schemas.described(asked.schema_)
+            hint = f". Expected: {schema}" if schema else ""
+            raise OperationRejected(
+                f"Invalid answer to question {question!r} of run {run.run}: {fault}{hint}", "wrong_answer"
+            )
+        return
+    if amendment is None and run.step.wait is not None and question in (run.step.wait.questions or ()):
+        return  # asked through a tool's own signal, so there is no schema
+    open_ids = await questions_of(connection, run)
+    key = key_of_approval(question)
+    if key is None:
+        problem, label, if_empty = f"has not asked {question!r}", "Open questions", "It has no open questions."
+    else:
+        open_ids = [call for open_id in open_ids if (call := key_of_approval(open_id)) is not None]
+        problem, label, if_empty = (
+            f"has not requested approval for {key!r}",
+            "Pending approvals",
+            "It has no pending approvals.",
+        )
+    detail = f"{label}: {', '.join(open_ids)}" if open_ids else if_empty
+    raise NotFound(f"Run {run.run} {problem}. {detail}")
+
+
+def _amendment_error(asked: Question, amendment: Amendment, redactor: Redactor) -> str:
+    """Return why an approval cannot take an amendment, or an empty string."""
+    if asked.input is None:
+        return "it has started before, or is not a journaled tool call or step. Approve it as it is, or deny it."
+    if amendment.field == "value":
+        return ""
+    changes, schema = cast("dict[str, JsonValue]", amendment.content), asked.parameters
+    if not isinstance(schema, dict) or not isinstance(asked.input, dict):
+        return (
+            "its arguments cannot be changed, because the code that runs or compensates it has its own copy of them. "
+            "Approve it as it is, supply its result with value=…, or deny it with a reason."
+        )
+    names = cast("dict[str, JsonValue]", schema.get("properties", {}))
+    if not schema.get("additionalProperties") and (unknown := changes.keys() - names.keys()):
+        return f"{min(unknown)!r:.80} is not an argument that can be changed. Expected any of: {', '.join(names)}."
+    if redactor.value(changes) != changes:
+        return "an argument contains a secret, which cannot be stored. Let the tool read the secret itself."
+    fault = schemas.validation_error(changes, {**schema, "required": []})
+    return fault and f"invalid argument {fault}."
+
+
+def _check_same(run: str, question: str, first: SubmittedAnswer, value: object, redactor: Redactor) -> None:
+    """Reject an answer that differs from the first one, which the run may already have used."""
+    encoded = redactor.value(codec.encode(value, "the answer"))
+    if codec.same(redactor.value(first.value), encoded):
+        return
+    if (call := key_of_approval(question)) is None:
+        author = f" by {first.by}" if first.by else ""
+        message = f"Question {question!r} of run {run} was already answered{author}: {str(first.value)!r:.200}"
+    else:
+        decided = verdict(first.value).replace("supplied", "given a result")
+        message = f"Call {call} of run {run} was already {decided}{f' by {first.by}' if first.by else ''}."
+    raise OperationRejected(message, "already_answered")
+
+
+def _too_late(run: str, question: str, closed: str) -> OperationRejected:
+    return OperationRejected(
+        f"The answer is too late: question {question!r} of run {run} timed out at {closed}, and the run continued "
+        "without it.",
+        "answer_too_late",
+    )
+
+
+async def resolve(
+    connection: Connection,
+    run: str,
+    subject: str,
+    answer: StatedOutcome,
+    *,
+    redactor: Redactor,
+    min_age: float | None = None,
+) -> None:
+    """Record the outcome of a call whose outcome is unknown. The run resumes when no such call remains.
+
+    Args:
+        run: any run in the same tree as the call. `subject` identifies the run that made the call.
+        min_age: reject the resolution if the call started less than this many seconds ago.
+
+    Raises:
+        RunNotFound: the run does not exist.
+        RunEnded: the run has ended or was purged.
+        OperationRejected: see `agentbook.durable.journal.resolutions.resolve`.
+    """
+    subject = subject_of(subject, run)
+    if root_of(run_of(subject)) == root_of(run):
+        run = check_any_run_id(run_of(subject))
+    current = await storage.require(connection, run)
+    snapshot = current.snapshot
+    if snapshot.status == "purged":
+        raise RunEnded(f"Run {run} was purged.")
+    name = snapshot.step_name
+    if subject not in ("", run) and "." not in subject:
+        subject = step_key(run, name, subject)
+    if subject.split(".")[:2] != [run, name]:
+        raise OperationRejected(
+            f"Run {run} has no call {subject!r}. Pass a position or a key from run.calls().", "not_halted"
+        )
+    root = await storage.load(connection, root_of(run)) if snapshot.parent is not None else current
+
+    async def is_idle() -> bool:
+        latest = await storage.load(connection, root_of(run))
+        if snapshot.ended or (latest is not None and latest.snapshot.status in ("halted", "waiting")):
+            return True
+        # A call with an effect key blocks other runs, which cannot wait for a dead script to be started again.
+        return answer.intent is not None and not await has_holder(connection, root_of(run))
+
+    record = await resolutions.resolve(
+        connection,
+        (run, name),
+        subject,
+        answer,
+        deadline=connection.settings.append_deadline,
+        redactor=redactor,
+        head=snapshot.step.head,
+        min_age=min_age,
+        ended=root.snapshot.status if root is not None and root.snapshot.ended else None,
+        is_idle=is_idle,
+    )
+    await resume_resolved(connection, snapshot, record)
+
+
+async def resume_resolved(connection: Connection, run: RunSnapshot, last: Resolution | None) -> None:
+    """Resume a run after a call was resolved. `last` is the resolution if no halted call remains, otherwise None."""
+    if last is not None:
+        await storage.publish_event(connection, event_of(last), run.trace)
+    if run.parent is not None:
+        await _resume_root(connection, root_of(run.run))
+
+
+async def rule(connection: Connection, run: str, ruling: StepRuling, *, redactor: Redactor) -> None:
+    """Record the user's override for a changed step, and resume the halted run. Raises as `resolutions.rule` does."""
+    current = await storage.require(connection, run)
+    snapshot = current.snapshot
+    if snapshot.status != "halted":
+        raise OperationRejected(f"Cannot override a step: run {run} is {snapshot.status}, not halted.", "not_halted")
+    if ruling.name.startswith(f"{root_of(run)}~"):  # a step inside a sub-agent's tool is named after that call's key
+        snapshot = (await storage.require(connection, run_of(ruling.name))).snapshot
+    journal = snapshot.run, snapshot.step_name
+    await resolutions.rule(connection, journal, ruling, head=snapshot.step.head, redactor=redactor)
+    await resume(connection, run)
+
+
+async def _resume_root(connection: Connection, run: str) -> None:
+    """Resume the root run once no sub-agent call halts it. Only root runs are dispatched."""
+    root = await storage.load(connection, run)
+    if root is not None and root.snapshot.status == "halted" and await halts_of(connection, root.snapshot) is None:
+        await resume(connection, run)
+
+
+_POLL_SECONDS = 1.0
+"""Polling interval for an answer, in case its notification is lost."""
+
+_STORED_SECONDS = 0.02
+"""Delay after a notification, which can arrive just before the input is stored."""
+
+
+class AnswersFromInputs:
+    """Reads the answers to a run's questions. Each answer is an input whose id contains the question's id.
+
+    A sub-agent's answers are stored under the root run, because the root is the run that waits.
+    """
+
+    __slots__ = ("_connection", "_run", "_step")
+
+    def __init__(self, connection: Connection, run: str, step: str) -> None:
+        self._connection = connection
+        root, _, below = run.partition("~")
+        self._run = root
+        self._step = below.partition("~")[0] or step
+
+    async def __call__(self, question: str) -> SubmittedAnswer | None:
+        return await self.so_far(question)
+
+    async def so_far(self, question: str) -> SubmittedAnswer | None:
+        stored = await inputs.get(self._connection, self._run, self._step, f"answer:{question}")
+        if stored is None or stored.state in ("withdrawn", "unanswered", "closed"):
+            return None
+        if stored.state == "queued":
+            await inputs.move(self._connection, stored, state="placed")
+        return SubmittedAnswer(await inputs.content_of(self._connection, stored), stored.by, stored.reason)
+
+    async def deliver_early(self, question: Question) -> None:
+        await early_answers.deliver(self._connection, self._run, self._step, question)
+
+    async def last(self, question: str) -> SubmittedAnswer | None:
+        """Close a question. Return the answer if one arrived first, otherwise None."""
+        stored = await inputs.close_question(self._connection, self._run, self._step, question)
+        return None if stored is None else await self.so_far(question)
+
+
+class AwaitedAnswers(AnswersFromInputs):
+    """Waits in place for each answer, as a cell does."""
+
+    def __init__(self, connection: Connection, run: str, step: str) -> None:
+        super().__init__(connection, run, step)
+        self._asked: dict[str, Question] = {}
+
+    async def deliver_early(self, question: Question) -> None:
+        self._asked[question.id] = question
+        await super().deliver_early(question)
+
+    async def __call__(self, question: str) -> SubmittedAnswer:
+        notified = asyncio.Event()
+
+        async def notify(_: Message) -> None:
+            notified.set()
+
+        # Storing an answer also publishes a core NATS message, which serves only as a signal to read the input.
+        subject = self._connection.names.subject("input", self._run, ">")
+        subscription = await self._connection.subscribe(subject, notify)
+        try:
+            while (answer := await self.so_far(question)) is None:
+                notified.clear()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_POLL_SECONDS):
+                        await notified.wait()
+                    await asyncio.sleep(_STORED_SECONDS)
+                if question in self._asked:
+                    await self.deliver_early(self._asked[question])
+            return answer
+        finally:
+            await subscription.close()

@@ -1,0 +1,518 @@
+"""Operations on a run: cancel, stop, resume, retry, fail, change its limits, and hold it from a cell.
+
+Each operation updates the snapshot by compare-and-swap and then calls `ensure` for the effects. On a conflict it
+reloads the snapshot and decides again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Literal
+
+from agentbook.base.errors import HeldElsewhere, JournalTruncated, OperationRejected, RunEnded, RunHalted, UsageError
+from agentbook.base.failpoints import failpoint
+from agentbook.base.ids import check_run_id, root_of
+from agentbook.durable.journal.reader import FoldCache, read_fold
+from agentbook.durable.journal.records import Commit, ErrorInfo, Overrun, Pause
+from agentbook.durable.journal.tool_results import shortened
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.budgets import BUDGET_BOUNDS, Budget
+from agentbook.durable.runs.children import open_children
+from agentbook.durable.runs.dispatching import ensure, halts_of, overrun, raise_at_bound, unknown_calls
+from agentbook.durable.runs.idempotent_start import attachable, refuse_leftover_journal
+from agentbook.durable.runs.inputs import effective_snapshot, queued, waking_input
+from agentbook.durable.runs.liveness import holding_of, living_holder
+from agentbook.durable.runs.snapshots import CELL_TYPE, Final, Origin, RunSnapshot, StepSnapshot, StopRequest
+from agentbook.durable.runs.storage import Versioned
+from agentbook.durable.runs.timers import arm_timers, now_of
+from agentbook.durable.runs.transitions import (
+    Accepted,
+    advance,
+    dispatched,
+    finish,
+    released,
+    schedule_dispatch,
+    waiting,
+    with_bounds,
+)
+from agentbook.durable.runs.wake_conditions import MODES
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.outages import be_patient
+
+_NOT_READ_YET = 0.02
+
+_POLL_SECONDS = 0.25
+_MAX_MISSED_POLLS = 8
+"""Consecutive failed checks before a holder counts as dead. Reconnecting after a server restart takes less time."""
+
+Resumed = Literal["ended", "viewing", "dispatched", "halted", "released"]
+
+
+async def cancel(connection: Connection, run: str, reason: str | None = None) -> Versioned:
+    """Cancel a run immediately and signal its holders to stop. A saga is rolled back first.
+
+    Returns:
+        The resulting snapshot. The run may have ended in another way first.
+
+    Raises:
+        RunNotFound: the run does not exist.
+        UsageError: the run is a sub-agent, which ends with its root.
+    """
+    if (root := root_of(run)) != run:
+        raise UsageError(f"Cannot cancel {run}: it is a sub-agent of run {root}. Cancel {root} instead.")
+    return await end(connection, run, reason)
+
+
+async def end(connection: Connection, run: str, reason: str | None = None) -> Versioned:
+    while True:
+        current = await _load(connection, run)
+        ending = current.snapshot.rolling_back and not current.snapshot.suspended
+        if not (await effective_snapshot(connection, current.snapshot)).ended and not ending:
+            message = None if reason is None else shortened(reason)
+            final = Final(status="cancelled", reason=message, at=now_of(connection))
+            saved = await storage.save(connection, finish(current.snapshot, final), current.seq)
+            if saved is None:
+                continue
+            failpoint("after_save")
+            current = saved
+        await ensure(connection, current)
+        return current
+
+
+async def stop(connection: Connection, run: str, by: str | None = None) -> bool:
+    """Request that a conversation's current answer stops. Return False if no answer is in progress.
+
+    Raises:
+        RunNotFound: the run does not exist.
+        OperationRejected: (``not_stoppable``) the run has no conversation to keep.
+        RunHalted: the run is suspended, or is halted on a call with an unknown outcome.
+    """
+    while not (snapshot := (current := await _load(connection, run)).snapshot).ended:
+        refuse_suspended(snapshot)
+        if not snapshot.stoppable:
+            raise OperationRejected(
+                f"Cannot stop run {run}: only an agent that was started with conversation=True can be stopped, and "
+                f"neither a saga nor an agent of a remote worker. To end the run, cancel {root_of(run)}.",
+                "not_stoppable",
+            )
+        step, at = snapshot.step, now_of(connection)
+        if step.status == "halted" and (halts := await halts_of(connection, snapshot)):
+            raise RunHalted(run, f"cannot stop the answer while the outcome of {halts[0].name} is unknown", halts[0])
+        unread = [id_ for _, id_ in await queued(connection, run, snapshot.step_name, MODES)]
+        has_answered = step.wait is not None and bool(step.wait.modes)
+        if has_answered and not unread:
+            return False
+        stopping = snapshot.with_step(stop=StopRequest(by=by, dispatch=step.dispatch, inputs=unread))
+        if step.status != "running" and not has_answered:  # otherwise the queued message wakes the run
+            stopping = schedule_dispatch(stopping, at, supersedes=True)
+        if (saved := await _save_and_wake(connection, current, stopping)) is not None:
+            await ensure(connection, saved)
+            return True
+    return False
+
+
+async def resume(
+    connection: Connection, run: str, *, force: bool = False, bounds: Mapping[str, float] | None = None,
+    code: str | None = None, seen: RunSnapshot | None = None,
+) -> Resumed:  # fmt: skip
+    """Dispatch a run to a worker, unless a live holder has it.
+
+    Args:
+        force: also fence a live holder.
+        bounds: new limits; see `allow`.
+        code: digest of the code to resume with. A run that was paused by different code resumes immediately, because
+            the new code may wait for something else.
+        seen: the snapshot that the caller based the request on; see `as_seen`.
+
+    Returns:
+        ``ended``; ``viewing`` if the run has a live holder or is waiting; ``dispatched``; or ``halted`` if a limit is
+            still too low or the run is suspended (see `resume_by_user`).
+
+    Raises:
+        RunNotFound: the run does not exist.
+    """
+    if bounds:
+        await allow(connection, run, bounds)
+    while True:
+        current = await _load(connection, run, seen)
+        snapshot = current.snapshot
+        if (await effective_snapshot(connection, snapshot)).ended:
+            await ensure(connection, current)
+            return "ended"
+        if snapshot.suspended:
+            return "halted"
+        holding = await holding_of(connection, snapshot)
+        forced = force and holding == "held"
+        outdated = holding == "waiting" and await _waits_with_other_code(connection, snapshot, code)
+        if forced or outdated or holding in ("idle", "abandoned"):
+            if (saved := await _dispatch_again(connection, current, forced=forced)) is None:
+                continue
+            await ensure(connection, saved)
+            return "halted" if saved.snapshot.step.over else "dispatched"
+        await ensure(connection, current)
+        if holding != "dispatched":
+            return "viewing"
+        await _publish_last_event(connection, snapshot)
+        return "dispatched"
+
+
+async def resume_by_user(
+    connection: Connection, run: str, *, force: bool = False, bounds: Mapping[str, float] | None = None,
+    seen: RunSnapshot | None = None,
+) -> Resumed:  # fmt: skip
+    """Resume a run at the user's request. Unlike `resume`, this releases a suspended run and returns ``released``."""
+    if not (await _load(connection, run, seen)).snapshot.suspended:
+        return await resume(connection, run, force=force, bounds=bounds, seen=seen)
+    if bounds:
+        await allow(connection, run, bounds)
+    await release(connection, run)
+    return "released"
+
+
+async def release(connection: Connection, run: str) -> None:
+    """Return a suspended run to its previous status: running, waiting or halted. Its child runs are released first.
+
+    Raises:
+        JournalTruncated: the book's files were copied at different times and are inconsistent.
+    """
+    while (current := await _load(connection, run)).snapshot.suspended:
+        snapshot = current.snapshot
+        await _refuse_torn(connection, snapshot)
+        if snapshot.starts_from is not None:
+            async for other in storage.every(connection, snapshot.starts_from):
+                if other.started_by == run:
+                    await release(connection, other.run)
+        if (saved := await _save_and_wake(connection, current, released(snapshot, now_of(connection)))) is not None:
+            await ensure(connection, saved)
+
+
+async def _refuse_torn(connection: Connection, run: RunSnapshot) -> None:
+    fold = await read_fold(connection, run.run, run.step_name, run.step.head, FoldCache())
+    ahead = fold.holder is not None and fold.holder.dispatch > run.step.dispatch
+    if ahead or fold.iteration > run.step.iteration or fold.upto < (run.step.accepted_seq or 0):
+        raise JournalTruncated(
+            f"Cannot resume run {run.run} in this copy: the run advanced while its folder was being copied. Cancel it "
+            "here, or copy the book with `agentbook backup`, which is safe while runs are executing."
+        )
+
+
+def refuse_suspended(run: RunSnapshot) -> None:
+    if run.suspended:
+        raise RunHalted(run.run, run.why_suspended)
+
+
+async def _waits_with_other_code(connection: Connection, run: RunSnapshot, code: str | None) -> bool:
+    if run.driver == "cell" or run.step.head is None or code is None:
+        return False
+    fold = await read_fold(connection, run.run, run.step_name, run.step.head, FoldCache())
+    is_waiting = isinstance(fold.closed_by, Pause) and fold.closed_by.reason in ("question", "sleep")
+    return is_waiting and fold.holder is not None and fold.holder.code != code
+
+
+async def resume_early(connection: Connection, run: str, pause: int) -> None:
+    """Resume a waiting run early, because its code can continue. `pause` is the sequence of the pause record."""
+    while (current := await storage.load(connection, run)) is not None and not current.snapshot.ended:
+        step = current.snapshot.step
+        if (step.accepted_seq or 0) > pause or (step.accepted_seq == pause and step.status != "waiting"):
+            return
+        if step.accepted_seq != pause:
+            await asyncio.sleep(_NOT_READ_YET)  # no engine has processed the pause yet
+        elif (saved := await _dispatch_again(connection, current)) is not None:
+            await ensure(connection, saved)
+            return
+
+
+async def _publish_last_event(connection: Connection, run: RunSnapshot) -> None:
+    """Publish the event for a turn's last record, in case its holder crashed before doing so.
+
+    Otherwise the next holder would publish it only after the ack wait, about 30 seconds later. The event is derived
+    from the record alone, so the server drops a duplicate.
+    """
+    if (event := await storage.unaccepted_event(connection, run)) is not None:
+        await storage.publish_event(connection, event)
+
+
+async def allow(connection: Connection, run: str, bounds: Mapping[str, float]) -> None:
+    """Set the given limits of a run (see `bounds_in`) and leave the others unchanged.
+
+    If sub-agents have reached one of these limits, their limit is set instead.
+
+    Raises:
+        RunNotFound: the run does not exist.
+        UsageError: a cell holds the run, and none of its agents has reached that limit.
+    """
+    snapshot = (await _load(connection, run)).snapshot
+    reached = await _overruns(connection, snapshot)
+    if snapshot.driver == "cell" and bounds.keys() - {over.bound for over in reached}:
+        raise UsageError(
+            f"Run {run} is driven by a cell and has no {' or '.join(bounds)}. Run the cell again to resume it."
+        )
+    if budget := {name: limit for name, limit in bounds.items() if name in BUDGET_BOUNDS}:
+        for run_id in {over.run for over in reached if over.bound in BUDGET_BOUNDS} or {run}:
+            await change(
+                connection,
+                run_id,
+                lambda run_snapshot: _with_budget(run_snapshot, Budget(**budget).over(run_snapshot.budget)),
+            )
+    for name in bounds.keys() - budget.keys():
+        for run_id in {over.run for over in reached if over.bound == name} or {run}:
+            await change(connection, run_id, partial(with_bounds, bounds={name: bounds[name]}))
+
+
+async def allow_as(connection: Connection, first: RunSnapshot) -> None:
+    """Raise an existing run's limits to those of the new snapshot `first`. Limits that are already higher are kept."""
+
+    def raised(run: RunSnapshot) -> RunSnapshot:
+        run = with_bounds(run, first.step.bounds, only_more=True)
+        return run if first.budget is None else _with_budget(run, first.budget.raised(run.budget))
+
+    await change(connection, first.run, raised)
+
+
+def _with_budget(run: RunSnapshot, budget: Budget) -> RunSnapshot:
+    return run.model_copy(update={"budget": budget})
+
+
+async def _overruns(connection: Connection, run: RunSnapshot) -> list[Overrun]:
+    if (own := await overrun(connection, run)) is None and run.driver != "cell":
+        return []
+    found = [] if own is None else [own[0]]
+    for child in await open_children(connection, run):
+        if (sub_agent := await storage.load(connection, child)) is not None:
+            found += await _overruns(connection, sub_agent.snapshot)
+    return found
+
+
+async def change(connection: Connection, run: str, changed: Callable[[RunSnapshot], RunSnapshot]) -> None:
+    if (saved := await storage.change(connection, run, changed)) is not None:
+        await _arm_bounds(connection, saved.snapshot)
+        await ensure(connection, saved)
+
+
+async def _arm_bounds(connection: Connection, run: RunSnapshot) -> None:
+    """Re-arm a run's timers after its limits have changed. `ensure` alone would not arm them again."""
+    if run.driver == "worker":
+        await arm_timers(connection, run, earlier=True)
+
+
+async def fail(connection: Connection, run: str, reason: str | None = None) -> None:
+    """Fail a halted run with the reason for its halt. A saga is rolled back first.
+
+    Raises:
+        RunNotFound: the run does not exist.
+        OperationRejected: the run is not halted, or is halted during its rollback.
+        UsageError: the run is a sub-agent, which ends with its root.
+    """
+    if (root := root_of(run)) != run:
+        raise UsageError(f"Cannot fail {run}: it is a sub-agent of run {root}. Use book.get({root!r}).fail() instead.")
+    while True:
+        current = await _load(connection, run)
+        refuse_suspended(current.snapshot)
+        snapshot = current.snapshot.shown
+        if snapshot.ended:
+            return
+        if snapshot.rolling_back:
+            raise OperationRejected(
+                f"Run {run} is already rolling back. No action is needed unless `agentbook pending` lists it.",
+                "not_halted",
+            )
+        if snapshot.status != "halted":
+            raise OperationRejected(
+                f"Run {run} is {snapshot.status}, not halted. To end it now, use run.cancel().", "not_halted"
+            )
+        over = await overrun(connection, snapshot)
+        message = (snapshot.step.halt or "").partition("\n")[0] + (f" ({shortened(reason)})" if reason else "")
+        final = Final(
+            status="failed", error=ErrorInfo(type="LimitReached" if over else "RunHalted", message=message),
+            reason=over[0].bound if over else None, at=now_of(connection),
+        )  # fmt: skip
+        if (saved := await storage.save(connection, finish(snapshot, final), current.seq)) is not None:
+            failpoint("after_save")
+            await ensure(connection, saved)
+            return
+
+
+async def retry(connection: Connection, run: str, seen: RunSnapshot | None = None) -> Versioned:
+    """Restart the halted turn of a run as a new attempt. For `seen`, see `as_seen`.
+
+    Raises:
+        RunNotFound: the run does not exist.
+        RunEnded: the run has ended.
+        OperationRejected: the run is running or waiting.
+        RunHalted: the turn has an unsafe call with an unknown outcome, which must be resolved first.
+        LimitReached: a limit allows no new attempt.
+    """
+    while True:
+        current = await _load(connection, run, seen)
+        refuse_suspended(current.snapshot)
+        snapshot = current.snapshot.shown
+        if snapshot.ended:
+            advice = "Starting it under another id repeats all of its calls, including unsafe ones."
+            raise RunEnded(f"Cannot retry: run {run} is {snapshot.status}. {advice}")
+        if snapshot.status != "halted":
+            raise OperationRejected(f"Cannot retry: run {run} is {snapshot.status}, not halted.", "not_halted")
+        if unknown := await unknown_calls(connection, snapshot, this_turn=True):
+            call = unknown[0]
+            cause = f"cannot retry, because the outcome of {call.name} is unknown and a new attempt might repeat it"
+            raise RunHalted(run, cause, call)
+        saved = await _dispatch_again(connection, current, new_attempt=True)
+        if saved is not None:
+            await ensure(connection, saved)
+            await raise_at_bound(connection, saved.snapshot)
+            return saved
+
+
+async def as_seen(connection: Connection, run: str, revision: int | None) -> RunSnapshot | None:
+    """Return the snapshot at `revision`, or None if `revision` is None.
+
+    `resume` and `retry` act only if the run has not been dispatched since this snapshot, so only one of two identical
+    requests takes effect. They cannot compare revisions, because the caller saves new code and limits first.
+
+    Raises:
+        OperationRejected: (``moved_on``) the run has a newer snapshot.
+    """
+    if revision is None:
+        return None
+    if (current := await _load(connection, run)).seq != revision:
+        raise _moved_on(current)
+    return current.snapshot
+
+
+def _moved_on(current: Versioned) -> OperationRejected:
+    run = current.snapshot.shown
+    return OperationRejected(
+        f"Run {run.run} has changed: it is now {run.status} at revision {current.seq}. Reload it and try again.",
+        "moved_on",
+    )
+
+
+async def _load(connection: Connection, run: str, seen: RunSnapshot | None = None) -> Versioned:
+    """Load a run. Reject a duplicate request (`OperationRejected`) if the run was dispatched after `seen`."""
+    current = await storage.require(connection, run)
+    if seen and current.snapshot.step.dispatch != seen.step.dispatch:
+        raise _moved_on(current)
+    return current
+
+
+async def _dispatch_again(
+    connection: Connection, current: Versioned, *, new_attempt: bool = False, forced: bool = False
+) -> Versioned | None:
+    updated = dispatched(current.snapshot, now_of(connection), new_attempt=new_attempt, forced=forced)
+    return await _save_and_wake(connection, current, updated)
+
+
+async def _save_and_wake(connection: Connection, current: Versioned, updated: RunSnapshot) -> Versioned | None:
+    saved = await storage.save(connection, updated, current.seq)
+    if saved is not None:
+        failpoint("after_save")
+        await _arm_bounds(connection, updated)
+        # Inputs that arrived while the run was halted at a limit have not woken it.
+        if (arrival := await waking_input(connection, updated)) is not None:
+            woken = advance(saved.snapshot, arrival, at=now_of(connection))
+            if isinstance(woken, Accepted):
+                saved = await storage.save(connection, woken.snapshot, saved.seq) or saved
+    return saved
+
+
+# A run held by a notebook cell is never dispatched to a worker. The cell's book acquires the run by writing its own id
+# into the snapshot with compare-and-swap. Another book checks whether that book is alive before taking over.
+
+
+def first_of_cell(
+    run: str, *, book: str, created: str, title: str | None = None, origin: Origin | None = None,
+    agent: str | None = None,
+) -> RunSnapshot:  # fmt: skip
+    """Return the first snapshot of a run held by a cell. `agent` is set if the run wraps a single agent."""
+    return RunSnapshot(
+        run=run, title=title, what="workflow", type=CELL_TYPE, driver="cell", book=book, created=created,
+        step=StepSnapshot(), origin=origin, labels={"agent": agent} if agent else {},
+    )  # fmt: skip
+
+
+async def acquire(connection: Connection, first: RunSnapshot, *, takeover: bool = False) -> Versioned:
+    """Create a cell's run, or acquire the existing one for `first.book`. An ended run is returned unchanged.
+
+    Args:
+        takeover: also take the run from a live book, and fence that book.
+
+    Raises:
+        ConfigError: the id is invalid.
+        HeldElsewhere: a live book holds the run.
+        RunHalted: the run is suspended.
+        OperationRejected: (``run_conflict``) the id belongs to a different kind of run.
+        RunEnded: the run with this id was purged.
+    """
+    check_run_id(first.run)
+    while True:
+        current = await storage.load(connection, first.run)
+        if current is None:
+            await refuse_leftover_journal(connection, first)
+            saved = await storage.create(connection, first)
+        else:
+            attachable(current.snapshot, first)
+            if current.snapshot.ended:
+                await ensure(connection, current)
+                return current
+            refuse_suspended(current.snapshot)
+            holder = None if current.snapshot.book == first.book else await living_holder(connection, current.snapshot)
+            if holder is not None and await _committed(connection, current.snapshot):
+                return current
+            if holder is not None and not takeover:
+                raise HeldElsewhere(first.run, holder)
+            taken = schedule_dispatch(current.snapshot, now_of(connection), supersedes=True, forced=holder is not None)
+            taken = taken.model_copy(update={"book": first.book, "finished_at": None})
+            saved = await storage.save(connection, taken, current.seq)
+        if saved is not None:
+            failpoint("after_save")
+            await ensure(connection, saved)
+            return saved
+
+
+async def until_free(connection: Connection, run: str, book: str) -> None:
+    """Wait until a cell's run has ended, or its holder has released it or died."""
+    be_patient()
+    missed = 0
+    while missed < _MAX_MISSED_POLLS:
+        await asyncio.sleep(_POLL_SECONDS)
+        current = await storage.load(connection, run)
+        if current is None or current.snapshot.ended or current.snapshot.book in (None, book):
+            return
+        if await _committed(connection, current.snapshot):
+            return
+        missed = missed + 1 if await living_holder(connection, current.snapshot) is None else 0
+
+
+async def _committed(connection: Connection, run: RunSnapshot) -> bool:
+    """Return whether a cell's run has its final commit, even if no engine has processed it yet."""
+    step, record = run.step, await storage.last_record(connection, run.run, run.step_name)
+    return isinstance(record, Commit) and (record.iteration, record.attempt) == (step.iteration, step.attempt)
+
+
+async def keep_head(connection: Connection, run: str, head: int) -> None:
+    """Save the sequence of the journal's first record, so that truncation can be detected."""
+    await storage.change(
+        connection,
+        run,
+        lambda run_snapshot: run_snapshot.with_step(head=head) if run_snapshot.step.head is None else run_snapshot,
+    )
+
+
+async def leave(connection: Connection, run: str, dispatch: int, pause: int, *, finished: bool = False) -> None:
+    """Release a cell's run after its holder has written a pause. The run waits for the next cell that enters it.
+
+    Args:
+        dispatch: the dispatch under which the run was held. A later dispatch belongs to another book.
+        pause: sequence of the pause record.
+        finished: its block has recorded an answer, so the run is shown as completed until it is entered again.
+    """
+    while (current := await storage.load(connection, run)) is not None:
+        snapshot = current.snapshot
+        if snapshot.ended or snapshot.step.dispatch != dispatch:
+            return
+        paused = waiting(snapshot.with_step(accepted_seq=pause), None, now_of(connection))
+        paused = paused.model_copy(update={"book": None, "finished_at": now_of(connection) if finished else None})
+        if await storage.save(connection, paused, current.seq):
+            failpoint("after_save")
+            return

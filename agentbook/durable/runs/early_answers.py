@@ -1,0 +1,65 @@
+"""Answers that arrive before their question (durable/calls/README.md, Questions and approvals).
+
+An early answer is a queued input that names its question. `deliver` copies it to the question's own answer, where it
+competes for one write with other answers and the timeout:
+
+    queued ── claimed for one question ── placed, or queued again if that question was settled first
+
+The asker records its question and then delivers. The sender stores its input and then delivers, so at least one of them
+sees both. The engine also delivers after each `queued` and `claimed`, in case one of them crashes.
+"""
+
+from __future__ import annotations
+
+from agentbook.base import codec
+from agentbook.base.codec import schemas
+from agentbook.durable.journal.records import Question
+from agentbook.durable.runs import inputs, storage
+from agentbook.durable.runs.inputs import StoredInput
+from agentbook.durable.runs.pending import facts_asking
+from agentbook.jetstream.client.connection import Connection
+
+
+async def deliver(connection: Connection, run: str, step: str, question: Question) -> None:
+    """Answer an open question with its oldest valid early answer, and refuse invalid ones that precede it."""
+    while kept := [
+        item
+        for item in await inputs.listed(connection, run, inputs.EARLY, rare=True)
+        if item.unread and item.question in (question.id, question.asked)
+    ]:
+        oldest = kept[0]
+        if oldest.state == "claimed":
+            await _hand_over(connection, oldest)
+            continue
+        is_late = question.until is not None and question.until < oldest.at
+        if is_late or await inputs.get(connection, run, step, f"{inputs.ANSWER}{question.id}") is not None:
+            return
+        value = codec.shown(await inputs.content_of(connection, oldest))
+        if fault := schemas.validation_error(value, question.schema_):
+            await inputs.move(connection, oldest, state="refused", refusal=fault)
+        else:
+            await inputs.move(connection, oldest, state="claimed", link=f"{inputs.ANSWER}{question.id}")
+
+
+async def deliver_if_asked(connection: Connection, early: StoredInput) -> None:
+    """Deliver to each open question that `early` names."""
+    current = await storage.load(connection, early.run)
+    if current is None or current.snapshot.ended or early.question is None:
+        return
+    if early.state == "claimed":
+        await _hand_over(connection, early)
+    if current.snapshot.driver == "cell" and not early.question.startswith(f"{early.run}~"):
+        return  # the cell delivers while it waits: its journal does not say which questions it has given up
+    facts = await facts_asking(connection, current.snapshot, early.question)
+    for question in list(facts.questions.values()):
+        is_open = question.id not in facts.answers and question.id not in facts.closed
+        if is_open and early.question in (question.id, question.asked):
+            await deliver(connection, early.run, early.step, question)
+
+
+async def _hand_over(connection: Connection, claimed: StoredInput) -> None:
+    """Store a claimed input as its question's answer. Any process may do this, any number of times."""
+    copy = {"request_id": claimed.link, "link": claimed.request_id, "question": None, "first": None}
+    answer = claimed.model_copy(update={**copy, "mode": "answer", "state": "queued"})
+    first, _ = await inputs.create(connection, answer)
+    await inputs.move(connection, claimed, state="placed" if first.link == claimed.request_id else "queued")

@@ -1,0 +1,704 @@
+"""Inputs are messages to a run. Each is submitted once and placed in the conversation at most once.
+
+The journal record `input.placed` is authoritative. The input's own state tracks its progress and changes by
+compare-and-swap, so only one of several competing holders or withdrawals wins:
+
+    queued ── claimed ── (record appended) ── placed ── (commit) ── done
+
+An input never gets two records. The engine marks a commit's inputs as `done` before the next dispatch, so an input that
+is `queued` or `claimed` can have a record only in the current turn. The fold contains all of that turn's records: if
+another holder had written one after our claim, we would be fenced and our record would be rejected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Collection
+from typing import Literal, NamedTuple, cast, get_args
+
+from pydantic import BaseModel, ConfigDict, JsonValue, ValidationError
+from pydantic_core import from_json
+
+from agentbook.base import codec
+from agentbook.base.errors import (
+    ConfigError,
+    JournalError,
+    JournalUnavailable,
+    NotFound,
+    OperationRejected,
+    RunEnded,
+    RunNotFound,
+    UsageError,
+    ValueNotJournalable,
+)
+from agentbook.base.failpoints import failpoint
+from agentbook.base.ids import CELL_REQUEST, FORMAT_VERSION, check_any_run_id, other_format, run_of
+from agentbook.durable.journal.approval_requests import key_of_approval
+from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.journal.fold import Fold
+from agentbook.durable.journal.payloads import spilled, unspilled
+from agentbook.durable.journal.reader import look_at_fold, read_journal
+from agentbook.durable.journal.records import InputPlaced, StepRuling, timestamp
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.resolutions import rule
+from agentbook.durable.journal.tool_results import shortened
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
+from agentbook.durable.runs.storage import compare_and_swap
+from agentbook.durable.runs.wake_conditions import MODES, Arrival, message_wakes
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.messages import Message
+from agentbook.jetstream.client.refusals import Stored
+from agentbook.jetstream.client.streams import INPUTS
+
+Mode = Literal["steer", "follow_up", "answer", "early"]
+State = Literal["queued", "claimed", "placed", "done", "withdrawn", "unanswered", "closed", "refused"]
+
+SETTLED: frozenset[str] = frozenset({"done", "withdrawn", "unanswered", "closed", "refused"})
+"""The terminal states of an input. Such an input is kept for seven days, during which its id is deduplicated."""
+
+SETTLED_TTL = "168h"
+
+ANSWER = "answer:"
+"""Prefix of an answer's request id. The question's id follows."""
+
+EARLY = "early"
+"""The mode of an early answer, the prefix of its request id, and the ``{step}`` token of its subject."""
+
+LONGEST_ID = 200
+"""Maximum length of a request id or a sender's name, in characters."""
+
+LONGEST_ANSWER_ID = 1000
+"""Maximum length of an answer's id, in characters. It can contain the key of a sub-agent's call."""
+
+_MAX_LISTED = 10
+
+_REPLICA_DELAYS = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 4.0, 4.0)
+"""Delays in seconds between reads from a lagging replica."""
+
+_POLL_SECONDS = 1.0
+"""Polling interval for an input's state, in case a notification is lost."""
+
+_STORED_SECONDS = 0.02
+"""Delay after a notification, which can arrive just before the state is stored."""
+
+
+class StoredInput(BaseModel):
+    """A message to a run.
+
+    Attributes:
+        request_id: an id chosen by the sender, used for deduplication.
+        mode: ``steer`` joins the conversation after the next tool calls, ``follow_up`` after a final answer,
+            ``answer`` answers a question, and ``early`` is kept for the question with the name `question`.
+        content: the serialized content, or a reference to it if it is large.
+        by: the sender, or None for the run's owner. Content from any other sender is untrusted.
+        state: ``queued``; ``claimed`` by a holder; ``placed`` in the conversation; ``done`` once that turn is
+            committed; ``withdrawn``; ``unanswered`` if the run ended before reading it or during the turn that read it;
+            ``closed`` if the question timed out; or ``refused`` by its question, for the reason `refusal`.
+        link: for an early answer, the request id of its copy; for that copy, the id of the early answer.
+        first: sequence of the submission, which orders inputs. None in the submission itself.
+        iteration: the turn that placed the input.
+        position: the position of that turn's next call at the time.
+        at: submission time (RFC 3339 UTC).
+        seq: stream sequence of the latest state. Not serialized.
+    """
+
+    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=codec.DEFER_BUILD)
+
+    v: int = FORMAT_VERSION
+    run: str
+    step: str
+    request_id: str
+    mode: Mode
+    content: JsonValue = None
+    by: str | None = None
+    reason: str | None = None
+    question: str | None = None
+    link: str | None = None
+    refusal: str | None = None
+    state: State = "queued"
+    first: int | None = None
+    iteration: int | None = None
+    position: int | None = None
+    at: str
+    seq: int = 0
+
+    @property
+    def order(self) -> int:
+        return self.seq if self.first is None else self.first
+
+    @property
+    def settled(self) -> bool:
+        return self.state in SETTLED
+
+    @property
+    def unread(self) -> bool:
+        return self.state in ("queued", "claimed")
+
+    def encode(self) -> bytes:
+        return self.model_dump_json(exclude={"seq"}, exclude_none=True).encode()
+
+    @classmethod
+    def decode(cls, data: bytes, seq: int) -> StoredInput:
+        """Decode a stored input. Raises `FormatVersion` for another version, and `JournalError` if it is invalid."""
+        try:
+            parsed: object = from_json(data, allow_inf_nan=False)
+        except ValueError as error:
+            raise JournalError(f"Message {seq} is not an input: invalid JSON: {error}") from None
+        fields = cast("dict[str, object]", parsed) if isinstance(parsed, dict) else {}
+        if "v" not in fields:
+            raise JournalError(f"Message {seq} is not an input: it has no version.")
+        if fields["v"] != FORMAT_VERSION:
+            raise other_format(f"input {seq}", repr(fields["v"]))
+        try:
+            return cls.model_validate({**fields, "seq": seq}, strict=True)
+        except ValidationError as error:
+            problems = "; ".join(
+                f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}" for problem in error.errors()
+            )
+            raise JournalError(f"Message {seq} is not an input: {problems}") from None
+
+
+async def submit(
+    connection: Connection,
+    run: str,
+    step: str | None,
+    *,
+    request_id: str,
+    mode: str,
+    content: object,
+    by: str | None = None,
+    reason: str | None = None,
+    question: str | None = None,
+    redactor: Redactor,
+) -> tuple[StoredInput, bool]:
+    """Queue an input for a run. Idempotent by `request_id`.
+
+    Args:
+        step: the ``{step}`` token of the URL or request, to be validated, or None.
+        by: the sender, or None for the run's owner.
+
+    Returns:
+        The input, and True if this call queued it. A repeated id returns the original input even if the content
+            differs; `why_dropped` gives the warning for the sender.
+
+    Raises:
+        RunNotFound: the run does not exist.
+        RunEnded: the run has ended.
+        UsageError: `step` does not match the run, or the run has not requested this approval.
+        ConfigError: the mode, id or sender is invalid.
+        ValueNotJournalable: the content cannot be serialized.
+        OperationRejected: (``inputs_full``) the run has reached `max_queued_inputs`.
+    """
+    _check(request_id, mode, by)
+    value = redactor.value(codec.encode(content, "content"))
+    snapshot, step = await place_of(connection, run, step)
+    existing = await get(connection, run, step, request_id)
+    if existing is not None:
+        return existing, False
+    if snapshot.ended:
+        raise RunEnded(f"Run {run} is {snapshot.status} and accepts no more inputs. Start another run.")
+    if mode == "answer":
+        await check_asked(connection, snapshot, request_id.removeprefix(ANSWER))
+    await _check_capacity(connection, run, EARLY if mode == EARLY else step)
+    new_input = StoredInput(
+        run=run, step=step, request_id=request_id, mode=cast("Mode", mode),
+        content=await spilled(connection, run, value, "an input"), by=by, at=timestamp(connection.clock.now()),
+        reason=None if reason is None else redactor.text(shortened(reason)), question=question,
+    )  # fmt: skip
+    stored, created = await create(connection, new_input)
+    # The run may have ended in the meantime, and the engine may have settled its inputs without seeing this one.
+    if created and (await place_of(connection, run, step))[0].ended:
+        return await settle_one(connection, stored), True
+    return stored, created
+
+
+async def create(connection: Connection, new_input: StoredInput) -> tuple[StoredInput, bool]:
+    """Store an input unless its id exists. Return the input with that id, and whether this call stored it."""
+    if (stored := await _write(connection, new_input, 0)) is not None:
+        return stored, True
+    original = await get(connection, new_input.run, new_input.step, new_input.request_id)
+    assert original is not None, "a concurrent submission with this id won"
+    return original, False
+
+
+async def why_dropped(
+    connection: Connection, original: StoredInput, mode: str, content: object, redactor: Redactor
+) -> str:
+    """Return a warning for a sender that reused the id of `original`, or "" if the message is identical."""
+    first, second = await content_of(connection, original), redactor.value(codec.encode(content, "content"))
+    if (original.mode, codec.digest(first)) == (mode, codec.digest(second)):
+        return ""
+    new, old = ("early answer" if kind == EARLY else kind for kind in (mode, original.mode))
+    return (
+        f"The {new} {second!r:.100} was not sent: run {original.run} already has a message with the request id "
+        f"{original.request_id!r} (the {old} {first!r:.100}). Send the new message with a new id."
+    )
+
+
+async def get(connection: Connection, run: str, step: str, request_id: str) -> StoredInput | None:
+    stored = await connection.last(INPUTS, _subject(connection, run, step, request_id))
+    return None if stored is None else _read(stored)
+
+
+async def find(connection: Connection, run: str, step: str | None, request_id: str) -> StoredInput | None:
+    _, step = await place_of(connection, run, step)
+    return await get(connection, run, step, request_id)
+
+
+async def listed(connection: Connection, run: str, step: str, *, rare: bool = False) -> list[StoredInput]:
+    """Return all inputs of a run in submission order. Raises `JournalUnavailable` if the replicas keep lagging.
+
+    Early answers have the `step` `EARLY`, and ``*`` lists both kinds.
+    Pass `rare` if the run probably has none, which saves a request in that case.
+    """
+    subject = connection.names.subject("input", run, step, "*")
+    for pause in _REPLICA_DELAYS:
+        # Any replica may serve the read, and a lagging one would hide an input that is checked only once. An input that
+        # changes during the read moves to the end of the stream, so it is not missed.
+        newest = await connection.last(INPUTS, subject, rare=rare)
+        if newest is None:
+            return []
+        found = [_read(stored) async for stored in connection.read(INPUTS, subject)]
+        if max((item.seq for item in found), default=0) >= newest.seq:
+            return sorted(found, key=lambda item: item.order)
+        await asyncio.sleep(pause)
+    raise JournalUnavailable(f"Cannot read all inputs of run {run}: a replica is lagging. Try again.")
+
+
+async def received(connection: Connection, run: str, step: str) -> dict[str, JsonValue]:
+    """Return the content of every message to a run, by request id. The journal has those that have expired."""
+    stored = await listed(connection, run, step)
+    records = await read_journal(connection, run, step, matching=re.compile(rb'"input\.placed"'))
+    found = [*stored, *(record for record in records if isinstance(record, InputPlaced))]
+    contents = {item.request_id: item.content for item in found if item.mode in MODES}
+    return {id_: await unspilled(connection, run, content) for id_, content in contents.items()}
+
+
+async def withdraw(connection: Connection, run: str, step: str | None, request_id: str, *, by: str = "") -> StoredInput:
+    """Withdraw an input that is queued, or that a halted run has placed but no model has read.
+
+    Returns:
+        The input in its current state, which is ``withdrawn`` only if the withdrawal came in time.
+
+    Raises:
+        RunNotFound: the run does not exist.
+        UsageError: `step` does not match the run, or the input does not exist.
+        ConfigError: the input is the answer to a question.
+    """
+    if request_id.startswith(ANSWER):
+        raise ConfigError(f"Cannot withdraw {request_id!r} from run {run}: the answer to a question is final.")
+    snapshot, step = await place_of(connection, run, step)
+    while True:
+        current = await get(connection, run, step, request_id)
+        if current is None:
+            known = [item.request_id for item in await listed(connection, run, "*") if item.mode != "answer"]
+            detail = f"Its inputs are {', '.join(known[-_MAX_LISTED:])}" if known else "It has received no inputs."
+            raise NotFound(f"Run {run} has no input {request_id!r}. {detail}")
+        if current.state == "placed":
+            ruling = StepRuling(name=request_id, ruling="withdrawn", by=by)
+            try:
+                await rule(connection, (run, step), ruling, head=snapshot.step.head, redactor=Redactor())
+            except OperationRejected:
+                return current
+        elif current.state != "queued":
+            return current
+        moved = await move(connection, current, state="withdrawn", iteration=None, position=None)
+        if moved is not None:
+            return moved
+
+
+async def move(connection: Connection, current: StoredInput, **changes: object) -> StoredInput | None:
+    """Store an input's next state. Return None on a conflict."""
+    updated = current.model_copy(update={"first": current.order, **changes})
+    return await _write(connection, updated, current.seq)
+
+
+async def close_question(connection: Connection, run: str, step: str, question: str) -> StoredInput | None:
+    """Close a question that has timed out. If an answer arrived first, keep and return it."""
+    closed = StoredInput(
+        run=run, step=step, request_id=f"{ANSWER}{question}", mode="answer", state="closed",
+        at=timestamp(connection.clock.now()),
+    )  # fmt: skip
+    while True:
+        current = await get(connection, run, step, closed.request_id)
+        if current is not None and current.state == "closed":
+            return None
+        if current is not None and current.state not in ("withdrawn", "unanswered"):
+            return current
+        if await _write(connection, closed, 0 if current is None else current.seq) is not None:
+            return None
+
+
+async def settle_one(connection: Connection, current: StoredInput) -> StoredInput:
+    """Give an ended run's input its terminal state: ``done`` for an answer that was read, otherwise ``unanswered``."""
+    while not current.settled:
+        read = current.mode in ("answer", EARLY) and current.state == "placed"
+        moved = await move(connection, current, state="done" if read else "unanswered")
+        if moved is not None:
+            return moved
+        again = await get(connection, current.run, current.step, current.request_id)
+        assert again is not None, "only settled inputs expire"
+        current = again
+    return current
+
+
+async def content_of(connection: Connection, stored: StoredInput) -> JsonValue:
+    return await unspilled(connection, stored.run, stored.content)
+
+
+def _check(request_id: str, mode: str, by: object) -> None:
+    if mode not in get_args(Mode):
+        raise ConfigError(f"Invalid mode {mode!r}: expected 'steer' or 'follow_up'.")
+    _check_text("request_id", "request id", request_id, LONGEST_ID if mode in MODES else LONGEST_ANSWER_ID)
+    if mode in MODES and (prefix := request_id[: request_id.find(":") + 1]) in (ANSWER, f"{EARLY}:"):
+        # An input with this prefix would be read as the answer to a question.
+        raise ConfigError(f"Invalid request id {request_id!r:.80}: the prefix {prefix!r} is reserved for answers.")
+    if by is not None:
+        _check_text("by", "sender name", by)
+
+
+def _check_text(field: str, label: str, value: object, longest: int = LONGEST_ID) -> None:
+    if not isinstance(value, str) or not 1 <= len(value) <= longest:
+        raise ConfigError(f"Invalid {label} {value!r:.80}: expected a string of 1 to {longest:,} characters.")
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        raise ValueNotJournalable(field, "it contains an unpaired surrogate") from None
+
+
+async def place_of(connection: Connection, run: str, step: str | None) -> tuple[RunSnapshot, str]:
+    """Return a run and its ``{step}`` subject token, which must equal `step` if given. Raises as `submit` does."""
+    try:
+        # Validate the id because it becomes part of a subject, where a wildcard would match other runs.
+        current = await storage.load(connection, check_any_run_id(run))
+    except ConfigError:
+        current = None
+    if current is None:
+        raise RunNotFound(f"there is no run {run!r}")
+    name = current.snapshot.step_name
+    if step not in (None, name):
+        raise NotFound(f"Run {run} has no step {step!r}. Use {name!r}.")
+    return current.snapshot, name
+
+
+async def _check_capacity(connection: Connection, run: str, step: str) -> None:
+    limit = connection.settings.max_queued_inputs
+    # Counting all inputs is cheap, so read them only if the total reaches the limit.
+    if await connection.count(INPUTS, connection.names.subject("input", run, step, "*")) < limit:
+        return
+    queued = sum(item.state == "queued" for item in await listed(connection, run, step))
+    if queued >= limit:
+        raise OperationRejected(
+            f"Run {run} has {queued:,} queued inputs, and max_queued_inputs is {limit:,}. Wait until the run has read "
+            "some, withdraw some, or raise AGENTBOOK_MAX_QUEUED_INPUTS.",
+            "inputs_full",
+        )
+
+
+def _subject(connection: Connection, run: str, step: str, request_id: str) -> str:
+    # Early answers have their own token, so that a question can look for them without reading all earlier answers.
+    return connection.names.input(run, EARLY if request_id.startswith(f"{EARLY}:") else step, request_id)
+
+
+def _read(stored: Stored) -> StoredInput:
+    return StoredInput.decode(stored.data, stored.seq)
+
+
+async def _write(connection: Connection, new_input: StoredInput, expect: int) -> StoredInput | None:
+    subject = _subject(connection, new_input.run, new_input.step, new_input.request_id)
+    what = f"input {new_input.request_id} of run {new_input.run}"
+    ttl = SETTLED_TTL if new_input.state in SETTLED else None
+    seq = await compare_and_swap(connection, INPUTS, subject, new_input.encode(), expect, what=what, ttl=ttl)
+    return None if seq is None else new_input.model_copy(update={"seq": seq})
+
+
+class Placement:
+    """Adds queued inputs to the conversation during one execution of a turn, and records each in the journal.
+
+    Attributes:
+        delivered: ids of the inputs returned so far, in order. A turn receives each input once.
+    """
+
+    def __init__(self, connection: Connection, writer: Writer, only: Collection[str] | None = None) -> None:
+        """`only` restricts the inputs that are newly placed to these ids."""
+        self._only = only
+        self.delivered: list[str] = []
+        self._connection = connection
+        self._writer = writer
+        self._lock = asyncio.Lock()
+        self._finished = False
+
+    @property
+    def placed(self) -> list[str]:
+        """The ids of the inputs added to the conversation by any attempt of this turn. The commit lists them."""
+        attempts = sorted(self._writer.fold.attempts.items())
+        return [record.request_id for _, attempt in attempts for record in attempt.placed]
+
+    async def place(
+        self, mode: str, position: int, *more: str, first: Collection[str] = (), others: bool = True
+    ) -> list[InputPlaced]:
+        """Return the inputs of `mode` that join the conversation before the call at `position`, recorded ones first.
+
+        The inputs of `more` modes follow, without another read of the queue. The ids in `first` go ahead of the
+        queue, and the rest stays queued unless `others` is set.
+
+        Raises:
+            ConfigError: the mode is invalid.
+            Fenced: a newer claim holds the journal.
+        """
+        if mode not in MODES:
+            raise ConfigError(f"Invalid mode {mode!r}: expected one of {', '.join(MODES)}.")
+        fold, attempt = self._writer.fold, self._writer.place.attempt
+        # Without the lock, one call would mistake another's claimed input for that of a dead holder.
+        async with self._lock:
+            # A cancelled call may have placed an input without returning it.
+            await self._writer.decide_pending()
+            queue: list[StoredInput] = []
+            if at_live_edge(fold, attempt, position):
+                queue = await self._finish_recorded()
+            elif not self._finished:
+                await self._finish_recorded()
+            queue = [item for item in queue if others or item.request_id in first]
+            queue.sort(key=lambda item: item.request_id not in first)
+            found: list[InputPlaced] = []
+            for wanted in (mode, *more):
+                known = recorded(fold, attempt, wanted, position)
+                found += [record for record in known if record.request_id not in self.delivered]
+                if not any(map(_needs_own_answer, found)):
+                    found += await self._new(queue, wanted, position)
+            self.delivered += [record.request_id for record in found]
+        return found
+
+    async def place_before(self, name: str, mode: str, position: int) -> None:
+        """Record the queued inputs of `mode` for the step `name`, which then reads them from `Facts.placed`."""
+        async with self._lock:
+            await self._writer.decide_pending()
+            await self._new(await self._finish_recorded(), mode, position, name)
+
+    def undelivered(self) -> list[InputPlaced]:
+        """Return inputs that earlier attempts recorded but this attempt has not received, and mark them delivered."""
+        earlier = placed_earlier(self._writer.fold, self._writer.place.attempt)
+        before = [record for record in earlier if record.request_id not in self.delivered]
+        self.delivered += [record.request_id for record in before]
+        return before
+
+    async def _new(
+        self, queue: list[StoredInput], mode: str, position: int, before: str | None = None
+    ) -> list[InputPlaced]:
+        new: list[InputPlaced] = []
+        for current in queue:
+            if current.mode == mode and current.unread and (self._only is None or current.request_id in self._only):
+                placed = await self._place(current, position, before)
+                if placed is None:
+                    continue
+                new.append(placed)
+                if _needs_own_answer(placed):
+                    break
+        return new
+
+    async def _finish_recorded(self) -> list[StoredInput]:
+        """Mark inputs that the journal has as ``placed``, in case a crash prevented that. Return the other inputs."""
+        place = self._writer.place
+        records = {record.request_id: record for record in self._records()}
+        unrecorded: list[StoredInput] = []
+        for current in await listed(self._connection, place.run, place.step, rare=True):
+            record = records.get(current.request_id)
+            if record is None:
+                unrecorded.append(current)
+            else:
+                await self._finish(current, record)
+        self._finished = True
+        return unrecorded
+
+    async def _place(self, current: StoredInput, position: int, before: str | None) -> InputPlaced | None:
+        """Claim and record one input. Return None if it was withdrawn first.
+
+        Claim and withdrawal both leave `queued` by compare-and-swap, so only one succeeds.
+        """
+        if current.state == "queued":
+            claimed = await move(self._connection, current, state="claimed")
+            if claimed is None:
+                # A fenced holder may have claimed the input. It can never record it, so we take it over.
+                claimed = await get(self._connection, current.run, current.step, current.request_id)
+                if claimed is None or claimed.state != "claimed":
+                    return None  # withdrawn, or settled because the run ended
+            current = claimed
+            failpoint("after_input_claim", self._writer.place.iteration, current.request_id)
+        record = await self._writer.append(
+            InputPlaced(
+                request_id=current.request_id,
+                mode=current.mode,
+                content=await content_of(self._connection, current),
+                by=current.by,
+                position=position,
+            ).model_copy(update={} if before is None else {"before": before}),
+            what=f"input {current.request_id}",
+        )
+        failpoint("after_input_placed", record.iteration, record.request_id)
+        await self._finish(current, record)
+        return record
+
+    async def _finish(self, current: StoredInput, record: InputPlaced) -> None:
+        if current.unread:
+            await move(self._connection, current, state="placed", iteration=record.iteration, position=record.position)
+
+    def _records(self) -> list[InputPlaced]:
+        return [record for attempt in self._writer.fold.attempts.values() for record in attempt.placed]
+
+
+def _needs_own_answer(record: InputPlaced) -> bool:
+    """Return whether later follow-ups wait. Run All queues many, and must converse as if the cells ran one by one."""
+    return record.mode == "follow_up" and record.request_id.startswith(CELL_REQUEST)
+
+
+def placed_earlier(fold: Fold, attempt: int) -> list[InputPlaced]:
+    earlier = (past for number, past in sorted(fold.attempts.items()) if number < attempt)
+    return [record for past in earlier for record in past.placed if record.before is None]
+
+
+def recorded(fold: Fold, attempt: int, mode: str, position: int) -> list[InputPlaced]:
+    """Return the inputs of `mode` to replay: those at `position` in this attempt, and all from earlier attempts.
+
+    A new attempt restarts the turn, so it receives the inputs of earlier attempts when it first asks for that mode.
+    """
+    before = placed_earlier(fold, attempt)
+    current = fold.attempts[attempt].placed if attempt in fold.attempts else []
+    here = [record for record in current if record.position == position]
+    return [record for record in (*before, *here) if record.mode == mode and record.before is None]
+
+
+def at_live_edge(fold: Fold, attempt: int, position: int) -> bool:
+    """Return whether replay has caught up: no call is recorded at or after `position`. New inputs wait until then."""
+    past = fold.attempts.get(attempt)
+    return past is None or all(recorded < position for recorded in past.calls)
+
+
+async def settle_committed(connection: Connection, run: RunSnapshot) -> None:
+    for request_id in run.step.placed:
+        while True:
+            current = await get(connection, run.run, run.step_name, request_id)
+            # A missing input was settled more than seven days ago and has expired.
+            if current is None or current.settled or await move(connection, current, state="done") is not None:
+                break
+
+
+async def settle_ended(connection: Connection, run: RunSnapshot) -> None:
+    if await connection.last(INPUTS, connection.names.subject("input", run.run, ">"), rare=True) is None:
+        return
+    await settle_committed(connection, run)
+    for item in await listed(connection, run.run, "*"):
+        await settle_one(connection, item)
+
+
+async def settle_late(connection: Connection, arrival: Arrival) -> None:
+    current = await get(connection, arrival.run, arrival.step, arrival.request_id)
+    if current is not None and current.unread:
+        await settle_one(connection, current)
+
+
+async def queued(connection: Connection, run: str, step: str, modes: Collection[str]) -> list[tuple[str, str]]:
+    """Return the mode and id of each input of `modes` that is not placed yet.
+
+    Claimed inputs are included, because the holder that claimed them may be fenced.
+    """
+    found = await listed(connection, run, step)
+    return [(item.mode, item.request_id) for item in found if item.unread and item.mode in modes]
+
+
+async def waking_input(connection: Connection, run: RunSnapshot) -> Arrival | None:
+    step, name = run.step, run.step_name
+    if step.status != "waiting" or step.wait is None or not (step.wait.modes or step.wait.questions):
+        return None
+    if not step.wait.modes and len(asked := step.wait.questions or ()) == 1:
+        # Avoid reading the answers to all earlier questions.
+        candidates = [await get(connection, run.run, name, f"{ANSWER}{id_}") for id_ in asked]
+    else:
+        candidates = await listed(connection, run.run, name)
+    arrivals = (Arrival(run.run, name, item.mode, item.request_id) for item in candidates if item and item.unread)
+    return next((arrival for arrival in arrivals if message_wakes(step, arrival)), None)
+
+
+async def effective_snapshot(connection: Connection, run: RunSnapshot) -> RunSnapshot:
+    """Return the snapshot for display. A finished conversation with an unprocessed message is shown as running."""
+    if run.finished and await waking_input(connection, run):
+        return run.model_copy(update={"finished_at": None, "status": "running"})
+    return run.shown
+
+
+async def is_over(connection: Connection, arrival: Arrival) -> bool:
+    """Return whether an input has been read or withdrawn, so that it must not wake the run."""
+    current = await get(connection, arrival.run, arrival.step, arrival.request_id)
+    return current is not None and not current.unread
+
+
+async def outcome(connection: Connection, current: StoredInput, timeout: float | None = None) -> StoredInput:
+    """Wait until an input is settled or `timeout` seconds pass, and return its current state.
+
+    Raises `RunEnded` if the input no longer exists, for example because the run was purged.
+    """
+    moved = asyncio.Event()
+
+    async def wake(_: Message) -> None:
+        moved.set()
+
+    # Each state change also publishes a core NATS message, which serves only as a signal to read the input.
+    subject = _subject(connection, current.run, current.step, current.request_id)
+    subscription = await connection.subscribe(subject, wake)
+    try:
+        async with asyncio.timeout(timeout):
+            while not current.settled:
+                moved.clear()
+                latest = await get(connection, current.run, current.step, current.request_id)
+                if latest is None:
+                    raise RunEnded(
+                        f"Input {current.request_id} of run {current.run} no longer exists: the run was purged, or "
+                        "the input was settled more than seven days ago."
+                    )
+                current = latest
+                if current.settled:
+                    break
+                try:
+                    async with asyncio.timeout(_POLL_SECONDS):
+                        await moved.wait()
+                    await asyncio.sleep(_STORED_SECONDS)
+                except TimeoutError:
+                    pass
+    except TimeoutError:
+        pass
+    finally:
+        await subscription.close()
+    return current
+
+
+async def check_asked(connection: Connection, run: RunSnapshot, question: str) -> None:
+    """Raise `UsageError` if `question` is an approval that the root `run` has not requested yet.
+
+    An approval cannot be given in advance, because the call to approve is not known yet.
+    """
+    key = key_of_approval(question)
+    if key is None:
+        return
+    asking = run_of(key)
+    is_sub_agent = asking.startswith(f"{run.run}~")
+    where = (asking, AGENT_STEP, None) if is_sub_agent else (run.run, run.step_name, run.step.head)
+    fold = await look_at_fold(connection, *where)
+    if question not in fold.facts.questions:
+        raise UsageError(
+            f"Run {run.run} has not requested approval for {key!r}. See book.pending() or `agentbook pending`."
+        )
+
+
+class Placed(NamedTuple):
+    """An input as a handler receives it. `by` is the sender, or None for the run's owner; distrust other senders."""
+
+    request_id: str
+    mode: Literal["steer", "follow_up"]
+    content: object
+    by: str | None
+
+    @classmethod
+    def of(cls, record: InputPlaced) -> Placed:
+        mode = cast("Literal['steer', 'follow_up']", record.mode)
+        return cls(record.request_id, mode, codec.decode(record.content), record.by)

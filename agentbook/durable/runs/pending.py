@@ -1,0 +1,344 @@
+"""List everything that needs the user: questions, approvals, halted runs and unreadable runs.
+
+`list_pending` covers all runs. `answers.py` handles the user's responses.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.base.errors import FormatVersion, JournalError, ResumeHalt, RunEnded
+from agentbook.base.ids import run_of
+from agentbook.base.notices import one_message
+from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, key_of_approval
+from agentbook.durable.journal.block_steps import Tries
+from agentbook.durable.journal.effect_ledger import read_key
+from agentbook.durable.journal.error_locations import describe_origin
+from agentbook.durable.journal.fold import Facts, NamedStep
+from agentbook.durable.journal.reader import look_at_fold
+from agentbook.durable.journal.records import BusyKey, Mismatch, Pause, Question, timestamp
+from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
+from agentbook.durable.runs import inputs, storage
+from agentbook.durable.runs.budgets import BUDGET_BOUNDS
+from agentbook.durable.runs.children import open_children
+from agentbook.durable.runs.dispatching import halts_of, unknown_calls
+from agentbook.durable.runs.liveness import living_holder
+from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
+from agentbook.jetstream.client.connection import Connection
+
+WaitingKind = Literal["halt", "question", "approval", "budget", "limit", "error", "unreadable", "suspended", "key"]
+
+ASKING = ("question", "approval")
+"""The kinds for which a run waits as planned. All others are halts."""
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """An item that needs the user's attention.
+
+    Print the item itself. Its attributes contain unescaped text from the run.
+
+    Attributes:
+        kind: ``halt``: a call's outcome is unknown. ``approval``: a call needs approval. ``question``: the run asked a
+            question. ``budget``: the budget is exhausted. ``limit``: the turn or time limit is reached. ``error``: the
+            run needs fixed code or a retry. ``unreadable``: its stored data is damaged or from another version.
+            ``suspended``: the book is a copy. ``key``: a call waits for an effect key that another run holds.
+        run: the id of the run to respond to. For a sub-agent, this is the root run.
+        subject: the call key, question id or limit name. For an ``error``, its ``{step}`` token.
+        name: the name of the tool, step or question.
+        since: when the call started, the question was asked or the run halted (RFC 3339).
+        prompt: the text of a question or approval request.
+        schema: JSON Schema of the answer.
+        input: the arguments of the halted call, or of the call to approve.
+        parameters: JSON Schema of the arguments that an approval may change; None if it may change none.
+        key: the idempotency key that the halted call passed to other services.
+        cause: the reason for the halt.
+        error: the exception and its location, if the run's own code raised one.
+        until: the deadline of a question or approval (RFC 3339), or "" if there is none.
+        code: a template of the Python call that handles the item.
+        command: the equivalent shell command.
+        unknown: calls whose unknown outcome should be resolved first, because the call to approve may repeat them or
+            because they prevent a retry.
+        mismatch: the call that replay rejected, for an ``error``.
+        position: the position of the halted call, or of the call to approve, such as ``2.1``. Otherwise "".
+    """
+
+    kind: WaitingKind
+    run: str
+    subject: str
+    name: str
+    since: str
+    code: str
+    command: str
+    prompt: str = ""
+    schema: JsonValue = None
+    input: object = None
+    cause: str = ""
+    until: str = ""
+    key: str = ""
+    error: str = ""
+    unknown: tuple[Waiting, ...] = ()
+    mismatch: Mismatch | None = None
+    parameters: JsonValue = None
+    position: str = ""
+
+    @property
+    def label(self) -> str:
+        """How listings name the item: ``2.1`` for an approval, ``2.1 refund`` for a halted tool, else its `name`."""
+        if not self.position:
+            return self.name
+        if self.name in (self.subject, self.position):
+            return self.position
+        return f"{self.position} {self.name}"
+
+    def __str__(self) -> str:
+        return one_message(f"run {self.run}, {self.kind} {self.label}: {self.prompt or self.cause}")
+
+
+async def list_pending(connection: Connection) -> list[Waiting]:
+    found: list[Waiting] = []
+    unreadable: dict[str, JournalError] = {}
+    async for snapshot in storage.every(connection, unreadable=unreadable):
+        # A sub-agent's halts and questions are listed under its root run.
+        if not snapshot.ended and snapshot.parent is None:
+            found += [item async for item in waiting_in(connection, snapshot)]
+            with storage.unless_unreadable(snapshot.run), suppress(RunEnded):
+                found += [_key_wait(snapshot.run, key) async for key in _busy_keys(connection, snapshot)]
+    found += [_unreadable(run, "", timestamp(connection.clock.now()), error) for run, error in unreadable.items()]
+    return sorted(found, key=lambda item: item.since)
+
+
+async def _busy_keys(connection: Connection, run: RunSnapshot) -> AsyncIterator[BusyKey]:
+    """Yield the effect keys that a run waits for. `waiting_in` omits them, because they need no user."""
+    wait = run.step.wait
+    if run.status == "waiting" and wait is not None and wait.busy_key is not None:
+        yield wait.busy_key
+    if not waits_unannounced(run):
+        return
+    for child in await _agents_of_cell(connection, run):
+        async for key in _busy_keys(connection, child):
+            yield key
+    fold = await storage.fold_of(connection, run)
+    keys = [step.effect_key for step in fold.facts.steps.values() if step.waits_for_key]
+    for once in filter(None, keys):
+        state = await read_key(connection, once.token)
+        if state is not None and state.status in ("reserved", "running", "provisional"):
+            yield BusyKey(key=once.key, token=once.token, owner=state.root, since=state.entry.at)
+
+
+def _key_wait(run: str, key: BusyKey) -> Waiting:
+    code = f"book.get({key.owner!r})"
+    return Waiting("key", run, key.key, key.key, key.since, code, _shell("show", key.owner), cause=f"waits for {key}")
+
+
+def asked_by(run: RunSnapshot) -> list[str]:
+    step = run.step
+    return (step.wait.questions if step.status == "waiting" and step.wait is not None else None) or []
+
+
+def waits_unannounced(run: RunSnapshot) -> bool:
+    """Return whether the run's pending items can change without a new snapshot, as they do while a cell holds it."""
+    return run.driver == "cell" and run.step.status == "running" and not run.suspended
+
+
+async def questions_of(connection: Connection, run: RunSnapshot) -> list[str]:
+    return [
+        id_
+        for id_ in await _awaited_questions(connection, run)
+        if await _open_question(connection, run, id_) is not None
+    ]
+
+
+async def waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator[Waiting]:
+    unreadable: dict[str, JournalError] = {}
+    # The run may have been purged since its snapshot was read.
+    with storage.unless_unreadable(run.run, unreadable), suppress(RunEnded):
+        async for item in _waiting_in(connection, run):
+            yield item
+    for error in unreadable.values():
+        yield _unreadable(run.run, run.type, run.created, error)
+
+
+def _unreadable(run: str, name: str, since: str, error: JournalError) -> Waiting:
+    code = f"book.get({run!r}).check() to see the damage, .cancel() to abandon the run"
+    command = f"{_shell('cancel', run)} (abandons the run; inspect it first with {_shell('show', run)})"
+    if isinstance(error, FormatVersion) or not name:
+        code = command = "pip install --upgrade agentbook"
+    return Waiting("unreadable", run, run, name, since, code, command, cause=str(error))
+
+
+async def _waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator[Waiting]:
+    if run.suspended:
+        code, command = f"book.get({run.run!r}).resume(), or .cancel()", _shell("resume", run.run)
+        command += f" (or {_shell('cancel', run.run)})"
+        yield Waiting("suspended", run.run, run.run, run.type, run.created, code, command, cause=run.suspended)
+        return
+    for halt in await halts_of(connection, run) or ():
+        yield _halt(run.run, halt)
+    if run.driver == "cell":
+        for halt in await _unknown_steps(connection, run):
+            yield _halt(run.run, halt)
+        for child in await _agents_of_cell(connection, run):
+            for halt in await halts_of(connection, child) or ():
+                yield _halt(run.run, halt)
+    if run.status == "halted" and (halt := await _halt_of(connection, run)) is not None:
+        yield await _with_unknown(connection, run, halt) if halt.kind == "error" else halt
+    for id_ in await _awaited_questions(connection, run):
+        if (question := await _open_question(connection, run, id_)) is not None:
+            asked = _question(run.run, question, (run.step.wait and run.step.wait.until) or "")
+            yield await _with_unknown(connection, run, asked, question.repeats) if question.repeats else asked
+
+
+async def _with_unknown(
+    connection: Connection, run: RunSnapshot, waiting: Waiting, keys: list[str] | None = None
+) -> Waiting:
+    halts = await unknown_calls(connection, run, this_turn=keys is None)
+    unknown = tuple(_halt(run.run, halt) for halt in halts if keys is None or halt.subject in keys)
+    return _including(waiting, unknown)
+
+
+def _including(waiting: Waiting, unknown: tuple[Waiting, ...]) -> Waiting:
+    code = "; ".join([waiting.code, *(item.code for item in unknown)])
+    command = "; ".join([waiting.command, *(item.command for item in unknown)])
+    return replace(waiting, code=code, command=command, unknown=unknown)
+
+
+async def _awaited_questions(connection: Connection, run: RunSnapshot) -> list[str]:
+    if run.driver == "cell" and not run.shown.ended:
+        # A cell's run waits in its process, so the snapshot does not list its questions.
+        facts = (await storage.fold_of(connection, run)).facts
+        own = [id_ for id_ in facts.questions if id_ not in facts.answers and id_ not in facts.closed]
+        if own:
+            tries = Tries(facts.records())
+            own = [id_ for id_ in own if not (key_of_approval(id_) and tries.is_unused(id_, facts.questions[id_].seq))]
+        return [*own, *(id_ for child in await _agents_of_cell(connection, run) for id_ in asked_by(child))]
+    return asked_by(run)
+
+
+async def _agents_of_cell(connection: Connection, run: RunSnapshot) -> list[RunSnapshot]:
+    """Return the active sub-agents of a run executed by a cell. Such a run writes no pause record when they wait."""
+    found = [await storage.load(connection, child) for child in await open_children(connection, run)]
+    return [current.snapshot for current in found if current is not None]
+
+
+async def _unknown_steps(connection: Connection, run: RunSnapshot) -> list[ResumeHalt]:
+    """Return the steps with an unknown outcome in a cell's run, which writes no pause record for them."""
+    fold = await storage.fold_of(connection, run)
+    alive = await living_holder(connection, run, wait=False) is not None
+
+    def in_flight(named: NamedStep) -> bool:
+        same_claim = fold.holder is not None and named.marker is not None and fold.holder.claim == named.marker.claim
+        return alive and named.error is None and same_claim
+
+    unknown = [named for named in fold.facts.steps.values() if named.outcome_unknown and not named.interruption]
+    return [
+        unpaused_halt(Halted(named, named.why_unknown), book=fold.book) for named in unknown if not in_flight(named)
+    ]
+
+
+def _halt(run: str, halt: ResumeHalt) -> Waiting:
+    code, command = _how_to_resolve(run, halt.subject)
+    item = Waiting("halt", run, halt.subject, halt.name, halt.attempted_at, code, command)
+    return replace(item, input=halt.input, cause=halt.cause, key=halt.key)
+
+
+def by_position(item: Waiting, positions: Mapping[str, str]) -> Waiting:
+    """Return the item with commands that name its calls by position. `positions` has these by key."""
+    if item.kind in ("halt", "approval"):
+        position = positions.get(item.subject, "")
+        how = _how_to_resolve if item.kind == "halt" else _how_to_decide
+        code, command = how(item.run, position or item.subject)
+        item = replace(item, position=position, code=code, command=command)
+    elif item.kind == "error" and item.unknown:
+        code, command = _how_to_continue(item.run)
+        item = replace(item, code=code, command=command)
+    else:
+        return item
+    return _including(item, tuple(by_position(call, positions) for call in item.unknown))
+
+
+def _how_to_resolve(run: str, call: str) -> tuple[str, str]:
+    code = f"book.get({run!r}).resolve({call!r}, value=… or error=… or did_not_happen=True)"
+    return code, f"{_shell('resolve', run, call)} --value VALUE (or --error TEXT, or --did-not-happen)"
+
+
+def _how_to_decide(run: str, call: str) -> tuple[str, str]:
+    code = f"book.get({run!r}).approve({call!r}) or .deny({call!r}, reason=…)"
+    return code, f"{_shell('approve', run, call)} (or {_shell('deny', run, call)} --reason TEXT)"
+
+
+def _how_to_continue(run: str) -> tuple[str, str]:
+    code = f"book.get({run!r}).resume() after fixing the code, or .retry() for a new attempt"
+    return code, f"{_shell('resume', run)} (or {_shell('retry', run)})"
+
+
+async def _halt_of(connection: Connection, run: RunSnapshot) -> Waiting | None:
+    step, since = run.step, run.created
+    closed = (await storage.fold_of(connection, run)).closed_by
+    over, error, mismatch = step.over, None, None
+    if closed is not None:
+        since = closed.at
+    if isinstance(closed, Pause) and over is None and not step.lacks_code:
+        if closed.reason == "halt":
+            return None
+        over, error, mismatch = closed.over, closed.error, closed.mismatch
+    if over is not None:
+        bound = over.bound
+        return Waiting(
+            "budget" if bound in BUDGET_BOUNDS else "limit", run.run, bound, run.type, since,
+            f"book.get({run.run!r}).resume({bound}=…), or .fail() to fail the run",
+            f"{_shell('resume', run.run)} --{bound.replace('_', '-')} N (or {_shell('fail', run.run)})",
+            cause=step.halt or "",
+        )  # fmt: skip
+    return Waiting(
+        "error", run.run, run.step_name, run.type, since, *_how_to_continue(run.run),
+        cause=step.halt or "", error="" if error is None else describe_origin(error), mismatch=mismatch,
+    )  # fmt: skip
+
+
+async def _open_question(connection: Connection, run: RunSnapshot, id_: str) -> Question | None:
+    """Return an open question, or None if it is answered, even if the run has not read the answer yet."""
+    facts = await facts_asking(connection, run, id_)
+    root, _, below = run.run.partition("~")  # a sub-agent's answers are stored under its root
+    answer = await inputs.get(connection, root, below.partition("~")[0] or run.step_name, f"{inputs.ANSWER}{id_}")
+    if (
+        id_ in facts.answers
+        or id_ in facts.closed
+        or (answer is not None and answer.state not in ("withdrawn", "unanswered"))
+    ):
+        return None
+    return facts.questions.get(id_)
+
+
+async def facts_asking(connection: Connection, run: RunSnapshot, id_: str) -> Facts:
+    asking = run_of(id_.removeprefix(APPROVAL_PREFIX))
+    if asking.startswith(f"{run.run}~"):
+        return (await look_at_fold(connection, asking, AGENT_STEP, None)).facts
+    return (await storage.fold_of(connection, run)).facts
+
+
+def _question(run: str, question: Question, until: str) -> Waiting:
+    key = key_of_approval(question.id)
+    if key is not None:
+        code, command = _how_to_decide(run, key)
+        return Waiting(
+            "approval", run, key, key, question.at, code, command, question.prompt, question.schema_, until=until,
+            input=codec.plain(question.input), parameters=question.parameters,
+        )  # fmt: skip
+    code = f"book.get({run!r}).answer({question.id!r}, …)"
+    command = f"{_shell('answer', run, question.id)} VALUE"
+    name = question.id.rpartition("/")[2]
+    return Waiting(
+        "question", run, question.id, name, question.at, code, command, question.prompt, question.schema_, until=until
+    )
+
+
+def _shell(command: str, *words: str) -> str:
+    return shlex.join(("agentbook", command, *words))

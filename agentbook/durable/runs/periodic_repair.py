@@ -1,0 +1,189 @@
+"""The reconciler finishes work that a crash left incomplete (durable/runs/README.md, Dead letters and the reconciler).
+
+Each engine scans the runs about once a minute for the effects of crashed processes and lost messages. Every repair is
+idempotent. The scan also purges expired runs (`retention.py`).
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from datetime import datetime
+
+from agentbook.base.errors import JournalError
+from agentbook.base.ids import root_of, run_of
+from agentbook.durable.journal.reader import FoldCache, read_fold
+from agentbook.durable.journal.records import Pause, Resolution
+from agentbook.durable.journal.unknown_outcomes import halt_pause, open_halts
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.consumer import SERVER_ERRORS
+from agentbook.durable.runs.control import end, resume
+from agentbook.durable.runs.dispatching import ensure, halts_of
+from agentbook.durable.runs.events import StepEvent, end_id, event_of
+from agentbook.durable.runs.halted_duplicates import resume_duplicate
+from agentbook.durable.runs.liveness import Holder, ask_holder
+from agentbook.durable.runs.retention import is_expired, is_half_purged, purge, remove_values_without_run
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.storage import Versioned
+from agentbook.durable.runs.timers import arm_fallback
+from agentbook.durable.runs.wake_conditions import Wake, timers_of
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.refusals import Stored
+from agentbook.jetstream.client.streams import HISTORY, RUNS, TASKS
+
+log = logging.getLogger(__name__)
+
+AT_ONCE = 1000
+"""Maximum number of runs per pass. The next pass continues from there."""
+
+_SETTLED_SECONDS = 60.0
+_LATE_SECONDS = 30.0
+_OVERSLEPT_SECONDS = 5.0
+
+Happened = Callable[[StepEvent | Wake], Awaitable[None]]
+
+
+@dataclass(slots=True)
+class Reconciler:
+    """Scans and repairs the runs of a book, one batch per pass.
+
+    Attributes:
+        happened: the engine's handler for an event or timer.
+        retention: seconds to keep an ended run.
+        counts: repairs by kind: ``wedged``, ``late``, ``resolved``, ``orphaned``, ``ended``, ``purged`` and ``swept``.
+        settled: seconds after which a snapshot's missing effects count as abandoned.
+        late: seconds after which an overdue timer counts as lost.
+    """
+
+    connection: Connection
+    happened: Happened
+    retention: float
+    counts: Counter[str]
+    settled: float = _SETTLED_SECONDS
+    late: float = _LATE_SECONDS
+    _after: int = 0
+    _strays: set[str] = field(default_factory=set[str])
+
+    async def look(self, now: datetime, old_enough: float = math.inf) -> None:
+        """Scan and repair the next batch of runs, continuing from where the previous pass stopped.
+
+        `now` is the server's time, and `old_enough` the highest snapshot sequence that may be purged (see `Ages`).
+        """
+        connection, seen = self.connection, 0
+        async for stored in connection.read(RUNS, connection.names.run("*"), start=self._after + 1):
+            self._after = stored.seq
+            try:
+                await self._reconcile(stored, now, old_enough)
+            except SERVER_ERRORS:
+                raise
+            except Exception as error:  # noqa: BLE001 - one run that cannot be helped must not keep the others waiting
+                log.warning("Cannot reconcile the run of snapshot %s: %s", stored.seq, error)
+            seen += 1
+            if seen >= AT_ONCE:
+                return
+        self._after = 0
+        if removed := await remove_values_without_run(connection, now, self._strays):
+            self.counts["swept"] += removed
+
+    async def _reconcile(self, stored: Stored, now: datetime, old_enough: float = math.inf) -> None:
+        age = _seconds_since(stored.time, now)
+        run = RunSnapshot.model_validate_json(stored.data)
+        expired = stored.seq <= old_enough and is_expired(run, age, self.retention)
+        if run.ended or expired:
+            half_purged = age > self.settled and await is_half_purged(self.connection, run)
+            if half_purged or expired:
+                await purge(self.connection, run.run)
+                self.counts["purged"] += 1
+            elif run.status != "purged" and age > self.settled and not await self._is_end_published(run):
+                await ensure(self.connection, Versioned(run, stored.seq))
+                self.counts["ended"] += 1
+            return
+        if run.driver == "parent":
+            await self._reconcile_child(run)
+        if run.driver != "worker" or run.suspended:
+            return
+        await self._reconcile_step(Versioned(run, stored.seq), age, now)
+
+    async def _is_end_published(self, run: RunSnapshot) -> bool:
+        """Return whether the run's last event is its end event, which is published after all other effects."""
+        last = await self.connection.last(HISTORY, self.connection.names.history(run.run))
+        return last is not None and last.headers.get("Nats-Msg-Id") == end_id(run.run)
+
+    async def _reconcile_step(self, run: Versioned, age: float, now: datetime) -> None:
+        snapshot, step = run.snapshot, run.snapshot.step
+        if step.status == "running" and age > self.settled:
+            task = self.connection.names.task(snapshot.type, snapshot.run, snapshot.step_name, step.dispatch)
+            if await self._is_lost(snapshot, task) and await self._is_current(run):
+                await ensure(self.connection, run)
+                self.counts["wedged"] += 1
+        elif step.status == "halted" and age > self.settled:
+            await self._reconcile_halt(snapshot)
+            if await resume_duplicate(self.connection, snapshot):
+                self.counts["resolved"] += 1
+        for wake in timers_of(snapshot, earlier=True):
+            overdue = _seconds_since(wake.until, self._run_time(now))
+            if overdue > _OVERSLEPT_SECONDS:
+                # The clock may have jumped before this process started, and nothing else would reveal that.
+                self.connection.server_clock.has_jumped = True
+            if overdue > self.late:
+                await self.happened(wake)
+                self.counts["late"] += 1
+            else:
+                await arm_fallback(self.connection, wake)
+
+    async def _is_lost(self, run: RunSnapshot, subject: str) -> bool:
+        """Return whether the run's task will never be delivered. A stuck task is removed to free its subject.
+
+        A killed server can forget that a message is unacknowledged. It then keeps the message but never redelivers it.
+        """
+        connection = self.connection
+        if (task := await connection.last(TASKS, subject)) is None:
+            return True
+        if task.seq > await connection.ack_floor(TASKS, f"w-{run.type}"):
+            return False
+        if isinstance(await ask_holder(connection, run.run, run.step_name), Holder):
+            return False  # a new task would fence the live holder
+        await connection.purge(TASKS, subject)
+        return True
+
+    def _run_time(self, now: datetime) -> datetime:
+        """Return the time to compare run deadlines with: the server's, unless the book has its own clock."""
+        clock = self.connection.clock
+        return now if clock is self.connection.server_clock else clock.now()
+
+    async def _reconcile_child(self, run: RunSnapshot) -> None:
+        """End a sub-agent that was started while its root was ending."""
+        root = await storage.load(self.connection, root_of(run.run))
+        if root is None or root.snapshot.ended:
+            await end(self.connection, run.run, f"run {root_of(run.run)} has ended")
+            self.counts["orphaned"] += 1
+
+    async def _is_current(self, run: Versioned) -> bool:
+        """Return whether the snapshot is still current. It may have been read from a lagging replica."""
+        current = await storage.load(self.connection, run.snapshot.run)
+        return current is not None and current.seq == run.seq
+
+    async def _reconcile_halt(self, run: RunSnapshot) -> None:
+        """Publish the event that resumes a halted run, if a process recorded the resolution and then crashed."""
+        record = await storage.last_record(self.connection, run.run, run.step_name)
+        if isinstance(record, Pause) and any(run_of(subject) != run.run for subject in record.subjects):
+            if await halts_of(self.connection, run) is None:
+                await resume(self.connection, run.run)
+                self.counts["resolved"] += 1
+            return
+        if not isinstance(record, Resolution):
+            return  # the run is waiting for the user or for new code
+        try:
+            fold = await read_fold(self.connection, run.run, run.step_name, run.step.head, FoldCache())
+        except JournalError:
+            return  # an unreadable journal is the reason for the halt
+        if halt_pause(fold) is not None and not open_halts(fold):
+            await self.happened(event_of(record))
+            self.counts["resolved"] += 1
+
+
+def _seconds_since(at: str, now: datetime) -> float:
+    return (now - datetime.fromisoformat(at)).total_seconds()

@@ -1,0 +1,298 @@
+"""Retention: decide when a run has expired, and purge all of its data.
+
+An ended run is kept for a while, so that its result can be read and its id is not reused. It is then purged to free
+disk space. The reconciler calls `is_expired` on each run. The user can `purge` one run or `prune` all old ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import cast
+
+from pydantic import BaseModel, ValidationError
+
+from agentbook.base import codec
+from agentbook.base.errors import JournalError, RunNotFound, UsageError
+from agentbook.base.failpoints import failpoint
+from agentbook.base.ids import CELL_RECEIPTS, new_claim_id, root_of
+from agentbook.durable.journal.effect_ledger import settle_before_purge
+from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer
+from agentbook.durable.journal.fold import Fold
+from agentbook.durable.journal.reader import read_journal
+from agentbook.durable.journal.records import Purged, StepAttempt, ToolIntent
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.children import children_in
+from agentbook.durable.runs.control import end
+from agentbook.durable.runs.inputs import effective_snapshot
+from agentbook.durable.runs.snapshots import PURGED_HOURS, Final, RunSnapshot, StepSnapshot
+from agentbook.durable.runs.timers import now_of
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.refusals import PublishError
+from agentbook.jetstream.client.streams import DEAD, HISTORY, INPUTS, JOURNAL, MEMO, RUNS, TASKS, TIMERS
+
+log = logging.getLogger(__name__)
+
+TOMBSTONE_TTL = f"{PURGED_HOURS}h"
+"""How long a purged run's id stays reserved: 30 days, longer than any stalled worker is expected to survive."""
+
+_VALUE_SECONDS = 3600.0
+"""Grace period for a large value, which is stored before the record or run that refers to it."""
+
+_UNSEEN = 1 / 30
+"""The most that a gap with no engine running adds to a run's age, as a fraction of the retention period."""
+
+_MARKS = 200
+"""How many times per retention period the newest snapshot sequence is noted, to tell the age of snapshots later."""
+
+
+class _Count(BaseModel, defer_build=codec.DEFER_BUILD):
+    """The elapsed seconds that a book's engines have observed.
+
+    Attributes:
+        at: the server's time at the last update.
+        marks: earlier totals, each with the sequence of the newest snapshot at that time.
+    """
+
+    at: datetime
+    seconds: float = 0.0
+    marks: list[tuple[float, int]] = []
+
+
+class Ages:
+    """Determines which snapshots are old without trusting the clock, because a purge is irreversible.
+
+    A server whose clock was set a year ahead looks the same as one that was off for a year. The engines therefore count
+    the time that they observe. The count is stored with the memos; losing it only keeps runs longer.
+    """
+
+    def __init__(self, connection: Connection, retention: float) -> None:
+        self._connection = connection
+        self._retention = retention
+        self._subject = connection.names.memo("$book", "age")
+        self._counted = self._seen()
+
+    def _seen(self) -> float:
+        clock = self._connection.server_clock
+        return clock.now().timestamp() - clock.lost()
+
+    async def old_enough(self, now: datetime) -> float:
+        """Update the count, and return the highest snapshot sequence that is older than the retention."""
+        connection = self._connection
+        count = _Count(at=now)
+        if (stored := await connection.last(MEMO, self._subject)) is not None:
+            with suppress(ValidationError):  # treat a damaged count as lost
+                count = _Count.model_validate_json(stored.data)
+        before, self._counted = self._counted, self._seen()
+        most = self._counted - before + self._retention * _UNSEEN
+        seconds = count.seconds + max(0.0, min((now - count.at).total_seconds(), most))
+        old = [mark for mark in count.marks if seconds - mark[0] > self._retention]
+        marks = old[-1:] + count.marks[len(old) :]
+        if not marks or seconds - marks[-1][0] > self._retention / _MARKS:
+            marks.append((seconds, cast("dict[str, int]", (await connection.info(RUNS))["state"])["last_seq"]))
+        try:
+            await connection.publish(
+                self._subject, _Count(at=now, seconds=seconds, marks=marks).model_dump_json().encode()
+            )
+        except PublishError as error:
+            log.info("Failed to save the book's age, retrying later: %s", error)
+        return old[-1][1] if old else 0
+
+
+def is_expired(run: RunSnapshot, age: float, retention: float) -> bool:
+    """Return whether a run has ended and outlived the retention. A sub-agent expires only with its root.
+
+    Args:
+        age: seconds since the server stored the snapshot. Timestamps inside it come from the writer's clock.
+        retention: seconds to keep an ended run.
+    """
+    run = run.shown
+    return run.ended and run.status != "purged" and run.parent is None and age > retention
+
+
+async def is_half_purged(connection: Connection, run: RunSnapshot) -> bool:
+    """Return whether a purge was interrupted: the run is marked as purged, but its history, deleted last, remains."""
+    return run.status == "purged" and await connection.last(HISTORY, connection.names.history(run.run)) is not None
+
+
+async def purge(connection: Connection, run: str) -> None:
+    """Delete an ended run, or the journals of a run whose snapshot is gone. Idempotent, even after a crash.
+
+    The id stays reserved for 30 days. If the run made an unsafe call, the id is reserved permanently, because
+    re-running the script or cell would repeat that call.
+
+    Raises:
+        RunNotFound: the run does not exist.
+        UsageError: the run has not ended, or is a sub-agent, which is purged with its root.
+    """
+    if (root := root_of(run)) != run and await storage.load(connection, root) is not None:
+        raise UsageError(f"Cannot purge {run}: it is a sub-agent of run {root}. Purge {root} instead.")
+    await _purge(connection, run)
+
+
+async def _purge(connection: Connection, run: str) -> None:
+    deadline = time.monotonic() + connection.settings.append_deadline
+    while True:
+        current = await storage.load(connection, run)
+        if current is None:
+            if (step := await _step_left(connection, run)) is None:
+                raise RunNotFound(f"there is no run {run!r}")
+            break
+        snapshot = await effective_snapshot(connection, current.snapshot)
+        step = snapshot.step_name
+        if not snapshot.ended and time.monotonic() < deadline and await storage.unaccepted_event(connection, snapshot):
+            await asyncio.sleep(0.02)  # `complete()` returns before the engine has updated the snapshot
+            continue
+        if not snapshot.ended:
+            raise UsageError(f"Cannot purge run {run}: it is {snapshot.status}. Cancel it first.")
+        if snapshot.status == "purged":
+            break
+        reserved = snapshot.parent is None and await made_unsafe_call(connection, snapshot)
+        # A `%%turn` cell finds by their origin the runs whose unsafe calls it must not repeat.
+        origin = snapshot.origin if reserved and snapshot.origin and snapshot.origin.turn == "unnamed" else None
+        emptied = _tombstone(snapshot, now_of(connection)).model_copy(update={"reserved": reserved, "origin": origin})
+        if await storage.save(connection, emptied, current.seq, ttl=None if reserved else TOMBSTONE_TTL) is not None:
+            failpoint("after_save")
+            break
+    for child in children_in(await read_journal(connection, run, step)):
+        # Purge sub-agents before the records that refer to them.
+        with suppress(RunNotFound):
+            await end(connection, child)
+            await _purge(connection, child)
+    await settle_before_purge(connection, run, step)
+    await purge_journal(connection, run, step, deadline=connection.settings.append_deadline)
+    names = connection.names
+    for stream, subject in (
+        (MEMO, names.memo(run, "*")),
+        (INPUTS, names.subject("input", run, ">")),
+        (TIMERS, names.subject("timer", run, ">")),
+        (TIMERS, names.subject("wake", run, ">")),
+        (TASKS, names.task("*", run, "*", "*")),
+        (DEAD, names.dead(run)),
+    ):
+        await connection.purge(stream, subject)
+    await connection.blobs.remove(f"{run}/")
+    # Delete the history last, so that the reconciler can detect an interrupted purge (`is_half_purged`).
+    await connection.purge(HISTORY, names.history(run))
+
+
+async def made_unsafe_call(connection: Connection, run: RunSnapshot) -> bool:
+    if run.reserved or run.starts_from is not None:
+        return True
+    try:
+        records = await read_journal(connection, run.run, run.step_name)
+    except JournalError as error:
+        log.warning("The id of run %s stays reserved, because its journal cannot be read: %s", run.run, error)
+        return True
+    if any(isinstance(record, ToolIntent | StepAttempt) and record.replay == "unsafe" for record in records):
+        return True
+    for child in children_in(records):
+        current = await storage.load(connection, child)
+        if current is not None and await made_unsafe_call(connection, current.snapshot):
+            return True
+    return False
+
+
+async def _step_left(connection: Connection, run: str) -> str | None:
+    stored = await connection.last(JOURNAL, connection.names.journal(run, "*"))
+    return None if stored is None else stored.subject.rpartition(".")[2]
+
+
+def _tombstone(run: RunSnapshot, at: str) -> RunSnapshot:
+    """Return a tombstone snapshot that reserves the id and contains no user or model content."""
+    return RunSnapshot(
+        run=run.run,
+        what=run.what,
+        type=run.type,
+        driver=run.driver,
+        parent=run.parent,
+        created=run.created,
+        status="purged",
+        final=Final(status="purged", at=at),
+        step=StepSnapshot(status="purged", dispatch=run.step.dispatch),
+    )
+
+
+async def _older_than(connection: Connection, age: timedelta) -> list[str]:
+    now = await connection.read_clock()
+    found: list[tuple[int, str]] = []
+    for stored in await storage.newest(connection):
+        with storage.unless_unreadable(name := stored.subject.rpartition(".")[2]):
+            run = await effective_snapshot(connection, storage.decode_snapshot(stored.data, name))
+            if is_expired(run, (now - datetime.fromisoformat(stored.time)).total_seconds(), age.total_seconds()):
+                found.append((stored.seq, name))
+    return [name for _, name in sorted(found)]
+
+
+async def prune(connection: Connection, older_than: timedelta, *, dry_run: bool = False) -> list[str]:
+    """Purge every run that ended more than `older_than` ago, and return their ids."""
+    old = await _older_than(connection, older_than)
+    if dry_run:
+        return old
+    purged_ids: list[str] = []
+    for run in old:
+        with storage.unless_unreadable(run):
+            await purge(connection, run)
+            purged_ids.append(run)
+    return purged_ids
+
+
+async def remove_values_without_run(connection: Connection, now: datetime, strays: set[str]) -> int:
+    """Delete large values that belong to no run, and return their number.
+
+    A value is orphaned if a process crashes between storing it and writing the record that refers to it.
+
+    Args:
+        strays: the orphans found by the previous call; updated in place. A value is deleted only when it is found
+            twice, because a clock jump can make a new value look old.
+    """
+    found_before = strays.copy()
+    strays.clear()
+    known = {CELL_RECEIPTS: True}
+    removed = 0
+    async for name, at in connection.blobs.stored():
+        run = name.partition("/")[0]
+        if run not in known:
+            known[run] = await _is_known(connection, run)
+        if known[run]:
+            continue
+        strays.add(name)
+        if name in found_before and (now - datetime.fromisoformat(at)).total_seconds() > _VALUE_SECONDS:
+            await connection.blobs.remove(name)
+            removed += 1
+    return removed
+
+
+async def _is_known(connection: Connection, run: str) -> bool:
+    with storage.unless_unreadable(run):
+        current = await storage.load(connection, run)
+        return current is not None and current.snapshot.status != "purged"
+    return True  # an unreadable run still exists
+
+
+async def purge_journal(connection: Connection, run: str, step: str, *, deadline: float) -> None:
+    """Replace a journal with a tombstone that fences every holder. Idempotent.
+
+    Raises:
+        JournalUnavailable: the server did not confirm the write before the deadline.
+        JournalFull: the stream has no room even for the tombstone.
+    """
+    subject = connection.names.journal(run, step)
+    while True:
+        # Purge first, because a full stream would reject the tombstone.
+        await connection.purge(JOURNAL, subject, keep=1)
+        tail = await storage.last_record(connection, run, step)
+        if isinstance(tail, Purged):
+            return
+        # An empty journal needs a tombstone too: its first holder may be paused just before its claim.
+        iteration, attempt, upto = (0, 1, 0) if tail is None else (tail.iteration, tail.attempt, tail.seq)
+        place = Place(run, step, iteration, attempt)
+        writer = Writer(connection, place, new_claim_id(), Fold(upto=upto), deadline=deadline, redactor=Redactor())
+        try:
+            await writer.append_claim(Purged(), what="the tombstone", ttl=TOMBSTONE_TTL)
+        except TailMoved:
+            continue

@@ -1,0 +1,429 @@
+"""The run snapshot: the engine's state for one run, updated by compare-and-swap."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import PurePath
+from typing import Literal
+
+from pydantic import BaseModel, ConfigDict, Field, JsonValue
+
+from agentbook.base import codec
+from agentbook.base.halt_messages import handle_code
+from agentbook.base.ids import AGENT_STEP as AGENT_STEP
+from agentbook.base.ids import FORMAT_VERSION, is_generated_id
+from agentbook.durable.journal.records import ErrorInfo, Overrun, SkipReason, Wait
+from agentbook.durable.runs.budgets import Budget
+from agentbook.durable.runs.limits import LoopBounds
+from agentbook.durable.runs.retries import RetryPolicy
+
+Status = Literal[
+    "running", "waiting", "halted", "rolling_back", "completed", "failed", "cancelled", "aborted", "purged"
+]  # fmt: skip
+MAIN_STEP = "main"
+"""The ``{step}`` token in the NATS subjects and idempotency keys of every run that is not an agent."""
+
+PURGED_HOURS = 720
+"""How long the id of a purged run stays taken, unless it is `reserved` permanently."""
+
+TERMINAL: frozenset[str] = frozenset({"completed", "failed", "cancelled", "aborted", "purged"})
+
+CELL_TYPE = "cell"
+"""The run type of runs that a notebook cell executes itself. No worker serves this type."""
+
+BATCH_LABEL = "batch"
+"""The label of a row's run that holds the batch's name."""
+
+CODE_LABEL = "batch-code"
+"""The label that holds the provenance with which a row started. `RunSnapshot.made_by` changes if it is resumed."""
+
+JUDGE_TITLE = "agentbook judge: "
+"""Prefix of the title of a run that holds one judgement of an evaluation."""
+
+OTHER_CODE = "it was started with another definition of"
+"""Prefix of the halt reason when no running process has the code that the run was started with."""
+
+_TITLE = 120
+
+Driver = Literal["worker", "cell", "parent"]
+WhatKind = Literal["agent", "workflow", "handler"]
+
+Purpose = Literal["wait", "retry", "delay", "timeout", "duration"]
+
+
+class _SnapshotPart(BaseModel):
+    model_config = ConfigDict(frozen=True, extra="forbid", ser_json_inf_nan="strings", defer_build=codec.DEFER_BUILD)
+
+
+class Final(_SnapshotPart):
+    """How a run ended.
+
+    Attributes:
+        journal_seq: sequence of the commit that ended the run and holds its output, or None.
+        reason: the limit or cancellation that ended the run.
+        at: when the engine ended the run (RFC 3339 UTC).
+    """
+
+    status: Status
+    journal_seq: int | None = None
+    error: ErrorInfo | None = None
+    reason: str | None = None
+    at: str | None = None
+
+
+class Origin(_SnapshotPart):
+    """The notebook and cell that started a run.
+
+    Attributes:
+        notebook: the notebook's path, or its folder if the front end reports no name.
+        host: the machine that the path refers to.
+        inode: the notebook file's inode, used to find it after a rename.
+        cell: the cell id. Empty if the front end has no stable ids, None if it reports no cell.
+        trail: for a ``%%turn``, a digest of the source of all cells executed before it.
+        text: for a ``%%turn``, a digest of its text before variables were inserted.
+        turn: for a ``%%turn``, whether the user named the run.
+        finishes: True for a conversation that counts as completed whenever it has answered.
+    """
+
+    notebook: str
+    host: str = ""
+    inode: int | None = None
+    cell: str | None = None
+    trail: str = ""
+    text: str = ""
+    turn: Literal["named", "unnamed"] | None = None
+    finishes: bool = False
+
+    @property
+    def starter(self) -> str | None:
+        """What all tries of a conversation share: the cell's id, or else the text of the ``%%turn``."""
+        return self.cell or self.text or None
+
+    @property
+    def nameless(self) -> bool:
+        return not PurePath(self.notebook).suffix
+
+    @property
+    def name(self) -> str:
+        return "a notebook" if self.nameless else PurePath(self.notebook).name
+
+
+class Fork(_SnapshotPart):
+    """The settings that make a run a fork. A version without forks rejects the snapshot, so it cannot run it for real.
+
+    Attributes:
+        of: the id of the original, which may be gone. None for a fork of nothing, such as a case of an evaluation.
+        at: the position of the original's call at which the fork leaves it. `place` identifies that call.
+        change: a digest of the value at that point.
+        live: the names of the tools and steps that run for real.
+        pretend: the serialized values that new calls return instead of running, by the name of a tool or step.
+        instructions: the instructions that the user has edited, by `journal_of` the agent or sub-agent.
+        calls: the reference to the original's calls in the object store (`experiments.originals.Original`).
+    """
+
+    of: str | None = None
+    at: str | None = None
+    place: str | None = None
+    change: str | None = None
+    live: list[str] = []
+    pretend: dict[str, JsonValue] = {}
+    instructions: dict[str, str] = {}
+    calls: JsonValue = None
+
+
+class Timeout(_SnapshotPart):
+    """The deadline of an attempt.
+
+    Attributes:
+        until: the deadline (RFC 3339 UTC).
+        dispatch: the attempt's first dispatch, which identifies the timer.
+        put_off_at: when the deadline was last extended for lost time.
+    """
+
+    until: str
+    dispatch: int
+    put_off_at: str | None = None
+
+
+class StopRequest(_SnapshotPart):
+    """A request to stop the current answer. It stays in the snapshot until the answer has ended.
+
+    Attributes:
+        by: the sender, or None for the run's owner.
+        dispatch: the run's dispatch at the time, whose holder may not have seen the request.
+        inputs: the ids of the messages that were queued at the time. Later ones belong to the next answer.
+    """
+
+    by: str | None = None
+    dispatch: int
+    inputs: list[str]
+
+
+class StepSnapshot(_SnapshotPart):
+    """The progress of a run: its turn, attempt, dispatch, limits and current wait.
+
+    Attributes:
+        retry: the retry policy, or None for no retries.
+        timeout: maximum seconds per attempt, or None.
+        self_timed: True if the holder enforces the timeout, from claim to pause (agents and workflows). Otherwise the
+            engine enforces it, from dispatch to commit.
+        loop: limits on turns and duration.
+        answered: number of turns that led to earlier answers, which `max_iterations` no longer counts.
+        over: the limit at which the engine halted the run. The run's wait is kept.
+        code: ``digest@origin`` of the code to resume with, a bare digest if any code may, or None for the original.
+        dispatch: the number of the latest dispatch.
+        supersedes: True if a holder may still have the previous dispatch.
+        forced: True if the user forced the latest dispatch although the holder was not known to be dead.
+        accepted_seq: sequence of the last journal record whose event was accepted.
+        accepted_dispatch: the last dispatch whose event was accepted, for a handler without a journal.
+        head: sequence of the journal's first record.
+        turns: number of turns that ended in an advancing commit.
+        waits_for: the purpose of the current wait, or None.
+        waited: True once the run has waited for a deadline, so timers may need cancelling.
+        woken: the reason that the last wait ended, ``timer`` or ``input``. None if the turn did not wait.
+        halt: the reason for a halt, for display.
+        failure: the previous attempt's error, during a retry.
+        first_dispatch: time of the first dispatch (RFC 3339 UTC).
+        times_out: the current attempt's deadline.
+        saga: True while the run is inside a saga, which is rolled back if the run ends.
+        stop: the pending request to stop the current answer, or None.
+        placed: ids of the inputs that the last turn placed.
+        doubts: names of unsafe calls whose outcome is unknown although the run completed.
+        state: the state after the last turn, for a handler without a journal.
+        output: the result, for a handler without a journal.
+    """
+
+    status: Status = "running"
+    retry: RetryPolicy | None = None
+    timeout: float | None = None
+    self_timed: bool = False
+    loop: LoopBounds | None = None
+    answered: int = 0
+    over: Overrun | None = None
+    code: str | None = None
+    iteration: int = 0
+    attempt: int = 1
+    dispatch: int = 1
+    supersedes: bool = False
+    forced: bool = False
+    accepted_seq: int | None = None
+    accepted_dispatch: int | None = None
+    head: int | None = None
+    turns: int = 0
+    wait: Wait | None = None
+    waits_for: Purpose | None = None
+    waited: bool = False
+    woken: Literal["timer", "input"] | None = None
+    halt: str | None = None
+    failure: ErrorInfo | None = None
+    first_dispatch: str | None = None
+    times_out: Timeout | None = None
+    saga: bool = False
+    stop: StopRequest | None = None
+    placed: list[str] = Field(default_factory=list)
+    doubts: list[str] = Field(default_factory=list)
+    state: JsonValue = None
+    output: JsonValue = None
+
+    @property
+    def lacks_code(self) -> bool:
+        """True if the run is halted because no process has its code. Only the snapshot records such a halt."""
+        return (self.halt or "").startswith(OTHER_CODE)
+
+    @property
+    def unjournaled(self) -> bool:
+        """True for a handler that has not opened a journal, so that only the engine counts its turns."""
+        return self.accepted_dispatch is not None and self.head is None
+
+    @property
+    def max_attempts(self) -> int | None:
+        return None if self.retry is None else self.retry.max_attempts
+
+    @property
+    def commits(self) -> int | None:
+        """The number of finished turns that the journal must contain, or None for a handler without a journal."""
+        return self.turns if self.accepted_dispatch is None else None
+
+    @property
+    def bounds(self) -> dict[str, float]:
+        loop = self.loop or LoopBounds()
+        limits = {"max_iterations": loop.max_iterations, "timeout": self.timeout, "max_duration": loop.max_duration}
+        return {name: limit or math.inf for name, limit in limits.items()}
+
+    def bounded(self, bounds: Mapping[str, float]) -> StepSnapshot:
+        limits = {name: limit for name, limit in {**self.bounds, **bounds}.items() if limit < math.inf}
+        turns = int(limits.get("max_iterations", 0)) or None
+        loop = replace(self.loop or LoopBounds(), max_iterations=turns, max_duration=limits.get("max_duration"))
+        return self.model_copy(update={"timeout": limits.get("timeout"), "loop": loop})
+
+    @property
+    def has_retry(self) -> bool:
+        return self.retry is not None and self.attempt < self.retry.max_attempts
+
+
+class RunSnapshot(_SnapshotPart):
+    """The engine's view of a run. The journal is the authoritative record of the run's calls.
+
+    Attributes:
+        type: the name of the agent, workflow or handler.
+        driver: ``worker``; ``cell`` for a run held by its caller; or ``parent`` for a sub-agent.
+        book: the book that started the run. For a cell's run, the book that holds it.
+        started_by: the run whose code started this one. Cancelling that run cancels this one.
+        starts_from: if the run has started other runs, their snapshots come after this stream sequence.
+        origin: the notebook that started the run, if any.
+        taken_by: other notebooks that the user has given the run to, by code digest.
+        finished_at: for a run that `finishes`, when it gave its last answer (RFC 3339 UTC).
+        trace: the W3C traceparent of the caller that started the run.
+        budget: the run's own budget. Its agent may have additional limits.
+        suspended: why the run is suspended until the user resumes it. Another copy of the book may be executing it.
+        began_in: in a copied book, the id of the original book, which prefixes the run's idempotency keys.
+        made_by: digests of the code that last executed the run (`Provenance`).
+        exported: set if a worker may resume the run with changed code: ``*``, or the ``module:variable`` of a script.
+        version: the declared version that the run is pinned to, or None.
+        reserved: True for a purged run that made an unsafe call. Its id can never be reused.
+        fork: set if the run is a fork, or a sub-agent of one.
+        stepping: True if each tool call and step waits for an approval (``step=True``).
+        skipped: the newest steps that the code has called but that were not executed, each with the reason.
+        final: how the run ended or, during a rollback, how it will end.
+    """
+
+    v: int = FORMAT_VERSION
+    run: str
+    title: str | None = None
+    labels: dict[str, str] = Field(default_factory=dict)
+    what: WhatKind
+    type: str
+    driver: Driver = "worker"
+    parent: str | None = None
+    book: str | None = None
+    started_by: str | None = None
+    starts_from: int | None = None
+    origin: Origin | None = None
+    taken_by: dict[str, str] = Field(default_factory=dict)
+    finished_at: str | None = None
+    trace: str | None = None
+    code: str | None = None
+    input: JsonValue = None
+    saga: bool = False
+    conversation: bool = False
+    budget: Budget | None = None
+    suspended: str | None = None
+    began_in: str | None = None
+    made_by: str | None = None
+    exported: str | None = None
+    version: str | None = None
+    reserved: bool = False
+    fork: Fork | None = None
+    stepping: bool = False
+    skipped: dict[str, SkipReason] = Field(default_factory=dict[str, SkipReason])
+    status: Status = "running"
+    final: Final | None = None
+    created: str
+    step: StepSnapshot
+
+    @property
+    def step_name(self) -> str:
+        return AGENT_STEP if self.what == "agent" else MAIN_STEP
+
+    @property
+    def ended(self) -> bool:
+        return self.status in TERMINAL
+
+    @property
+    def in_batch(self) -> bool:
+        """True for a row of a batch, and for a judgement of one."""
+        return CODE_LABEL in self.labels or (self.title or "").startswith(JUDGE_TITLE)
+
+    @property
+    def by_name(self) -> bool:
+        """True if the run was started by agent name alone, so any remote worker with that name may execute it."""
+        return self.code == ""
+
+    @property
+    def finishes(self) -> bool:
+        """True for a conversation that is shown as completed after each answer, and resumes at the next message."""
+        return self.origin is not None and self.origin.finishes
+
+    @property
+    def stoppable(self) -> bool:
+        """True if the run's answers can be stopped. A saga is all or nothing, and a remote worker has its own loop."""
+        return self.conversation and self.what == "agent" and not (self.undoes or self.by_name or self.ended)
+
+    @property
+    def awaits_message(self) -> bool:
+        """True for a conversation that is between two answers."""
+        wait = self.step.wait
+        return self.conversation and self.status == "waiting" and wait is not None and bool(wait.modes)
+
+    @property
+    def finished(self) -> bool:
+        return self.status == "completed" or (self.status == "waiting" and self.finished_at is not None)
+
+    @property
+    def shown(self) -> RunSnapshot:
+        """The snapshot for display: a finished conversation is completed, a suspended run is halted. Never save it."""
+        if self.suspended:
+            halted = self.with_step(status="halted", halt=self.why_suspended, wait=None, waits_for=None)
+            return halted.model_copy(update={"status": "halted"})
+        if self.ended or not self.finished:
+            return self
+        final = Final(status="completed", journal_seq=self.step.accepted_seq, at=self.finished_at)
+        completed = self.with_step(status="completed", wait=None, waits_for=None)
+        return completed.model_copy(update={"status": "completed", "final": final})
+
+    @property
+    def why_suspended(self) -> str:
+        return (
+            f"{self.suspended}.\nTo resume it here anyway: {handle_code(self.run)}.resume(), "
+            f"`agentbook resume {self.run}` or `%resume {self.run}`\n"
+            "To discard it, cancel it; no compensation will run."
+        )
+
+    @property
+    def shown_type(self) -> str:
+        """The name to display: the agent's name if a cell's run only wraps one agent, otherwise the run's type."""
+        return self.labels.get("agent", self.type) if self.driver == "cell" else self.type
+
+    @property
+    def shown_title(self) -> str:
+        """The title to display: the run's title, or else an id chosen by the user, or else the start of the input."""
+        is_generated = is_generated_id(self.run) or CODE_LABEL in self.labels
+        unnamed = is_generated or (self.origin is not None and self.origin.turn == "unnamed")
+        text = " ".join(self.input.split()) if unnamed and isinstance(self.input, str) else ""
+        return self.title or (text if len(text) <= _TITLE else f"{text[: _TITLE - 1].rstrip()}…") or self.run
+
+    @property
+    def cancelled(self) -> bool:
+        return self.final is not None and self.final.status == "cancelled"
+
+    @property
+    def undoes(self) -> bool:
+        """True if the run must be rolled back when it ends without completing."""
+        return self.saga or self.step.saga
+
+    @property
+    def rolling_back(self) -> bool:
+        return self.final is not None and not self.ended
+
+    @property
+    def digest(self) -> str | None:
+        return (self.step.code or self.code or "").partition("@")[0] or None
+
+    @property
+    def pin(self) -> str | None:
+        """The code version required to resume the run, as ``digest@origin``, or None if any code may resume it."""
+        code = self.step.code or self.code or ""
+        return code if "@" in code else None
+
+    def with_code(self, code: str | None) -> RunSnapshot:
+        return self if code == (self.step.code or self.code) else self.with_step(code=code)
+
+    def with_step(self, **changes: object) -> RunSnapshot:
+        """Return the run with fields of `step` replaced. The run's own status is not changed."""
+        return self.model_copy(update={"step": self.step.model_copy(update=changes)})
+
+    def encode(self) -> bytes:
+        # Omit defaults to keep the snapshot small. It is read and written on every turn.
+        return f'{{"v":{self.v},{self.model_dump_json(exclude_defaults=True, exclude={"v"})[1:]}'.encode()

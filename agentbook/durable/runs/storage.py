@@ -1,0 +1,316 @@
+"""Store run snapshots: created once, read from the stream leader, and updated by compare-and-swap."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import AsyncIterator, Callable, Generator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from pydantic import JsonValue
+from pydantic_core import from_json
+
+from agentbook.base import codec, tracing
+from agentbook.base.errors import (
+    ConfigError,
+    JournalError,
+    JournalFull,
+    JournalTruncated,
+    JournalUnavailable,
+    PayloadTooLarge,
+    RunNotFound,
+)
+from agentbook.base.ids import FORMAT_VERSION, other_format
+from agentbook.durable.journal.block_steps import answers_in
+from agentbook.durable.journal.fold import Fold
+from agentbook.durable.journal.payloads import filled, spilled, unspilled
+from agentbook.durable.journal.reader import look_at_fold
+from agentbook.durable.journal.records import Commit, Pause, Record, decode
+from agentbook.durable.runs.events import StepEvent, event_of
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.jetstream.client.connection import QUIET, Connection
+from agentbook.jetstream.client.refusals import (
+    Ack,
+    PermissionDenied,
+    Stored,
+    StreamFull,
+    TooLarge,
+    Undecided,
+    WrongLastSequence,
+)
+from agentbook.jetstream.client.streams import ACCESS, JOURNAL, RUNS, exists
+
+log = logging.getLogger(__name__)
+
+Read = Callable[[JsonValue], object]
+
+_WRITE = "Agentbook-Write"
+"""Header with a unique id per write. Two writers may save identical bytes, and each must recognize its own."""
+
+_REPLICA_DELAYS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5)
+"""Delays in seconds between reads from a lagging replica."""
+
+_RETRY_SECONDS = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 4.0, 4.0, 4.0)
+"""Delays in seconds between attempts of a compare-and-swap whose outcome is still undecided."""
+
+
+@dataclass(frozen=True, slots=True)
+class Versioned:
+    """A snapshot and its stream sequence, which the next compare-and-swap expects."""
+
+    snapshot: RunSnapshot
+    seq: int
+
+
+async def create(connection: Connection, snapshot: RunSnapshot) -> Versioned | None:
+    """Store a run's first snapshot, which reserves its id. Return None if the id is taken."""
+    value = await spilled(connection, snapshot.run, snapshot.input, "the input")
+    return await save(connection, snapshot.model_copy(update={"input": value}), 0)
+
+
+async def with_input(connection: Connection, run: RunSnapshot) -> RunSnapshot:
+    """Return the snapshot with a large input loaded, or raise `JournalTruncated`. Never save the result."""
+    value = await unspilled(connection, run.run, run.input)
+    return run if value is run.input else run.model_copy(update={"input": value})
+
+
+async def input_of(connection: Connection, run: RunSnapshot) -> object:
+    return codec.decode(await unspilled(connection, run.run, run.input))
+
+
+async def load(connection: Connection, run: str) -> Versioned | None:
+    """Read a run's snapshot from the stream leader, or return None. Raises `FormatVersion` for another version."""
+    stored = await connection.last(RUNS, connection.names.run(run))
+    return None if stored is None else Versioned(decode_snapshot(stored.data, run), stored.seq)
+
+
+async def require(connection: Connection, run: str) -> Versioned:
+    if (current := await load(connection, run)) is None:
+        raise RunNotFound(f"there is no run {run!r} in this book")
+    return current
+
+
+async def change(connection: Connection, run: str, changed: Callable[[RunSnapshot], RunSnapshot]) -> Versioned | None:
+    """Update a snapshot without dispatching or arming timers. Return None if the run is unchanged, ended or missing."""
+    while (current := await load(connection, run)) is not None and not current.snapshot.ended:
+        updated = changed(current.snapshot)
+        if updated == current.snapshot:
+            break
+        if (saved := await save(connection, updated, current.seq)) is not None:
+            return saved
+    return None
+
+
+async def fold_of(connection: Connection, run: RunSnapshot) -> Fold:
+    """Read a run's journal, at least up to the last record that the snapshot accepted. Raises as `read_fold` does."""
+    return await look_at_fold(connection, run.run, run.step_name, run.step.head, run.step.accepted_seq)
+
+
+async def last_record(connection: Connection, run: str, step: str) -> Record | None:
+    stored = await connection.last(JOURNAL, connection.names.journal(run, step))
+    return None if stored is None else decode(stored.data, stored.seq)
+
+
+async def unaccepted_event(connection: Connection, run: RunSnapshot) -> StepEvent | None:
+    """Return the event of a turn that has ended in the journal but not in the snapshot, or None."""
+    record = await last_record(connection, run.run, run.step_name)
+    if isinstance(record, Commit | Pause) and record.seq > (run.step.accepted_seq or 0):
+        return event_of(record)
+    return None
+
+
+@contextmanager
+def unless_unreadable(run: str, found: dict[str, JournalError] | None = None) -> Generator[None]:
+    """Suppress the error of a damaged or incompatible run, so that one such run does not break a scan of many.
+
+    Errors are collected in `found` by run id, or logged if it is omitted.
+    """
+    try:
+        yield
+    except (JournalUnavailable, JournalFull):
+        raise  # server errors affect every run
+    except JournalError as error:
+        if found is None:
+            log.warning("Skipping unreadable run %s: %s", run, error)
+        else:
+            found[run] = error
+
+
+async def every(
+    connection: Connection, after: int = 0, unreadable: dict[str, JournalError] | None = None
+) -> AsyncIterator[RunSnapshot]:
+    """Yield the latest snapshot of each run or sub-agent saved after sequence `after`.
+
+    Unreadable runs are skipped; see `unless_unreadable`.
+    """
+    for stored in await newest(connection, after):
+        with unless_unreadable(run := stored.subject.rpartition(".")[2], unreadable):
+            yield decode_snapshot(stored.data, run)
+
+
+async def newest(connection: Connection, after: int = 0) -> list[Stored]:
+    subject = connection.names.run("*")
+    last = await connection.last(RUNS, subject)
+    found: dict[str, Stored] = {}
+    reached = after
+    for pause in _REPLICA_DELAYS:
+        async for stored in connection.read(RUNS, subject, start=reached + 1):
+            # A run that is saved during the read appears again.
+            found[stored.subject], reached = stored, stored.seq
+        if last is None or reached >= last.seq:
+            break
+        # Any replica can serve a read. Wait for a lagging one, so that a run started just now is included.
+        await asyncio.sleep(pause)
+    return list(found.values())
+
+
+async def ids(connection: Connection) -> list[str]:
+    return [subject.rpartition(".")[2] for subject in await connection.subjects(RUNS, connection.names.run("*"))]
+
+
+def decode_snapshot(data: bytes, run: str) -> RunSnapshot:
+    try:
+        fields = from_json(data)
+        if fields.get("v") == FORMAT_VERSION:
+            return RunSnapshot.model_validate(fields)
+    except (ValueError, AttributeError) as error:
+        raise JournalError(
+            f"The snapshot of run {run} cannot be read. Upgrade agentbook if a newer version wrote it, or restore a "
+            "backup."
+        ) from error
+    raise other_format(f"run {run}", repr(fields.get("v")))
+
+
+async def save(
+    connection: Connection, snapshot: RunSnapshot, expect: int, *, ttl: str | None = None, quiet: bool = False
+) -> Versioned | None:
+    """Store a run's next snapshot, or return None on a conflict.
+
+    Args:
+        ttl: its time to live; None means no expiry.
+        quiet: spare those who wait for the run from decoding it. They see it only when they poll.
+    """
+    subject, what = connection.names.run(snapshot.run), f"the snapshot of run {snapshot.run}"
+    seq = await compare_and_swap(connection, RUNS, subject, snapshot.encode(), expect, what=what, ttl=ttl, quiet=quiet)
+    return None if seq is None else Versioned(snapshot, seq)
+
+
+async def compare_and_swap(
+    connection: Connection, stream: str, subject: str, data: bytes, expect: int, *, what: str, ttl: str | None = None,
+    quiet: bool = False,
+) -> int | None:  # fmt: skip
+    """Write to a subject if its last sequence is `expect` (0: the subject is empty).
+
+    If several writers have read the same state, the server accepts only one, so no update is lost or based on stale
+    data.
+
+    Returns:
+        The new sequence, or None if another writer won.
+
+    Raises:
+        JournalUnavailable: the outcome stayed undecided. Also raises the errors of `store`.
+    """
+    write = os.urandom(8).hex()
+    headers = {_WRITE: write, QUIET: "1"} if quiet else {_WRITE: write}
+    for pause in _RETRY_SECONDS:
+        try:
+            ack = await store(connection, subject, data, what=what, expect=expect, ttl=ttl, headers=headers)
+            return ack.seq
+        except WrongLastSequence:
+            stored = await connection.last(stream, subject)
+            # A lost ack also ends up here (durable/journal/README.md, Append). If the tail is our write, we won.
+            if stored is not None and stored.headers.get(_WRITE) == write:
+                return stored.seq
+            if (stored.seq if stored is not None else 0) != expect:
+                return None
+        # With replication, a competing write can be proposed but not yet applied, so the winner is undecided.
+        await asyncio.sleep(pause)
+    raise JournalUnavailable(f"The server has not confirmed or rejected {what}. Try again.")
+
+
+async def note_remote_agent(connection: Connection, name: str) -> None:
+    """Register an agent that a remote worker has polled for, so that it can be started by name."""
+    subject = connection.names.subject("access", "agent", name)
+    if await connection.last(ACCESS, subject) is None:
+        await store(connection, subject, name.encode(), what=f"the name of agent {name}")
+
+
+async def remote_agents(connection: Connection) -> list[str]:
+    if not await exists(connection, ACCESS):
+        return []
+    entries = connection.read(ACCESS, connection.names.subject("access", "agent", "*"))
+    return [stored.data.decode() async for stored in entries]
+
+
+async def note_gateway_address(connection: Connection, url: str) -> None:
+    """Store the gateway's URL, for links that are created later."""
+    subject = connection.names.subject("access", await connection.book_id(), "address")
+    await store(connection, subject, url.encode(), what="the gateway's address")
+
+
+async def gateway_address(connection: Connection) -> str:
+    subject = connection.names.subject("access", await connection.book_id(), "address")
+    stored = await connection.last(ACCESS, subject) if await exists(connection, ACCESS) else None
+    return stored.data.decode() if stored else ""
+
+
+async def store(
+    connection: Connection,
+    subject: str,
+    data: bytes,
+    *,
+    what: str,
+    expect: int | None = None,
+    msg_id: str | None = None,
+    ttl: str | None = None,
+    headers: Mapping[str, str] | None = None,
+) -> Ack:
+    """Publish a message, retrying until the server confirms or rejects it.
+
+    Raises:
+        WrongLastSequence: another writer won.
+        SubjectFull: the subject already holds its one message.
+        JournalUnavailable: the outcome was still unknown at the append deadline.
+        JournalFull: the stream is full.
+        PayloadTooLarge: the message exceeds the server's size limit.
+        ConfigError: the connection has no permission to publish to the subject.
+    """
+    try:
+        return await connection.publish_decided(subject, data, expect=expect, msg_id=msg_id, ttl=ttl, headers=headers)
+    except Undecided as error:
+        raise JournalUnavailable(
+            f"The server did not confirm {what} in time: {error}. Try again when the server is available."
+        ) from error
+    except StreamFull as error:
+        raise JournalFull(
+            f"No room for {what} ({len(data):,} bytes). Purge ended runs or raise the stream's limit. Server error: "
+            f"{error}"
+        ) from error
+    except TooLarge as error:
+        raise PayloadTooLarge(what, error.size, error.limit) from error
+    except PermissionDenied as error:
+        raise ConfigError(
+            f"This connection may not publish to {subject}. Grant its NATS user that permission. {error}"
+        ) from error
+
+
+async def publish_event(connection: Connection, event: StepEvent, trace: str | None = None) -> None:
+    history, what = connection.names.history(event.run), f"the event {event.type} of run {event.run}"
+    await store(connection, history, event.encode(), what=what, msg_id=event.message_id, headers=tracing.headers(trace))
+
+
+async def output_of(connection: Connection, run: RunSnapshot, read: Read = codec.decode) -> object:
+    """Return the output of a completed run, decoded by `read`. Raises `JournalTruncated` if its commit is missing."""
+    step = run.step
+    if run.driver == "cell" and run.finished_at:  # a `journaled` block, which writes no commit
+        fold = await fold_of(connection, run)
+        return read(answers_in(fold.facts.records())[-1].value)
+    if step.accepted_seq is None:
+        return read(step.output)
+    stored = await connection.at(JOURNAL, step.accepted_seq)
+    record = await filled(connection, decode(stored.data, stored.seq)) if stored else None
+    if not isinstance(record, Commit):
+        raise JournalTruncated(f"The commit that ended run {run.run} (record {step.accepted_seq}) is missing.")
+    return read(record.output)

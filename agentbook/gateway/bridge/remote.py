@@ -1,0 +1,398 @@
+"""Execute tasks for remote workers: programs in any language, for which this process holds the claim.
+
+A remote task is an ordinary `Execution` whose handler serves the worker's requests one at a time (`RemoteTurn`). The
+requests are the heartbeats. No user code runs here, so everything is on the service loop.
+
+**The task belongs to the worker, not to this process.** An execution may end at any time. The next request recreates it
+from the `Ticket`, in any process, and claims under the same name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, Literal, TypeVar
+
+from pydantic import BaseModel, JsonValue
+
+from agentbook.agents.authoring import Handler, Runnable
+from agentbook.agents.worker.event_loops import Loops
+from agentbook.agents.worker.late_results import record_late_result
+from agentbook.agents.worker.task_context import TaskContext
+from agentbook.agents.worker.task_delivery import Execution, Settlement
+from agentbook.agents.worker.turn import Turn, TurnTask
+from agentbook.agents.worker.who_executes_a_run import KnownCode
+from agentbook.agents.worker.worker import Worker, ensure_queue
+from agentbook.base import codec
+from agentbook.base.errors import (
+    AgentbookError,
+    Fenced,
+    FormatVersion,
+    JournalError,
+    JournalUnavailable,
+    RunEnded,
+    Settled,
+)
+from agentbook.durable.calls.claiming import JournalRequest, check_delivery
+from agentbook.durable.calls.turn_journal import LateResult
+from agentbook.durable.journal.fenced_writer import Place, Writer
+from agentbook.durable.journal.fold import Fold
+from agentbook.durable.journal.payloads import filled
+from agentbook.durable.journal.reader import FoldCache, read_fold, read_journal
+from agentbook.durable.journal.records import Claim, Commit, InputPlaced, Pause, ToolIntent, ToolResult
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.events import Dispatch
+from agentbook.durable.runs.inputs import placed_earlier
+from agentbook.durable.runs.liveness import superseded
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.storage import Versioned
+from agentbook.gateway.bridge.remote_turn import (
+    CallResult,
+    CompleteTask,
+    ContinueTask,
+    FailTask,
+    PauseTask,
+    RemoteTurn,
+    TaskEnd,
+    plain_state,
+)
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.streams import TASKS
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_LEASE = 0.9
+"""The fraction of the ack wait after which a silent worker is dropped. The redelivery must find no live holder."""
+
+_SHORTEST_POLL = 0.1
+
+
+class Ticket(BaseModel, frozen=True):
+    """Everything that a process needs to hold a task for a remote worker.
+
+    Attributes:
+        worker: The name used for claims, unique to this task.
+        delivery: The result of `Delivery.encode`.
+        ack_wait: Seconds without a request after which the task is redelivered.
+    """
+
+    agent: str
+    worker: str
+    delivery: str
+    ack_wait: float
+
+
+@dataclass(frozen=True, slots=True)
+class Assignment:
+    """A task as the remote worker receives it, with plain JSON values."""
+
+    ticket: Ticket
+    dispatch: Dispatch
+    input: JsonValue
+    state: JsonValue
+    conversation: bool
+    inputs: list[InputPlaced]
+
+
+class TaskOver(Exception):
+    """A remote worker no longer holds its task. `last` is the commit or pause with which that task ended, if any."""
+
+    def __init__(
+        self, why: Literal["fenced", "cancelled", "waiting", "stale", "committed"], text: str,
+        last: Commit | Pause | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(text)
+        self.why, self.last = why, last
+
+
+class _NoCode(Handler[TaskContext]):
+    @cached_property
+    def code(self) -> str:
+        return ""
+
+
+class RemoteExecution(Execution):
+    """The execution of a task for a remote worker. `assigned` is True once the worker has received the task."""
+
+    remote = True
+
+    def __init__(self, loops: Loops, ticket: Ticket, *, assigned: bool) -> None:
+        delivery = loops.service.decode_delivery(ticket.delivery.encode())
+        super().__init__(loops, loops.service.settings, ticket.worker, KnownCode(loops.book), delivery)
+        self.assigned = self._adopted = assigned
+        self._ticket = ticket
+        self._turn: RemoteTurn | None = None
+        self._requests: asyncio.Queue[tuple[Work[Any], asyncio.Future[Any]]] = asyncio.Queue()
+
+    @property
+    def context(self) -> Turn:
+        assert self._context is not None, "requests are served by its handler"
+        return self._context
+
+    def ask(self, work: Work[T]) -> asyncio.Future[T]:
+        """Queue a remote worker's request and return its future, which never completes if this execution ends first."""
+        answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._requests.put_nowait((work, answer))
+        return answer
+
+    async def claimed(self) -> RemoteTurn:
+        self._turn = self._turn or await RemoteTurn.claim(self.context)
+        return self._turn
+
+    async def fold(self) -> Fold:
+        if self.context.claim is not None:
+            return (await self.context.journal()).writer.fold
+        task, cache = self.dispatch, self._loops.cache
+        fold = await read_fold(self._loops.service, task.run, task.step, task.head, cache, task.journal_seq)
+        cache.keep(task.run, task.step, fold)
+        return fold
+
+    async def assignment(self) -> Assignment:
+        run = await storage.with_input(self._loops.service, self.context.task.snapshot)
+        task, fold = self.dispatch, await self.fold()
+        inputs = [placed for placed in placed_earlier(fold, task.attempt) if placed.iteration == task.iteration]
+        return Assignment(self._ticket, task, codec.plain(run.input), plain_state(fold.state), run.conversation, inputs)
+
+    async def _serve(self, context: Turn) -> None:
+        """Serve the remote worker's requests until the turn ends. A non-fatal error fails only its own request."""
+        while not context.ended:
+            lease = asyncio.get_running_loop().call_later(self._ticket.ack_wait * _LEASE, self.stop)
+            try:
+                work, answer = await self._requests.get()
+            finally:
+                lease.cancel()
+            await self._confirm(context)
+            try:
+                result = None if answer.done() else await work(self)
+            except (JournalError, RunEnded):
+                raise
+            except AgentbookError as error:
+                if not answer.done():
+                    answer.set_exception(error)
+            else:
+                if not answer.done():
+                    answer.set_result(result)
+            if not context.ended:
+                await self._delivery.in_progress()
+
+    async def _confirm(self, context: Turn) -> None:
+        """Raise a signal if this holder is obsolete. The previous request may have gone to another gateway."""
+        current = await storage.load(self._loops.service, self.run)
+        if current and (signal := superseded(current.snapshot, context.task.request, journaled=True)):
+            self._signal = signal
+            raise signal
+        if context.claim is not None:
+            await (await context.journal()).writer.confirm_tail()
+            return
+        try:
+            check_delivery(context.task.request, await self.fold())
+        except Settled:
+            # raises the same signal, and publishes any event that a dead holder left unpublished
+            await context.journal()
+
+    async def _code_for(self, current: Versioned, handed: bool) -> Runnable | Settlement:
+        if self._adopted or (current.snapshot.by_name and current.snapshot.pin is None):
+            return _NoCode(self._ticket.agent, lambda _: self._serve(self.context))
+        return await super()._code_for(current, handed)
+
+    def _is_done(self, snapshot: RunSnapshot) -> bool:
+        if self._adopted and snapshot.step.status == "running" and not (snapshot.ended or snapshot.suspended):
+            return False  # the worker may bring a result, and a later dispatch stops it only by its claim
+        return super()._is_done(snapshot)
+
+    async def _holder_shows_up(self, connection: Connection) -> bool:
+        return not self._adopted and await super()._holder_shows_up(connection)
+
+    async def _task(self, snapshot: RunSnapshot) -> TurnTask:
+        # The input is not decoded: its classes need not be known here.
+        return replace(await super()._task(snapshot.model_copy(update={"input": None})), snapshot=snapshot)
+
+    def _journal_request(self) -> JournalRequest:
+        return replace(super()._journal_request(), remote=True, book="")
+
+    async def _heartbeats(self, every: float) -> None:
+        """Send no heartbeats: the liveness of this process says nothing about the remote worker."""
+
+    async def _announce_fenced(self, fenced: Fenced) -> None:
+        if fenced.by != self._worker:
+            await super()._announce_fenced(fenced)
+
+    async def _settle(self, settlement: Settlement) -> Settlement:
+        """Never nak an assigned task: the worker may be running a tool, and can send the result to any gateway."""
+        kept = self.assigned and settlement is Settlement.NAK
+        return await super()._settle(Settlement.LEAVE if kept else settlement)
+
+
+Work = Callable[[RemoteExecution], Awaitable[T]]
+
+
+class RemoteTasks:
+    """The tasks that a book holds for remote workers."""
+
+    def __init__(self, worker: Worker, service_loop: asyncio.AbstractEventLoop) -> None:
+        self._worker = worker
+        self._connection = service = worker.loops.service
+        self._loops = replace(worker.loops, user=service, user_loop=service_loop, cache=FoldCache(), waiting={})
+        self._held: dict[Ticket, tuple[RemoteExecution, asyncio.Task[None]]] = {}
+
+    async def poll(self, name: str, agents: Collection[str], seconds: float) -> Assignment | None:
+        """Wait up to `seconds` for a task of one of `agents`.
+
+        If the wait is cancelled, every fetched task is released.
+        """
+        ack_wait = self._connection.settings.ack_wait
+        queues = {agent: await ensure_queue(self._connection, agent, ack_wait) for agent in agents}
+        for agent in queues:
+            await storage.note_remote_agent(self._connection, agent)
+        taken: list[Ticket] = []
+        polls = [asyncio.create_task(self._next(name, *queue, seconds, taken)) for queue in queues.items()]
+        chosen = None
+        try:
+            for ended in asyncio.as_completed(polls):
+                if chosen := await ended:
+                    break
+            return chosen
+        finally:
+            for poll in polls:
+                poll.cancel()
+            for ticket in self._held.keys() & taken:
+                execution, _ = self._held[ticket]
+                execution.assigned = chosen is not None and ticket == chosen.ticket
+                if not execution.assigned:
+                    execution.stop()
+
+    async def _next(
+        self, name: str, agent: str, ack_wait: float, seconds: float, taken: list[Ticket]
+    ) -> Assignment | None:
+        now = asyncio.get_running_loop().time
+        end = now() + seconds
+        puller = await self._connection.pull(TASKS, f"w-{agent}")
+        try:
+            while found := await puller.fetch(1, max(end - now(), _SHORTEST_POLL)):
+                try:
+                    Dispatch.decode(found[0].data)
+                except (ValueError, FormatVersion) as error:
+                    log.warning("Leaving task %s for a gateway that can decode it: %s", found[0].subject, error)
+                    break
+                worker = f"{name} {secrets.token_hex(4)}"
+                ticket = Ticket(agent=agent, worker=worker, delivery=found[0].encode().decode(), ack_wait=ack_wait)
+                taken.append(ticket)
+                if answer := await self._ask(ticket, RemoteExecution.assignment, assigned=False):
+                    return answer.result()
+                if now() > end + 1:
+                    break  # the remaining tasks are for other workers
+        finally:
+            await asyncio.shield(puller.close())
+        return None
+
+    async def do(self, ticket: Ticket, work: Work[T]) -> T:
+        """Serve a request, which also counts as a heartbeat.
+
+        Raises:
+            TaskOver: The worker must drop the task.
+            JournalUnavailable: The worker must resend the request.
+        """
+        for _ in range(3):  # an execution that was here may have been overtaken by one elsewhere
+            if answer := await self._ask(ticket, work, assigned=True):
+                return answer.result()
+            if over := await self._why_over(ticket):
+                raise over
+        raise JournalUnavailable("Cannot claim the task's journal right now. Send the same request again.")
+
+    async def result(self, ticket: Ticket, position: int, result: CallResult) -> None:
+        """Record a call's result. If the task is over, an unsafe call's output is recorded as a late result."""
+
+        async def work(execution: RemoteExecution) -> None:
+            await (await execution.claimed()).result(position, result)
+
+        try:
+            await self.do(ticket, work)
+        except TaskOver as over:
+            if over.why != "fenced" and result.error is None and result.interrupted is None:
+                await self._record_late(ticket, position, result.output)
+            raise
+
+    async def _record_late(self, ticket: Ticket, position: int, output: JsonValue) -> None:
+        task = Dispatch.decode(self._connection.decode_delivery(ticket.delivery.encode()).data)
+        records = await read_journal(self._connection, task.run, task.step, start=(task.journal_seq or 0) + 1)
+        claims = {record.claim for record in records if isinstance(record, Claim) and record.worker == ticket.worker}
+        known = {record.intent for record in records if isinstance(record, ToolResult) and record.interrupted is None}
+        for intent in (record for record in records if isinstance(record, ToolIntent) and record.claim in claims):
+            if intent.position == position and intent.replay == "unsafe" and intent.seq not in known:
+                place = Place(task.run, task.step, task.iteration, task.attempt)
+                ended = Writer(self._connection, place, intent.claim, Fold(), deadline=0, redactor=self._loops.redactor)
+                late = LateResult(intent, output, ended, bool)
+                record_late_result(self._connection, asyncio.get_running_loop(), late)
+
+    async def end(self, ticket: Ticket, end: TaskEnd) -> None:
+        """End a task. Repeating the same request has no effect. Raises the same errors as `do`."""
+
+        async def work(execution: RemoteExecution) -> None:
+            await (await execution.claimed()).end(end)
+
+        try:
+            await self.do(ticket, work)
+        except TaskOver as over:
+            if over.last is None or not await self._is_repeat(end, over.last):
+                raise
+
+    async def _is_repeat(self, end: TaskEnd, last: Commit | Pause) -> bool:
+        if isinstance(last, Pause):
+            return isinstance(end, PauseTask) and last.reason == ("parked" if end.error else "requested")
+        if isinstance(end, CompleteTask) and last.action == "complete":
+            output = (await filled(self._connection, last)).model_dump(include={"output"})["output"]
+            return codec.equal(output, self._loops.redactor.value(codec.encode(end.output)))
+        return (type(end), last.action) in ((ContinueTask, "continue"), (FailTask, "fail"))
+
+    async def _ask(self, ticket: Ticket, work: Work[T], *, assigned: bool) -> asyncio.Future[T] | None:
+        if ticket not in self._held:
+            execution = RemoteExecution(self._loops, ticket, assigned=assigned)
+            self._held[ticket] = execution, (running := self._worker.host(execution, handed=assigned))
+            running.add_done_callback(lambda _: self._held.pop(ticket))
+        execution, running = self._held[ticket]
+        answer = execution.ask(work)
+        try:
+            await asyncio.wait((answer, running), return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            answer.cancel()
+            raise
+        return answer if answer.done() else None
+
+    async def _why_over(self, ticket: Ticket) -> TaskOver | None:
+        """Explain why a task is over. Uses only stored state, so that every gateway gives the same answer."""
+        delivery = self._connection.decode_delivery(ticket.delivery.encode())
+        task = Dispatch.decode(delivery.data)
+        current = await storage.load(self._connection, task.run)
+        if current is None:
+            return TaskOver("stale", f"Run {task.run} no longer exists.")
+        run, step, attempt = current.snapshot, current.snapshot.shown.step, (task.iteration, task.attempt)
+        holder = own = commit = None
+        claimed = False
+        for record in await read_journal(self._connection, task.run, task.step, start=(task.journal_seq or 0) + 1):
+            if (record.iteration, record.attempt) != attempt:
+                continue
+            if isinstance(record, Claim):
+                holder, claimed = record, claimed or record.worker == ticket.worker
+            elif isinstance(record, Commit | Pause):
+                own = record if holder and holder.worker == ticket.worker else own
+                commit = record if isinstance(record, Commit) else commit
+        if run.cancelled:
+            return TaskOver("cancelled", f"Run {run.run} was cancelled.", own)
+        if isinstance(own, Pause) and own.reason != "requested":
+            return TaskOver("waiting", f"Run {run.run} needs an operator: {own.cause or 'a call awaits approval'}", own)
+        if own or commit:
+            return TaskOver("committed", f"This task of run {run.run} has already ended.", own)
+        replaced = holder is not None and holder.dispatch > task.dispatch and not claimed
+        if run.ended or replaced or (step.iteration, step.attempt) > attempt:
+            return TaskOver("stale", f"Run {run.run} has continued without this task.")
+        if holder and (holder.dispatch, holder.delivery) > (task.dispatch, delivery.delivered):
+            return TaskOver("fenced", f"{holder.worker} has taken over run {run.run}.")
+        if step.status != "running":
+            return TaskOver("waiting", f"Run {run.run} needs an operator: {step.halt}")
+        return None

@@ -1,0 +1,553 @@
+"""A turn whose code runs in a remote worker, which asks before each call (gateway/README.md, The bridge).
+
+The replay rules are those of any handler, with two differences. The worker numbers its calls, so every request can be
+resent. A call's start and result may reach different gateways, so all state between them is in the journal.
+
+Remote values are plain JSON. They pass through the codec, so none can be mistaken for a tagged serialized value.
+"""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Callable, Sequence
+from typing import Annotated, Literal, Self, cast
+
+from pydantic import AwareDatetime, BaseModel, Field, JsonValue, ValidationError, model_validator
+
+from agentbook.agents.worker.turn import Turn
+from agentbook.base import codec
+from agentbook.base.errors import (
+    ConfigError,
+    HaltSignal,
+    InputsQueued,
+    OperationRejected,
+    Paused,
+    ToolError,
+    UsageError,
+)
+from agentbook.base.failpoints import failpoint
+from agentbook.base.ids import outside_key
+from agentbook.durable.calls.approvals import Admitted, Settled
+from agentbook.durable.calls.call_path import ms_since
+from agentbook.durable.calls.effect_naming import effect_of_input
+from agentbook.durable.calls.gate import NewCall
+from agentbook.durable.calls.tool_call_types import Blocked, PreparedCall, ToolCall
+from agentbook.durable.calls.turn_journal import TurnJournal
+from agentbook.durable.journal import approval_requests, replay_by_position
+from agentbook.durable.journal.error_outcomes import names_interruption
+from agentbook.durable.journal.fold import PastCall
+from agentbook.durable.journal.model_requests import RequestPart, digest_of, parts_of
+from agentbook.durable.journal.payloads import filled
+from agentbook.durable.journal.reader import read_journal
+from agentbook.durable.journal.records import (
+    Claim,
+    ErrorInfo,
+    FailedRequest,
+    InputPlaced,
+    Interruption,
+    ModelResponse,
+    OnUnknown,
+    Record,
+    Replay,
+    ToolPartial,
+    ToolResult,
+)
+from agentbook.durable.journal.replay_by_position import Interrupted, RunAgain, ToolDecision, Unresolved
+from agentbook.durable.journal.tool_results import append_result, error_info
+from agentbook.durable.runs.inputs import Placement
+from agentbook.durable.runs.limits import LONGEST_SECONDS
+from agentbook.models.messages import ModelReply, TruncatedReply, reject_truncated
+
+Name = Annotated[str, Field(min_length=1, max_length=200)]
+Position = Annotated[int, Field(ge=0)]
+Seconds = Annotated[float, Field(ge=0, le=LONGEST_SECONDS)]
+Mode = Literal["steer", "follow_up"]
+
+_VALUES = {"content", "output", "interrupted"}
+
+
+class OutOfOrder(UsageError):
+    """A remote worker's request does not match the calls that its task has made so far."""
+
+
+class RemoteBody(BaseModel, extra="forbid"):
+    """The base class of the request bodies that a remote worker sends."""
+
+
+class RemoteError(RemoteBody):
+    """An exception raised in a remote worker."""
+
+    type: Name = "Error"
+    message: str
+
+    @property
+    def raised(self) -> ToolError:
+        return ToolError(self.type, self.message)
+
+
+class _Call(RemoteBody):
+    name: Name
+    input: JsonValue = {}
+    replay: Replay = Field("unsafe", description="`safe` if running it twice is harmless.")
+    id: str | None = Field(None, description="The model's own id for the call.")
+    approve: bool = Field(False, description="Whether the call needs approval before it runs.")
+    on_unknown: OnUnknown = Field(
+        "ask",
+        description="After an unknown outcome, a later call of the tool needs an approval (`ask`), is denied "
+        "(`refuse`) or runs (`tell_model`). With `halt`, the run halts if the worker dies during the call.",
+    )
+
+
+class RemoteCall(_Call):
+    """A tool call that a remote worker asks to make."""
+
+    once: str | None = Field(
+        None,
+        description="The finished effect key of an unsafe call, such as `refund:42`. At most one call with it takes "
+        "effect in the book.",
+    )
+
+    @model_validator(mode="after")
+    def _is_unsafe_if_keyed(self) -> Self:
+        if self.once is not None and self.replay == "safe":
+            raise ValueError("A call with once is unsafe. Remove replay.")
+        return self
+
+
+class CallResult(RemoteBody):
+    """A call's result: an output, an error, or an interruption with an unknown outcome."""
+
+    output: JsonValue = None
+    error: RemoteError | None = None
+    interrupted: Interruption | None = None
+    model: Name | None = Field(default=None, description="For a model reply, the name of the model.")
+
+    @model_validator(mode="after")
+    def _one(self) -> Self:
+        if sum(field is not None for field in (self.output, self.error, self.interrupted)) > 1:
+            raise ValueError("Set at most one of output, error and interrupted.")
+        return self
+
+
+class Instruction(BaseModel):
+    """What the worker must do with a call: `run` it and send the result, or `use` the enclosed result.
+
+    A call with an effect key may have to `wait`: send the results of the list's other calls, then ask again.
+    """
+
+    do: Literal["run", "use", "wait"]
+    key: str | None = Field(default=None, description="The idempotency key, if a tool is to run.")
+    partial: list[JsonValue] = Field(default=[], description="The partial output that the tool has already emitted.")
+    why: Literal["replayed", "interrupted", "denied", "resolved", "duplicate"] | None = None
+    result: CallResult | None = None
+
+
+class RawModel(RemoteBody):
+    """The record of a model's reply."""
+
+    kind: Literal["model"]
+    position: Position
+    model: Name = "model"
+    response: JsonValue
+
+
+class RawIntent(_Call):
+    """The record that a tool is about to start. It takes no effect key, because the response cannot say `use`."""
+
+    kind: Literal["tool.intent"]
+    position: Position
+
+
+class RawPartial(RemoteBody):
+    """The record of a tool's partial output."""
+
+    kind: Literal["tool.partial"]
+    intent: int
+    output: JsonValue
+
+
+class RawResult(CallResult):
+    """The record of a tool's result."""
+
+    kind: Literal["tool.result"]
+    intent: int
+
+
+RawRecord = RawModel | RawIntent | RawPartial | RawResult
+
+
+class _Waits(RemoteBody):
+    delay: Seconds | None = None
+    until: AwareDatetime | None = None
+    until_input: bool | Mode = False
+
+
+class CompleteTask(RemoteBody):
+    """A remote worker's request to complete the run."""
+
+    output: JsonValue = None
+    state: JsonValue = None
+
+
+class ContinueTask(_Waits):
+    """A remote worker's request to end the turn. The next one starts at once, or when a wait condition is met."""
+
+    state: JsonValue = Field(None, description="The state for the next turn. Unchanged if omitted.")
+    answer: JsonValue = Field(None, description="In a conversation, the final answer of this turn.")
+
+
+class PauseTask(_Waits):
+    """A remote worker's request to suspend the turn, which is replayed after the wait."""
+
+    error: RemoteError | None = Field(None, description="Halts the run until an operator resumes it.")
+
+    @model_validator(mode="after")
+    def _has_a_reason(self) -> Self:
+        if (self.delay is None and self.until is None and not self.until_input) == (self.error is None):
+            raise ValueError("A pause needs either error, or at least one of delay, until and until_input.")
+        return self
+
+
+class FailTask(RemoteBody):
+    """A remote worker's request to fail the run permanently. To retry later, the worker pauses instead."""
+
+    error: RemoteError
+
+
+TaskEnd = CompleteTask | ContinueTask | PauseTask | FailTask
+
+
+class RemoteTurn:
+    """A remote worker's calls under one claim. Call one method at a time. Each may raise the journal's signals."""
+
+    def __init__(self, context: Turn, journal: TurnJournal, since: int) -> None:
+        """Use `RemoteTurn.claim`. `since` is the sequence of the worker's first claim, via any gateway."""
+        self._context, self._journal, self._since = context, journal, since
+        self._writer, self._fold = journal.writer, journal.writer.fold
+        self._calls = self._fold.attempt(context.attempt).calls
+        self._moved = since != self._writer.claimed_at
+        self._made = len(self._calls) if self._moved else 0
+        self._placement = Placement(context.connection, self._writer)
+        self._placed: dict[tuple[str, int], list[InputPlaced]] = {}
+        self._asked: dict[int, tuple[str, list[RequestPart]]] = {}
+        self._started: dict[int, float] = {}
+        journal.runner.started.update(seq for seq in self._fold.intents if seq > since)
+
+    @classmethod
+    async def claim(cls, context: Turn) -> RemoteTurn:
+        journal = await context.journal()
+        first = cast("Claim", journal.writer.fold.holder)
+        if first.in_place:
+            start = (context.task.request.accepted or 0) + 1
+            records = await read_journal(context.connection, context.run, context.step, start=start)
+            first = [r for r in records if isinstance(r, Claim) and not r.in_place and r.seq < first.seq][-1]
+        return cls(context, journal, first.seq)
+
+    async def inputs(self, mode: Mode, position: int) -> list[InputPlaced]:
+        """Return the inputs to read before a call. If the reply is lost, a repeated request gets the same inputs."""
+        self._seek(position, 0)
+        if (mode, position) not in self._placed:
+            placed = await self._placement.place(mode, position)
+            # Inputs of earlier attempts came with the task: a gateway cannot know what another one has sent.
+            self._placed[mode, position] = [item for item in placed if item.attempt == self._context.attempt]
+        return self._placed[mode, position]
+
+    async def model(self, position: int, name: str, request: JsonValue) -> Instruction:
+        """Decide whether the worker must call the model or use a recorded reply."""
+        self._seek(position, 1)
+        past = replay_by_position.decide_model_call(self._fold, self._context.attempt, position)
+        if isinstance(past, replay_by_position.FailedBefore):
+            return Instruction(do="use", why="replayed", result=CallResult(error=_remote(past.record.error)))
+        if isinstance(past, replay_by_position.Recorded):
+            reply = codec.plain(cast("ModelResponse", past.record).response)
+            return Instruction(do="use", why="replayed", result=CallResult(output=reply))
+        parts = parts_of(request)
+        use = await self._journal.admit_without_approval(NewCall("model", name, "safe", digest_of(parts)))
+        try:
+            with (await self._context.tally(None)).request():
+                self._asked[position] = name, parts
+        except HaltSignal as used_up:
+            raise await self._journal.block([used_up]) from None
+        self._started[position] = time.perf_counter()
+        if use is None:
+            return Instruction(do="run")
+        error = None if use.error is None else _remote(error_info(use.error))
+        result = CallResult(output=cast("JsonValue", use.value), error=error)
+        await self._reply(position, result)
+        return Instruction(do="use", why="replayed", result=result)
+
+    async def tools(self, first: int, calls: Sequence[_Call], *, concurrent: bool = False) -> list[Instruction]:
+        """Decide which calls run, and record their intents. If one needs an operator, none starts.
+
+        `concurrent` is True if earlier calls may still be in flight.
+        """
+        self._seek(first, len(calls), concurrent=concurrent)
+        runner, places = self._journal.runner, list(enumerate(map(_prepared, calls), first))
+        decisions = await runner.approvals.settle(places, [self._unless_own(d) for d in runner.identify(places)])
+        if isinstance(decisions, Blocked):
+            raise await self._journal.block(decisions.signals)
+        decided = [(*place, decision) for place, decision in zip(places, decisions, strict=True)]
+        unresolved = [item for item in decided if isinstance(item[2], Unresolved) and not _is_duplicate(item[2].call)]
+        halts = [cast("Blocked", await runner.run(*item)) for item in unresolved]
+        if halts:
+            raise await self._journal.block([signal for halt in halts for signal in halt.signals])
+        instructions: list[Instruction] = []
+        signals: list[Paused] = []
+        for position, call, decision in decided:
+            blocked = await self._begin(position, call, decision)
+            if blocked is None:
+                instructions.append(self._instruction(cast("PastCall", self._calls[position])))
+            else:
+                instructions.append(Instruction(do="wait"))
+                signals += blocked.signals
+        # A pause would give the calls that are about to run an unknown outcome, so it is left to the next request.
+        if signals and all(instruction.do != "run" for instruction in instructions):
+            raise await self._journal.block(signals)
+        return instructions
+
+    async def _begin(self, position: int, call: PreparedCall, decision: Settled) -> Blocked | None:
+        """Record a call's intent, and its result if the worker must not run it. Return `Blocked` if it must wait."""
+        runner = self._journal.runner
+        if isinstance(decision, replay_by_position.Recorded):
+            return None
+        if not isinstance(decision, Admitted) or decision.use is not None:
+            begun = await runner.run(position, call, decision)
+        else:
+            begun = await runner.begin(position, call, decision)
+        if begun is None:
+            self._started[position] = time.perf_counter()
+        return begun if isinstance(begun, Blocked) else None
+
+    def _unless_own(self, decision: ToolDecision) -> ToolDecision:
+        """Let a worker run a call whose intent it recorded itself: a repeated request means the reply was lost."""
+        if not isinstance(decision, Unresolved | Interrupted):
+            return decision
+        intent = (decision.call if isinstance(decision, Unresolved) else self._fold.intents[decision.intent]).intent
+        if intent is None or intent.source is not None or intent.seq < self._since:
+            return decision
+        return RunAgain(intent.key, intent.seq)
+
+    def _instruction(self, call: PastCall) -> Instruction:
+        if call.result is not None:
+            call = self._fold.intents[call.result.intent]  # a reused result belongs to an earlier attempt's call
+        assert call.intent is not None
+        partial, result = [codec.plain(chunk) for chunk in call.partial], call.result
+        if result is None:
+            key = call.intent.once.outside if call.intent.once else outside_key(self._writer.book, call.intent.key)
+            return Instruction(do="run", key=key, partial=partial)
+        if result.interrupted is not None:
+            interruption = Interruption(partial=partial, cause=result.interrupted.cause)
+            return Instruction(do="use", why="interrupted", result=CallResult(interrupted=interruption))
+        if approval_requests.denial_of(self._fold.facts, call.intent):
+            why = "denied"
+        elif call.resolution:
+            why = "resolved"
+        else:
+            why = "duplicate" if _is_duplicate(call) else "replayed"
+        if result.error is not None:
+            return Instruction(do="use", why=why, result=CallResult(error=_remote(result.error)))
+        return Instruction(do="use", why=why, result=CallResult(output=codec.plain(result.output)))
+
+    async def partial(self, position: int, index: int, output: JsonValue) -> None:
+        call = self._calls.get(position)
+        if not isinstance(call, PastCall) or index > len(call.partial):
+            raise OutOfOrder(f"Chunk {index} of call {position} is out of order. Number a tool's chunks 0, 1, 2 …")
+        if index == len(call.partial):
+            piece = ToolPartial(intent=self._running(call), output=codec.encode(output, "output"))
+            await self._writer.append(piece, what="partial output")
+
+    async def result(self, position: int, result: CallResult) -> None:
+        """Record the result that the remote worker reports for a call. Only the first result is stored."""
+        call = self._calls.get(position)
+        if call is None:
+            await self._reply(position, result)
+        elif (ended := call if isinstance(call, ModelResponse) else call.result) is None:
+            await self._tool_result(cast("PastCall", call), result)
+        elif ended.seq < self._since:
+            raise OutOfOrder(f"Call {position} has another worker's result. Ask about a call before you run it.")
+
+    async def _tool_result(self, call: PastCall, result: CallResult) -> None:
+        assert call.intent is not None
+        intent = call.intent.seq if result.interrupted and call.open else self._running(call)
+        fields: dict[str, object] = {"position": call.position, "intent": intent, "ms": self._ms(call.position)}
+        cause = "" if result.error is None else f"{result.error.type}: {result.error.message}"
+        if result.interrupted is not None:
+            fields["interrupted"] = Interruption(partial=list(call.partial), cause=result.interrupted.cause)
+        elif call.intent.replay == "unsafe" and names_interruption(cause):
+            fields["interrupted"] = Interruption(partial=list(call.partial), cause=cause)
+        elif result.error is not None:
+            fields["error"] = error_info(result.error.raised)
+        else:
+            fields["output"] = codec.encode(result.output, "output")
+        failpoint("inside_tool", self._context.iteration, call.intent.name)
+        await append_result(self._writer, ToolResult.model_validate(fields), call.intent.name)
+        failpoint("after_result", self._context.iteration, call.intent.name)
+
+    def _running(self, call: PastCall) -> int:
+        intent = call.intent
+        if intent is None or not call.open or (intent.replay == "unsafe" and intent.seq < self._since):
+            raise OutOfOrder(f"Call {call.position} is not running in this task. Ask about a call before you run it.")
+        return intent.seq
+
+    async def _reply(self, position: int, result: CallResult) -> None:
+        """Record a model reply. A model request writes no intent, so only this process knows that it started."""
+        if position not in self._started and not self._moved:
+            raise OutOfOrder(f"Call {position} has not started. Ask about a call before you run it.")
+        self._seek(position, 1)
+        name, parts = self._asked.get(position, ("model", []))
+        name, ms, request = result.model or name, self._ms(position), self._fold.request_fields(parts)
+        if result.error is not None:
+            if self._asked.pop(position, None):
+                error = error_info(result.error.raised)
+                await self._journal.request_failed(
+                    FailedRequest(position=position, model=name, error=error, retriable=True, ms=ms, **request)
+                )
+            return
+        reply = _model_reply(result.output)
+        response = cast("dict[str, JsonValue]", codec.encode(reply.model_dump(), "output"))
+        fields = {"position": position, "model": name, "response": response, "usage": response["usage"], "ms": ms}
+        fields |= request
+        try:
+            reject_truncated(reply, name)
+        except TruncatedReply as cut:
+            error = ErrorInfo(type="ModelError", message=str(cut))
+            await self._writer.append(FailedRequest.model_validate({**fields, "error": error, "retriable": False}))
+            cause = f"{cut}\nFix the worker, then run `agentbook resume {self._context.run}`."
+            raise await self._journal.block([HaltSignal(self._context.run, cause)]) from None
+        record = ModelResponse.model_validate({**fields, "request": digest_of(parts)})
+        failpoint("inside_model", self._context.iteration, name)
+        await self._writer.append(record, what=f"the response of {name}")
+        failpoint("after_model", self._context.iteration, name)
+
+    def _ms(self, position: int) -> float:
+        return ms_since(self._started[position]) if position in self._started else 0.0
+
+    def _seek(self, position: int, count: int, *, concurrent: bool = False) -> None:
+        """Move to a call position. Rejects a gap, because replay could never fill it."""
+        for earlier in range(position):
+            call = self._calls.get(earlier)
+            if call is None or (isinstance(call, PastCall) and call.result is None and not concurrent):
+                raise OutOfOrder(
+                    f"Call {earlier} has no result yet, so no later call can start. Number the calls of each task 0, "
+                    "1, 2 …, and send concurrent calls as one list."
+                )
+        self._journal.seek(position, count)
+        self._made = max(self._made, position + count)
+
+    async def records(self, start: int) -> tuple[list[Record], int]:
+        """Return the records from `start` and the tail's sequence, for a worker that implements replay itself."""
+        context, self._made = self._context, max(self._made, len(self._calls))
+        found = await read_journal(context.connection, context.run, context.step, start=start)
+        return [await filled(context.connection, record) for record in found], self._writer.tail
+
+    async def append(self, after: int, raw: RawRecord) -> Record:
+        """Append a call's record directly after sequence `after`. Repeating the same request has no effect."""
+        if not await self._written_after(after) and self._since <= after <= self._writer.tail:
+            await self._append(raw)
+        written = await self._written_after(after)
+        if written and after >= self._since and self._is_same(raw, written[0]):
+            return written[0]
+        raise OperationRejected(
+            f"This record cannot follow record {after}. Read the journal, which ends at {self._writer.tail}.",
+            "moved_on",
+        )
+
+    async def _written_after(self, after: int) -> list[Record]:
+        return [record for record in (await self.records(after + 1))[0] if record.kind not in ("claim", "answer")]
+
+    async def _append(self, raw: RawRecord) -> None:
+        if isinstance(raw, RawModel):
+            if raw.position not in self._calls:
+                await self.model(raw.position, raw.model, None)
+                await self.result(raw.position, CallResult(output=raw.response))
+        elif isinstance(raw, RawIntent):
+            await self.tools(raw.position, [raw], concurrent=True)
+        elif (call := self._fold.intents.get(raw.intent)) is None or not call.open:
+            raise OutOfOrder(f"Record {raw.intent} is not the intent of an open call.")
+        elif isinstance(raw, RawPartial):
+            await self.partial(call.position, len(call.partial), raw.output)
+        else:
+            await self._tool_result(call, raw)
+
+    def _is_same(self, raw: RawRecord, record: Record) -> bool:
+        fields = raw.model_dump(include={"kind", "position", "intent", "name", "input", "output"})
+        if isinstance(raw, RawModel):
+            fields["response"] = _model_reply(raw.response).model_dump()
+        return codec.equal(self._writer.redactor.value(codec.encode(fields)), record.model_dump(include=set(fields)))
+
+    async def end(self, end: TaskEnd) -> None:
+        context = self._context
+        if isinstance(end, CompleteTask | ContinueTask):
+            self._seek(min(self._made, len(self._calls)), 0)
+            if "state" in end.model_fields_set:
+                context.checkpoint(_with_values(end.state, codec.encode))
+        match end:
+            case CompleteTask():
+                await context.complete(end.output)
+            case FailTask():
+                await context.fail(end.error.raised, retriable=False)
+            case ContinueTask():
+                context.answered = bool(end.until_input) or end.answer is not None
+                try:
+                    await context.continue_(end.delay, end.until, end.until_input, end.answer)
+                except InputsQueued:
+                    await context.continue_(answer=end.answer)
+            case PauseTask(error=RemoteError() as error):
+                info = error_info(error.raised)
+                advice = f"Fix the worker, then run `agentbook resume {context.run}`. Completed calls are not repeated"
+                await context.halt(error.raised, f"{info.type}: {info.message}\n{advice}.", info)
+            case PauseTask():
+                now = context.connection.clock.now()
+                try:
+                    await context.pause(end.delay, now if end.delay == 0 else end.until, end.until_input)
+                except InputsQueued:
+                    await context.pause(until=now)
+
+
+def plain_state(stored: JsonValue) -> JsonValue:
+    return _with_values(codec.plain(stored), codec.plain)
+
+
+def _with_values(state: JsonValue, convert: Callable[[JsonValue], JsonValue]) -> JsonValue:
+    """Apply `convert` to the values in a checkpoint's messages, which an `Agent` expects to be serialized."""
+    if not isinstance(state, dict) or not isinstance(messages := state.get("messages"), list):
+        return state
+
+    def converted(message: JsonValue) -> JsonValue:
+        if not isinstance(message, dict):
+            return message
+        return message | {name: convert(message[name]) for name in message.keys() & _VALUES}
+
+    return {**state, "messages": [converted(item) for item in messages]}
+
+
+def _is_duplicate(call: PastCall) -> bool:
+    source = call.intent.source if call.intent else None
+    return source is not None and source.startswith("once ")
+
+
+def _prepared(call: _Call) -> PreparedCall:
+    named = ToolCall(call.name, call.input, call.id)
+    once = call.once if isinstance(call, RemoteCall) else None
+    effect = None if once is None else functools.partial(effect_of_input, once, call.name)
+    return PreparedCall(named, call.replay, _not_here, call.on_unknown, approve=call.approve, effect=effect)
+
+
+async def _not_here(call: ToolCall) -> object:
+    raise AssertionError(f"{call.name} is run by its remote worker")
+
+
+def _remote(error: ErrorInfo) -> RemoteError:
+    return RemoteError.model_construct(type=error.type, message=error.message)
+
+
+def _model_reply(output: JsonValue) -> ModelReply:
+    try:
+        return ModelReply.model_validate(output)
+    except ValidationError as error:
+        fault = error.errors()[0]
+        raise ConfigError(
+            f"{'.'.join(map(str, ('output', *fault['loc'])))}: {fault['msg']}. "
+            "A model's reply is {text, tool_calls: [{id, name, input}], usage}"
+        ) from None

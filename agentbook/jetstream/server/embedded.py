@@ -1,0 +1,376 @@
+"""The client side of the embedded server: acquire a lease, read the server's status, or stop it.
+
+`acquire` starts the folder's supervisor if necessary. supervisor.py explains leases and when the server stops.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+import weakref
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import agentbook
+from agentbook.base import system
+from agentbook.base.errors import ConfigError, ServerError, UsageError
+from agentbook.base.settings import Settings
+from agentbook.jetstream.client.messages import Target
+from agentbook.jetstream.server.nats_server import Folder, end_orphan, explain, find_server
+
+Answer = dict[str, Any]
+
+_START_SECONDS = 75.0
+_REPLY_SECONDS = 10.0
+_STATUS_SECONDS = 3.0
+_RETRY_SECONDS = 0.5
+
+# A supervisor outlives the book that started it, so it inherits only these variables and no API keys.
+_ENVIRONMENT = (
+    "PATH", "HOME", "USER", "LANG", "LC_ALL", "TMPDIR", "VIRTUAL_ENV", "LD_LIBRARY_PATH",
+    "SYSTEMROOT", "TEMP", "USERPROFILE", "APPDATA",
+)  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """The state of an embedded server, as reported by its supervisor.
+
+    Attributes:
+        server_pid: None while the server is restarting.
+        leases: The ids of the processes that hold a lease.
+        restarts: The number of times the supervisor has restarted the server.
+        since: The supervisor's start time, in seconds since the epoch.
+        grace: Seconds that the server keeps running after the last lease is released.
+        trouble: The reason why the server cannot start, or an empty string.
+    """
+
+    dir: Path
+    url: str
+    durability: str
+    supervisor_pid: int
+    server_pid: int | None
+    leases: list[int]
+    restarts: int
+    since: float
+    grace: float
+    trouble: str
+
+
+class Lease:
+    """Keeps an embedded server running until `release` is called or this process exits.
+
+    If the supervisor is killed, the lease starts a new one, retrying indefinitely. It never recreates the folder, and
+    never attaches to a different book that has appeared at the same path. While the server is down, `trouble` holds the
+    reason.
+    """
+
+    def __init__(self, settings: Settings, folder: Folder, held: socket.socket, answer: Answer) -> None:
+        self._settings = settings
+        self._folder = folder
+        self.dir = folder.path
+        self._socket = held
+        self._released = threading.Event()
+        self._update(answer)
+        _leases.add(self)
+        threading.Thread(target=self._watch, name="agentbook-lease", daemon=True).start()
+
+    def server_pid(self) -> int | None:
+        found = _status(self._folder)
+        return found.server_pid if found else None
+
+    def release(self) -> None:
+        self._released.set()
+        _leases.discard(self)
+        _close(self._socket)
+
+    def _update(self, answer: Answer) -> None:
+        self.target = replace(_target(answer), lease=self)
+        self.trouble = answer["trouble"]
+        self.supervisor_pid = answer["keeper"]
+
+    def _watch(self) -> None:
+        while True:
+            taken_down = self._listen()
+            self._socket.close()
+            while not self._released.is_set() and not self._reacquire(start=not taken_down):
+                self._released.wait(_RETRY_SECONDS)
+            if self._released.is_set():
+                _close(self._socket)
+                return
+
+    def _listen(self) -> bool:
+        """Apply status updates until the supervisor exits. Return True if `agentbook down` stopped it."""
+        with contextlib.suppress(OSError, ValueError), self._socket.makefile("rb") as lines:
+            for answer in map(json.loads, lines):
+                if "bye" in answer:
+                    self.trouble = f"the server in {self.dir} was stopped by `agentbook down`: run `agentbook up`"
+                    return True
+                self._update(answer)
+        return False
+
+    def _reacquire(self, *, start: bool) -> bool:
+        folder = self._folder
+        try:
+            if not folder.state_file.exists():
+                raise FileNotFoundError(errno.ENOENT, "")
+            self._check_same_folder(folder.read_state())
+            if start and not folder.locked():
+                folder.check()
+                _spawn(self._settings, folder)
+            if (found := _lease(self._settings, folder)) is not None:
+                held, answer = found
+                with contextlib.ExitStack() as refused:
+                    refused.enter_context(held)
+                    self._check_same_folder(answer)  # a copy keeps the original's password until its first start
+                    refused.pop_all()
+                self._socket = held
+                self._update(answer)
+                return True
+        except (ServerError, ConfigError) as error:
+            self.trouble = str(error)
+        except OSError as error:
+            self.trouble = explain(folder.path, error)
+        return False
+
+    def _check_same_folder(self, state: Answer) -> None:
+        if state.get("password") != self.target.password:
+            self._folder.check()
+            raise ServerError(
+                f"{self.dir} was replaced after the book was opened: restore the original folder, or open the book "
+                "again",
+                "store_unavailable",
+            )
+
+    def forget(self) -> None:
+        """Drop the lease in a forked child, which must not keep its parent's lease alive."""
+        # `close` would be deferred: the parent's watcher thread still holds a reference to the socket.
+        with contextlib.suppress(OSError):
+            os.close(self._socket.detach())
+
+
+_leases: weakref.WeakSet[Lease] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for lease in list(_leases):
+        lease.forget()
+
+
+system.after_fork(_after_fork)
+
+
+def acquire(settings: Settings) -> Lease:
+    """Acquire a lease on the folder's server, starting the server if necessary. Thread-safe.
+
+    Raises:
+        ConfigError: The server is already running with a different durability.
+        ServerError: The folder is unusable, nats-server is not installed, or the server fails to start.
+    """
+    folder = Folder(settings.dir)
+    held, answer = _hold(settings, folder)
+    if answer["trouble"]:
+        held.close()
+        raise ServerError(str(answer["trouble"]), "store_unavailable")
+    return Lease(settings, folder, held, answer)
+
+
+def status(settings: Settings) -> Status | None:
+    return _status(Folder(settings.dir))
+
+
+def examine(settings: Settings) -> tuple[Status, Target] | None:
+    """Return the server's status and address without acquiring a lease, or None if it is not running.
+
+    Raises `ServerError` if a supervisor has locked the folder but does not respond within a few seconds.
+    """
+    folder = Folder(settings.dir)
+    end = time.monotonic() + _STATUS_SECONDS
+    while (found := _request(folder, {"op": "status"}, _STATUS_SECONDS)) is None:
+        if not folder.locked():
+            return None
+        if time.monotonic() > end:
+            pid = folder.read_state().get("keeper", "unknown")
+            raise ServerError(
+                f"Supervisor process {pid} is not responding. If this persists, kill it by force; open books will "
+                "start a new one."
+            )
+        time.sleep(0.05)
+    return _to_status(folder, *found), _target(found[1])
+
+
+def down(settings: Settings, *, force: bool = False) -> bool:
+    """Stop the folder's server and wait for it to exit. Return False if it was not running.
+
+    Raises:
+        UsageError: Processes still hold leases, and `force` is not set.
+        ServerError: The server does not exit.
+    """
+    folder = Folder(settings.dir)
+    end = time.monotonic() + _START_SECONDS
+    ran = False
+    # A supervisor that is starting or stopping holds the lock but does not respond.
+    while (found := _request(folder, {"op": "down", "force": force})) is None:
+        if not (folder.locked() or system.locked(folder.store_lock_file)) or time.monotonic() > end:
+            return ran
+        ran = True
+        if (lock := folder.lock()) is not None:
+            try:
+                os.close(end_orphan(folder))
+            finally:
+                os.close(lock)
+        time.sleep(0.02)
+    held, answer = found
+    with held:
+        if users := answer.get("in_use"):
+            names = ", ".join(str(pid) for pid in users)
+            raise UsageError(
+                f"The server in {folder.path} is in use by process {names}. Close the book there, or run `agentbook "
+                "down --force`."
+            )
+        held.settimeout(_START_SECONDS)
+        while held.recv(4096):
+            pass
+    end = time.monotonic() + _REPLY_SECONDS
+    while folder.locked() and time.monotonic() < end:
+        time.sleep(0.01)
+    return True
+
+
+def _lease(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer] | None:
+    """Request a lease. Return its socket and the supervisor's status, or None if no supervisor responds."""
+    request: Answer = {
+        "op": "lease",
+        "pid": os.getpid(),
+        "durability": settings.durability,
+        "grace": settings.server_grace,
+    }
+    found = _request(folder, request)
+    if found is None or "keeper" in found[1]:
+        return found
+    held, answer = found
+    held.close()
+    raise ConfigError(
+        f"The server in {folder.path} runs with durability {answer.get('durability')!r}, not {settings.durability!r}. "
+        f"Set AGENTBOOK_DURABILITY={answer.get('durability')}, use another folder, or run `agentbook down` first."
+    )
+
+
+def _hold(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer]:
+    """Request a lease on the server, starting a supervisor if none is running."""
+    end = time.monotonic() + _START_SECONDS
+    prepared = False
+    while time.monotonic() < end:
+        if (found := _lease(settings, folder)) is not None:
+            return found
+        if not prepared:
+            folder.prepare()
+            prepared = True
+        if folder.locked():
+            # A supervisor is starting or stopping.
+            time.sleep(0.02)
+        else:
+            _spawn(settings, folder)
+    pid = folder.read_state().get("keeper", "unknown")
+    raise ServerError(
+        f"{folder.path} is in use by another server (supervisor {pid}) that is not responding: stop that process, or "
+        "choose another folder with dir=…",
+        "store_unavailable",
+    )
+
+
+def _spawn(settings: Settings, folder: Folder) -> None:
+    """Start a supervisor and wait until its server listens. Losing the race to another supervisor is not an error."""
+    environment = {name: os.environ[name] for name in _ENVIRONMENT if name in os.environ}
+    environment["PYTHONPATH"] = str(Path(agentbook.__file__).parent.parent)
+    # -P keeps files in the user's working directory from shadowing imported modules.
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "agentbook.jetstream.server.supervisor",
+        str(folder.path),
+        str(find_server()),
+    ]
+    try:
+        started = subprocess.run(  # noqa: S603 - our own module
+            [*command, settings.durability, str(settings.server_grace)],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            env=environment,
+            timeout=_START_SECONDS,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise ServerError(f"The supervisor failed to start: {error}") from None
+    try:
+        outcome = json.loads(started.stdout)
+    except ValueError:
+        output = started.stderr.decode("utf-8", "replace").strip().splitlines()
+        raise ServerError(f"The supervisor failed to start: {output[-1] if output else 'no output'}") from None
+    if "error" in outcome:
+        raise ServerError(str(outcome["text"]), outcome["error"])
+
+
+def _request(folder: Folder, request: Answer, timeout: float = _REPLY_SECONDS) -> tuple[socket.socket, Answer] | None:
+    # Check the lock first: a killed supervisor's port may have been reused, and a fresh copy of a folder still names
+    # the original's port.
+    if not folder.locked() or "lease_port" not in (state := folder.read_state()):
+        return None
+    sock = socket.socket()
+    try:
+        sock.settimeout(timeout)
+        sock.connect(("127.0.0.1", state["lease_port"]))
+        sock.sendall(json.dumps({**request, "key": state["key"]}).encode() + b"\n")
+        line = b""
+        while not line.endswith(b"\n") and (data := sock.recv(65536)):
+            line += data
+        answer = json.loads(line)
+    except (OSError, ValueError):
+        sock.close()
+        return None
+    # Authenticate the supervisor by the server's password, which the request did not contain.
+    if "bye" in answer or ("keeper" in answer and answer.get("password") != state["password"]):
+        sock.close()
+        return None
+    sock.settimeout(None)
+    return sock, answer
+
+
+def _status(folder: Folder) -> Status | None:
+    found = _request(folder, {"op": "status"})
+    return None if found is None else _to_status(folder, *found)
+
+
+def _to_status(folder: Folder, sock: socket.socket, answer: Answer) -> Status:
+    sock.close()
+    return Status(
+        dir=folder.path,
+        url=_target(answer).url,
+        durability=answer["durability"],
+        supervisor_pid=answer["keeper"],
+        server_pid=answer["server"],
+        leases=answer["leases"],
+        restarts=answer["restarts"],
+        since=answer["since"],
+        grace=answer["grace"],
+        trouble=answer["trouble"],
+    )
+
+
+def _target(answer: Answer) -> Target:
+    return Target(f"nats://127.0.0.1:{answer['port']}", answer["user"], answer["password"], embedded=True)
+
+
+def _close(held: socket.socket) -> None:
+    with contextlib.suppress(OSError):
+        held.shutdown(socket.SHUT_RDWR)
+    held.close()

@@ -1,0 +1,306 @@
+"""The supervisor process, which runs one folder's embedded nats-server for all books that open the folder.
+
+The supervisor starts the server, gives clients its address, and restarts it on the same port if it dies or hangs. While
+the store is missing or unwritable, the supervisor reports the reason to all clients and keeps retrying.
+
+A *lease* is an open loopback connection to the supervisor, authenticated with a key that only the folder's owner can
+read. It needs no heartbeat and never expires: the operating system closes the socket when the client exits, even after
+SIGKILL.
+
+The server and supervisor exit `server_grace` seconds after the last lease is released, on `agentbook down` or SIGTERM,
+or when the folder disappears. Except after `down`, any remaining lease starts a new supervisor.
+
+``python -m agentbook.jetstream.server.supervisor FOLDER BINARY DURABILITY GRACE`` detaches and prints one line of JSON once
+the server is listening or has failed. It imports only the standard library, to start in about 0.1 s.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import secrets
+import selectors
+import signal
+import socket
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import cast
+
+from agentbook.base import system
+from agentbook.base.errors import ServerError
+from agentbook.jetstream.server import copy_detection
+from agentbook.jetstream.server.nats_server import Folder, NatsServer, explain
+
+_CHECK = 0.2  # Seconds between checks that the store still exists. The server itself does not notice.
+# Extra seconds of grace for the first lease, because the starting process may be slow on a busy machine.
+_FIRST_LEASE = 5.0
+_MAX_BACKOFF_SECONDS = 1.0
+_TRIES_ON_PORT = 8  # failed starts before switching ports, in case another program has taken the old one
+_MAX_LINE_BYTES = 4096
+_MAX_UNLEASED = 64  # limits connections without a lease, which any local user can open
+
+
+@dataclass(slots=True)
+class _Client:
+    """A client connection. `pid` is set once the client holds a lease."""
+
+    socket: socket.socket
+    pid: int | None = None
+    buffer: bytes = b""
+
+
+class Supervisor:
+    def __init__(self, folder: Folder, lock: int, binary: str, durability: str, grace: float) -> None:
+        self._folder = folder
+        self._lock = lock
+        self._durability = durability
+        self._grace = grace
+        self._started = time.time()
+        self._restarts = 0
+        self._clients: dict[int, _Client] = {}
+        self._unused_since = time.monotonic() + _FIRST_LEASE
+        self._retry_at: float | None = None
+        self._pause = 0.0
+        self._failures = 0
+        self._trouble = ""
+        self._taken_down = False
+        self._stopping = False
+        self._withdraw_port()  # a killed supervisor may have left one
+        self._server = NatsServer(binary, folder, durability, self._wake_up)
+        self._selector = selectors.DefaultSelector()
+        self._key = secrets.token_urlsafe(24)
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._woken, self._wake = socket.socketpair()
+        for sock in (self._listener, self._woken, self._wake):
+            sock.setblocking(False)
+        # Signals write a byte to this socket, which wakes up the selector.
+        signal.set_wakeup_fd(self._wake.fileno(), warn_on_full_buffer=False)
+        signal.signal(signal.SIGTERM, self._end)
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        self._selector.register(self._listener, selectors.EVENT_READ)
+        self._selector.register(self._woken, selectors.EVENT_READ)
+
+    def start(self) -> None:
+        self._server.start()
+        self._save()
+
+    def run(self) -> None:
+        """Serve until the grace period after the last lease ends, SIGTERM arrives, or the folder disappears."""
+        while not self._stopping:
+            for key, _ in self._selector.select(self._next_timeout()):
+                if key.fileobj is self._listener:
+                    self._accept()
+                elif key.fileobj is self._woken:
+                    with contextlib.suppress(BlockingIOError):
+                        self._woken.recv(4096)
+                else:
+                    self._read(self._clients[key.fd])
+            for unleased in [client for client in self._clients.values() if client.pid is None][:-_MAX_UNLEASED]:
+                self._drop(unleased)
+            if self._server.lost_store():
+                self._server.kill()
+            if not self._folder.owns(self._lock):
+                return
+            self._revive()
+            if not self._leases() and time.monotonic() - self._unused_since >= self._grace:
+                return
+
+    def close(self) -> None:
+        """Stop the server and disconnect all clients. After `down`, tell them not to start a new supervisor."""
+        # Close the listener first, so that a new client finds no supervisor and waits for the lock.
+        self._withdraw_port()
+        self._listener.close()
+        self._server.stop()
+        for client in list(self._clients.values()):
+            if self._taken_down:
+                self._send(client, {"bye": True})
+            client.socket.close()
+
+    def _withdraw_port(self) -> None:
+        """Remove the lease port from the state file: on Windows, connecting to a closed port takes two seconds."""
+        state = self._folder.read_state()
+        # If the folder was deleted and recreated, it may belong to another supervisor.
+        if state.pop("lease_port", None) and self._folder.owns(self._lock):
+            with contextlib.suppress(OSError):  # only an optimization
+                self._folder.write_state(state)
+
+    def _wake_up(self) -> None:
+        """Make `run` check the server immediately. Thread-safe."""
+        with contextlib.suppress(BlockingIOError):
+            self._wake.send(b".")
+
+    def _end(self, *_: object) -> None:
+        self._stopping = True
+
+    def _leases(self) -> list[int]:
+        return [client.pid for client in self._clients.values() if client.pid is not None]
+
+    def _next_timeout(self) -> float:
+        now = time.monotonic()
+        left = _CHECK
+        if self._retry_at is not None:
+            left = min(left, self._retry_at - now)
+        if not self._leases():
+            left = min(left, self._unused_since + self._grace - now)
+        return max(0.0, left)
+
+    def _revive(self) -> None:
+        if self._server.pid is not None:
+            return
+        now = time.monotonic()
+        if self._retry_at is None:
+            if self._server.failure and not self._trouble:
+                self._pause = _MAX_BACKOFF_SECONDS
+                self._set_trouble(str(self._server.why()))
+            self._retry_at = now + self._pause
+            self._pause = min(_MAX_BACKOFF_SECONDS, self._pause * 2 + 0.1)
+        if now >= self._retry_at:
+            self._restart()
+
+    def _restart(self) -> None:
+        self._retry_at = None
+        try:
+            self.start()
+        except OSError as error:
+            self._server.stop()
+            self._set_trouble(explain(self._folder.path, error))
+        except ServerError as error:
+            self._set_trouble(str(error))
+            if error.reason == "store_unavailable":
+                return
+            self._failures += 1
+            if self._failures % _TRIES_ON_PORT == 0:
+                self._server.move()
+        else:
+            self._pause, self._failures = 0.0, 0
+            self._restarts += 1
+            self._set_trouble("")
+
+    def _set_trouble(self, trouble: str) -> None:
+        if trouble != self._trouble:
+            self._trouble = trouble
+            for client in self._clients.values():
+                if client.pid is not None:
+                    self._send(client, self._status())
+
+    def _save(self) -> None:
+        self._folder.write_state(
+            {
+                "keeper": os.getpid(),
+                "server": self._server.pid,
+                "lease_port": self._listener.getsockname()[1],
+                "key": self._key,
+                "port": self._server.login.port,
+                "password": self._server.login.password,
+                "durability": self._durability,
+            }
+        )
+
+    def _accept(self) -> None:
+        with contextlib.suppress(OSError):
+            connected, _ = self._listener.accept()
+            connected.setblocking(False)
+            self._clients[connected.fileno()] = _Client(connected)
+            self._selector.register(connected, selectors.EVENT_READ)
+
+    def _read(self, client: _Client) -> None:
+        try:
+            data = client.socket.recv(65536)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if not data or len(client.buffer) + len(data) > _MAX_LINE_BYTES:
+            self._drop(client)
+            return
+        client.buffer += data
+        try:
+            while b"\n" in client.buffer:
+                line, client.buffer = client.buffer.split(b"\n", 1)
+                self._answer(client, cast("dict[str, object]", json.loads(line)))
+        except (ValueError, LookupError, TypeError, RecursionError):
+            # Not an agentbook client, or an incompatible version.
+            self._drop(client)
+
+    def _drop(self, client: _Client) -> None:
+        had = client.pid is not None
+        self._selector.unregister(client.socket)
+        del self._clients[client.socket.fileno()]
+        client.socket.close()
+        if had and not self._leases():
+            self._unused_since = time.monotonic()
+
+    def _answer(self, client: _Client, request: dict[str, object]) -> None:
+        if not secrets.compare_digest(str(request["key"]), self._key):
+            raise ValueError("wrong key for this folder")
+        if not self._folder.owns(self._lock):
+            raise ValueError("the folder was moved, so this supervisor is exiting")
+        if self._trouble and request["op"] != "down":
+            self._restart()  # The caller may have just fixed the problem.
+        if request["op"] == "lease":
+            wanted = request["durability"]
+            if wanted != self._durability:
+                self._send(client, {"durability": self._durability})
+                return
+            client.pid = cast("int", request["pid"])
+            self._grace = cast("float", request["grace"])
+        elif request["op"] == "down":
+            if self._leases() and not request.get("force"):
+                self._send(client, {"in_use": self._leases()})
+                return
+            self._stopping = self._taken_down = True
+        self._send(client, self._status())
+
+    def _status(self) -> dict[str, object]:
+        login = self._server.login
+        return {
+            "keeper": os.getpid(),
+            "server": self._server.pid,
+            "port": login.port,
+            "user": login.user,
+            "password": login.password,
+            "durability": self._durability,
+            "leases": self._leases(),
+            "restarts": self._restarts,
+            "since": self._started,
+            "grace": self._grace,
+            "trouble": self._trouble,
+        }
+
+    def _send(self, client: _Client, answer: dict[str, object]) -> None:
+        with contextlib.suppress(OSError):
+            client.socket.sendall(json.dumps(answer).encode() + b"\n")
+
+
+def main() -> None:
+    path, binary, durability, grace = sys.argv[1:]
+    system.detach()
+    system.collect_garbage_rarely()
+    folder = Folder(Path(path))
+    with contextlib.ExitStack() as cleanup:
+        try:
+            if (lock := copy_detection.take(folder)) is None:
+                _report({})  # another supervisor has the folder
+                return
+            supervisor = Supervisor(folder, lock, binary, durability, float(grace))
+            cleanup.callback(supervisor.close)
+            supervisor.start()
+            _report({})
+            supervisor.run()
+        except (ServerError, OSError) as error:
+            _report({"error": error.reason if isinstance(error, ServerError) else "server_error", "text": str(error)})
+
+
+def _report(outcome: dict[str, object]) -> None:
+    with contextlib.suppress(OSError):
+        os.write(1, json.dumps(outcome).encode() + b"\n")
+    nowhere = os.open(os.devnull, os.O_RDWR)
+    for descriptor in (0, 1, 2):
+        os.dup2(nowhere, descriptor)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,4 +1,0 @@
-"""The journal (write-ahead log): its records, its single writer, and the rules for replay (journal/README.md).
-
-This package is internal. Import public names from `agentbook`.
-"""

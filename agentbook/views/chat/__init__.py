@@ -1,0 +1,4 @@
+"""The card's Chat tab.
+
+This package is internal. Import public names from `agentbook`.
+"""

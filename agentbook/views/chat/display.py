@@ -1,0 +1,380 @@
+"""`Chat`, and its rendering as the card of its run: as static HTML, as text, and as messages to its widget.
+
+The HTML has no scripts and loads nothing. All text from models, tools and users is escaped.
+
+| from the widget | reply |
+|---|---|
+| ``{type: "snapshot", id}`` when a view opens | ``{type: "snapshot", id, chat, hidden, drafts}`` |
+| ``{type: "earlier", id, before}``: the entries before that one | ``{type: "earlier", id, entries, hidden}`` |
+| ``{type: "panel", id, position}`` when a call opens | ``{type: "panel", id, kind, title, tabs}`` |
+| a command | ``{type: "done", id}`` once it is stored |
+| any request, immediately | ``{type: "heard", id}``; until then, the kernel is busy with a cell |
+| any request that fails | ``{type: "error", id, message}`` |
+
+The commands are those of `book/live/chat_actions.py`. A command for a halt carries its ``subject`` and ``since``, so that a
+duplicate cannot resolve the next halt. A cell's card also accepts ``new_run``, and ``show_try`` and ``cancel_try`` with
+the ``run`` of one of the cell's tries. All its views then get a snapshot. The reply to ``compare_try`` has the
+``comparison`` of that run with the card's, as HTML. The reply to ``edit`` has the ``field`` of an entry's value, and
+the reply to ``fork`` has the fork's ``run``. The card then shows that fork, until ``show_original``.
+If the frame is ``edited``, ``fork_edited`` and ``send_edited`` apply the changed message of the card's cell.
+
+Every view also receives an initial snapshot without an id, and idempotent updates:
+
+- ``{type: "entry", entry}`` replaces or adds an entry.
+- ``head``, ``frame``, ``queue``, ``asks`` and ``box`` replace that part of the chat.
+- ``{type: "draft", draft, at}`` replaces a draft's HTML from the UTF-16 offset `at` onwards.
+- ``{type: "drafts", ids}`` lists the drafts that remain.
+- ``{type: "alive"}`` is a heartbeat, sent every few seconds while the run is running.
+
+Messages to and from the other tabs have ``part: "timeline"`` or ``part: "graph"``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from html import escape
+from os.path import commonprefix
+
+from pydantic import JsonValue
+
+from agentbook.base.notices import printable
+from agentbook.views import markdown, words
+from agentbook.views.card import Frame
+from agentbook.views.cell_changes import CellFacts
+from agentbook.views.chat.call_panel import Panel
+from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, InputStatus
+from agentbook.views.history.calls import Call
+from agentbook.views.html import SCOPE, stylesheet
+from agentbook.views.messages import Message, kept, to_json
+from agentbook.views.run_head import Head
+from agentbook.views.tables import approval
+from agentbook.views.untrusted_text import clipped, visible
+from agentbook.views.words import plural
+
+_INLINE = 100
+_NOTHING = '<p class="ab-dim">No messages yet</p>'
+_UNSAFE = "After a crash, this call is not started again."
+
+_SAVED_PANELS = 30
+_PANEL_CHARACTERS = 300_000
+_TEXT_CHARACTERS = 1_000_000
+_PICTURE_CHARACTERS = 3_000_000
+_OMITTED = '<div class="ab-label">Its tables and images are omitted here.</div>'
+
+SHOWN = 200
+"""The number of entries in a snapshot, and in each page of earlier entries."""
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Chat:
+    """A run as a conversation. `rows` has the `entries`, and one for each model request."""
+
+    head: Head
+    rows: tuple[Entry, ...]
+    queue: tuple[InputStatus, ...] = ()
+    asks: tuple[Ask, ...] = ()
+    box: Box = field(default_factory=Box)
+    frame: Frame = field(default_factory=Frame)
+
+    @property
+    def entries(self) -> tuple[Entry, ...]:
+        """The messages, tool calls and steps."""
+        return tuple(
+            entry for entry in self.rows if entry.kind != "model" and not (entry.kind == "call" and entry.asked)
+        )
+
+    def to_json(self) -> Message:
+        return {"entries" if name == "rows" else name: part for name, part in to_json(self).items()}
+
+    def __str__(self) -> str:
+        return render_text(self)
+
+    def __repr__(self) -> str:
+        count = len(self.entries)
+        return f"<chat of {self.head.run}: {count:,} {'entry' if count == 1 else 'entries'}>"
+
+    def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        return {"text/html": render_html(self), "text/plain": str(self)}
+
+
+def render_html(chat: Chat, tabs: Mapping[str, str] | None = None) -> str:
+    """Render a chat as a self-contained HTML fragment of bounded size. A long chat omits its earlier calls first.
+
+    Args:
+        tabs: the HTML of the card's other tabs, by name. Without scripts, each tab is a section that can be folded.
+    """
+    frame = chat.frame
+    entries = _saved_entries(chat)
+    hidden = len(chat.rows) - len(entries)
+    talk = [
+        f'<p class="ab-dim ab-earlier">… {hidden:,} earlier calls and messages omitted …</p>' if hidden else "",
+        *_html_entries(entries, _saved_panels(entries)),
+        *(_html_input(message) for message in chat.queue if message.unread),
+        *map(_html_ask, chat.asks),
+    ]
+    saved = words.SAVED_BEFORE_END if tabs is not None and frame.ended is None and frame.tone != "ok" else ""
+    news = " ".join(filter(None, (frame.lead and f"<b>{escape(frame.lead)}</b>", escape(frame.news), saved)))
+    cell = frame.cell or CellFacts()
+    shown = (
+        f'<div class="ab-top"><span class="ab-named"><b><bdi>{escape(frame.title)}</bdi></b> '
+        f'<bdi class="ab-dim">{escape(frame.agent)}</bdi></span> '
+        + (cell.position and f'<span class="ab-tries">{cell.position}</span> ')
+        + f'<span class="ab-state ab-tone-{frame.tone}">● {escape(frame.state)}</span></div>{cell.html()}'
+        + (news and f'<div class="ab-news">{news}</div>')
+    )
+    conversation = f'<div class="ab-talk">{"".join(talk) or _NOTHING}</div>'
+    for name, content in {"chat": conversation, **(tabs or {})}.items():
+        if name == "chat" == frame.tab:
+            shown += content
+            continue
+        state = " open" if name == frame.tab else ""
+        shown += f'<details class="ab-saved-tab"{state}><summary>{name.title()}</summary>{content}</details>'
+    style = stylesheet("chat", "graph", of=shown)
+    # Stop MathJax from reading the text between two dollar amounts as a formula.
+    kind = f"{SCOPE} agentbook-chat ab-card tex2jax_ignore mathjax_ignore"
+    label = f"Run: {escape(frame.title)}"
+    return f'<div class="{kind}" role="group" aria-label="{label}"><style>{style}</style>{shown}</div>'
+
+
+def _saved_entries(chat: Chat) -> list[Entry]:
+    messages = [entry for entry in chat.rows[:-SHOWN] if entry.kind not in ("call", "model", "note")]
+    entries: list[Entry] = []
+    room = _TEXT_CHARACTERS
+    for entry in reversed([*messages[-SHOWN:], *chat.rows[-SHOWN:]]):
+        room -= len(_html_entry(entry))
+        if room < 0:
+            break
+        entries.append(entry)
+    return entries[::-1]
+
+
+def _saved_panels(entries: Sequence[Entry]) -> dict[str, str]:
+    """Render the panels of the newest calls, by entry. Without scripts, every tab but the first is a folded section."""
+    panels: dict[str, str] = {}
+    room = _PANEL_CHARACTERS
+    for id_, panel in [(entry.id, entry.panel) for entry in entries if entry.panel][: -_SAVED_PANELS - 1 : -1]:
+        shown = "".join(
+            f'<details class="ab-section"{" open" * (not at)}><summary>{escape(tab.label)}</summary>'
+            f'<div class="ab-pane">{tab.html}</div></details>'
+            for at, tab in enumerate(panel.saved())
+        )
+        if shown and len(shown) <= room:
+            panels[id_], room = f'<div class="ab-panel">{shown}</div>', room - len(shown)
+    return panels
+
+
+def _html_entries(entries: Sequence[Entry], panels: Mapping[str, str]) -> list[str]:
+    """Render entries. If their tables and images exceed the limit, only the newest are included."""
+    rendered: list[str] = []
+    room = _PICTURE_CHARACTERS
+    for entry in reversed(entries):
+        inline = entry.panel.inline if entry.panel else entry.attachments or ""
+        room -= len(inline)
+        if inline and room < 0:
+            inline = _OMITTED
+        rendered.append(_html_entry(entry, inline, panels.get(entry.id, "")))
+    return rendered[::-1]
+
+
+def _html_entry(entry: Entry, inline: str = "", panel: str = "") -> str:
+    if entry.asked:
+        return ""
+    kind = f"ab-entry ab-{entry.kind}{' ab-past' if entry.past else ''}"
+    if entry.panel:
+        summary = f'<summary class="ab-called-row">{_called(entry, entry.panel.call)}</summary>'
+        row = f'<details class="ab-opens">{summary}{panel or "".join(_details(entry))}</details>'
+        below = inline and f'<div class="ab-inline">{inline}</div>'
+        return f'<div class="{kind}">{row}{below}</div>'
+    if entry.kind in ("note", "handover"):
+        return f'<div class="{kind} ab-{entry.tone}">{escape(entry.text)}</div>'
+    text = f'<div class="ab-md">{markdown.render(entry.text)}</div>' if entry.kind == "agent" else _lines(entry.text)
+    if entry.note:
+        kind += " ab-steer"
+        text += f'<div class="ab-delivery">{escape(entry.note)}</div>'
+    return f'<div class="{kind}">{_speaker(entry.who, _by(entry))}{text}{inline}</div>'
+
+
+def render_draft(draft: Draft) -> str:
+    """Render a streaming response as its recorded entries will look."""
+    position = f'<span class="ab-position">{escape(draft.position)}</span>'
+    row = f'{position} <span class="ab-called">model</span> <span class="ab-how ab-running">streaming</span>'
+    text = f'<div class="ab-entry ab-agent ab-draft"><div class="ab-md">{markdown.render(draft.text)}</div></div>'
+    return f'<div><div class="ab-called-row">{row}</div>{text}</div>'
+
+
+def _lines(text: str) -> str:
+    """Render text with explicit line breaks, which survive where styles are stripped."""
+    return f'<div class="ab-text">{"<br>".join(escape(text).splitlines())}</div>'
+
+
+def _speaker(who: str, by: str | None) -> str:
+    return f'<div class="{"ab-by" if by else "ab-spoken"}"><b><bdi>{escape(by or who)}</bdi>:</b></div>'
+
+
+def _by(entry: Entry) -> str | None:
+    more = ["truncated"] * entry.id.endswith(".cut") + [words.FROM_FAILED_ATTEMPT] * entry.past
+    return " · ".join([entry.who, *more]) if more or (entry.kind == "person" and entry.who != YOU) else None
+
+
+def _label(call: Call) -> str:
+    """Return the start of a row. The position of a step is its name, which follows, so a step shows its order."""
+    return visible(call.position) if call.kind in ("model", "tool") else f"#{call.order}"
+
+
+def _called(entry: Entry, call: Call) -> str:
+    unsafe = f' <span class="ab-unsafe" title="{_UNSAFE}">unsafe</span>' if entry.declared == "unsafe" else ""
+    meaning = words.ORIGINS[entry.origin or "ran"].meaning
+    how = words.joined(entry.note, words.FROM_FAILED_ATTEMPT if entry.past else "")
+    separator = '<span class="ab-spoken"> · </span>' if how else ""
+    raised = f' <span class="ab-raised">{escape(entry.error)}</span>' if entry.error else ""
+    return (
+        f'<bdi class="ab-position">{escape(_label(call))}</bdi> '
+        f'<span class="ab-called"><bdi>{escape(entry.call or "")}</bdi>{unsafe}</span>{separator}'
+        f'<span class="ab-how ab-{entry.tone}" title="{escape(meaning)}">{escape(how)}</span>{raised}'
+    )
+
+
+def _details(entry: Entry) -> Iterator[str]:
+    for label, text in (("Arguments", entry.arguments), ("Result", entry.result)):
+        if text is not None:
+            yield f'<div class="ab-label">{label}</div><pre tabindex="0">{escape(text)}</pre>'
+
+
+def _html_ask(ask: Ask) -> str:
+    choices = " · ".join(label for label, _ in ask.choices)
+    more = "".join(map(_lines, filter(None, (ask.detail, choices))))
+    has_rows = ask.kind in ("approval", "mismatch")
+    title = approval(ask.title) if has_rows else f'<b class="ab-text">{escape(ask.title)}</b>'
+    return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{more}</div>'
+
+
+def _html_input(message: InputStatus) -> str:
+    delivery = f'<div class="ab-delivery">{escape(message.delivery)}</div>'
+    return f'<div class="ab-entry ab-person ab-said">{_speaker(YOU, message.by)}{_lines(message.text)}{delivery}</div>'
+
+
+def render_text(chat: Chat) -> str:
+    """Render a chat as text: the newest entries, the pending requests, and the unread messages."""
+    head, cell = chat.head, chat.frame.cell or CellFacts()
+    lines = [words.joined(chat.frame.title, head.agent, cell.position, head.headline, head.check)]
+    lines += cell.lines()
+    lines += filter(None, [f"{chat.frame.lead} {chat.frame.news}".strip()])
+    hidden = len(chat.entries) - SHOWN
+    if hidden > 0:
+        lines += ["", f"… {plural(hidden, 'earlier message')} …"]
+    for entry in chat.entries[-SHOWN:]:
+        lines += [] if entry.asked and entry.tone == "bad" else ["", *_text_entry(entry)]
+    for ask in chat.asks:
+        lines += ["", *_text_ask(ask)]
+    waiting = [queued for queued in chat.queue if queued.open or queued.state == "refused"]
+    if waiting:
+        lines += ["", "not read yet:"]
+        lines += [
+            f"  {queued.mode.replace('_', '-')} “{_one_line(queued.text)}” {queued.sign} {queued.delivery}"
+            for queued in waiting
+        ]
+    return printable("\n".join(line.rstrip() for line in lines))
+
+
+def _text_entry(entry: Entry) -> Iterator[str]:
+    past = f" · {words.FROM_FAILED_ATTEMPT}" if entry.past else ""
+    match entry.kind:
+        case "call":
+            declared = f" {entry.declared}" if entry.declared else ""
+            label = _label(entry.panel.call) if entry.panel else ""
+            yield words.joined(f"  {label} {entry.who}{declared}", entry.note) + past
+            if entry.arguments not in (None, "null", "{}"):
+                yield f"      with {_one_line(entry.arguments or '')}"
+            if entry.result is not None:
+                yield f"      → {_one_line(entry.result)}"
+        case "note" | "handover":
+            yield f"── {entry.text}{past}".replace("\n", "\n    │ ")
+        case _:
+            yield words.joined(entry.who, entry.where) + past
+            yield from (f"    {line}" for line in entry.text.split("\n"))
+            if entry.note:
+                yield f"    ✓ {entry.note}"
+
+
+def _text_ask(ask: Ask) -> Iterator[str]:
+    yield f"‖ {ask.title}".replace("\n", "\n    │ ")
+    if ask.detail:
+        yield from (f"    {line}" for line in ask.detail.split("\n"))
+    if ask.do:
+        yield f"    {ask.do}"
+
+
+def _one_line(text: str) -> str:
+    return clipped(" ".join(text.split()), _INLINE)
+
+
+def snapshot(chat: Chat, drafts: Sequence[Draft], request: str | None = None) -> Message:
+    """Return a snapshot with the newest entries, for the view that sent `request` or for all views."""
+    newest: Message = {**replace(chat, rows=()).to_json(), "entries": _sent(chat.rows[-SHOWN:])}
+    asked: Message = {} if request is None else {"id": request}
+    return {
+        "type": "snapshot",
+        **asked,
+        "chat": newest,
+        "hidden": max(0, len(chat.rows) - SHOWN),
+        "drafts": [to_json(draft) for draft in drafts],
+    }
+
+
+def _sent(entries: Sequence[Entry]) -> list[JsonValue]:
+    return [
+        {"id": entry.id, "seq": entry.seq, "kind": entry.kind, "position": entry.position, "html": shown}
+        for entry, shown in zip(entries, _html_entries(entries, {}), strict=True)
+    ]
+
+
+def earlier(chat: Chat, before: str, request: str) -> Message:
+    ids = [entry.id for entry in chat.rows]
+    end = ids.index(before) if before in ids else 0
+    hidden = max(0, end - SHOWN)
+    return {"type": "earlier", "id": request, "entries": _sent(chat.rows[hidden:end]), "hidden": hidden}
+
+
+def panel(opened: Panel, request: str) -> Message:
+    """Return the tabs of a call's panel. Rendering them may take a while, so call this in a thread."""
+    call = opened.call
+    title = visible(" ".join(dict.fromkeys([call.position, call.name])), 200)
+    tabs: JsonValue = [[*tab] for tab in opened.live()]
+    return {"type": "panel", "id": request, "kind": call.kind, "title": title, "tabs": tabs}
+
+
+def done(request: str) -> Message:
+    return {"type": "done", "id": request}
+
+
+def changes(old: Chat, new: Chat, drafts: Sequence[Draft] = ()) -> list[Message]:
+    """Return the update messages that turn `old` into `new`."""
+    same = kept(old.rows, new.rows)
+    known = {entry.id: entry for entry in old.rows[same:]}
+    changed = [entry for entry in new.rows[same:] if known.get(entry.id) != entry]
+    removed = known.keys() - {entry.id for entry in new.rows[same:]}  # by a new try of a block
+    if removed or len(changed) > SHOWN:  # a takeover changes the origin of every step of a workflow
+        return [snapshot(new, drafts)]
+    found: list[Message] = [{"type": "entry", "entry": entry} for entry in _sent(changed)]
+    for part in ("head", "frame", "queue", "asks", "box"):
+        if getattr(old, part) != getattr(new, part):
+            found.append({"type": part, part: to_json(getattr(new, part))})
+    return found
+
+
+def drafted(old: Sequence[Draft], new: Sequence[Draft]) -> list[Message]:
+    """Return the widget messages that update the streaming responses from `old` to `new`."""
+    known, found = {draft.id: draft for draft in old}, list[Message]()
+    for draft in new:
+        before = known.get(draft.id)
+        if before == draft:
+            continue
+        shown = before.text if before is not None else ""
+        kept = commonprefix([shown, draft.text])  # noqa: RUF071 - these are not paths
+        # JavaScript counts UTF-16 code units.
+        at = len(kept.encode("utf-16-le", "surrogatepass")) // 2
+        found.append({"type": "draft", "draft": to_json(replace(draft, text=draft.text[len(kept) :])), "at": at})
+    if known.keys() - {draft.id for draft in new}:
+        found.append({"type": "drafts", "ids": [draft.id for draft in new]})
+    return found

@@ -1,0 +1,78 @@
+"""An exchange is the part of a chat that one notebook cell shows: its message, and all up to the next cell's."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from agentbook.base.ids import CELL_REQUEST
+from agentbook.views import words
+from agentbook.views.chat.display import Chat
+from agentbook.views.chat.types import Box, Entry
+
+OPENING = ""
+"""Stands for the request id of a run's input, which has none."""
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """A part of a chat. Only the part that `is_current` has the streamed text, the questions and the message box."""
+
+    chat: Chat
+    is_current: bool
+
+
+def exchange_of(chat: Chat, message: str | None) -> Exchange:
+    """Return the exchange of the message with this request id. For None, return the whole chat."""
+    if message is None:
+        return Exchange(chat, is_current=True)
+    rows = chat.rows
+    start = 0
+    if message != OPENING:
+        requests = [entry.request for entry in rows]
+        if message not in requests:
+            return _unread(chat, message)
+        start = requests.index(message)
+        if not _starts_exchange(rows, start):
+            return _inactive(replace(chat, rows=(rows[start],), queue=()), "read", "ok")
+
+    for end in range(start + 1, len(rows)):
+        if _starts_exchange(rows, end):
+            answered = replace(chat, rows=rows[start:end], queue=())
+            return _inactive(answered, words.FINISHED, "ok", words.CONTINUED)
+    queue = tuple(queued for queued in chat.queue if not queued.id.startswith(CELL_REQUEST))
+    return Exchange(replace(chat, rows=rows[start:], queue=queue), is_current=True)
+
+
+def _starts_exchange(rows: Sequence[Entry], index: int) -> bool:
+    """Return whether an entry is a cell's message that gets its own answer. A steer does only after an answer."""
+    entry = rows[index]
+    if entry.request is None or not entry.request.startswith(CELL_REQUEST):
+        return False
+    is_steer = bool(entry.note)
+    return not is_steer or rows[index - 1].kind == "agent"
+
+
+def _unread(chat: Chat, message: str) -> Exchange:
+    queue = tuple(queued for queued in chat.queue if queued.id == message)
+    waiting = replace(chat, rows=(), queue=queue)
+    if not queue:
+        return _inactive(waiting, "not read", "quiet")
+    if queue[0].state in ("withdrawn", "unanswered"):
+        return _inactive(waiting, queue[0].state, "quiet")
+    return _inactive(waiting, "queued", "quiet", words.QUEUED_BEHIND_REQUEST if chat.asks else "")
+
+
+def _inactive(chat: Chat, state: str, tone: words.Tone, summary: str = "") -> Exchange:
+    frame = replace(
+        chat.frame,
+        state=words.joined(state, chat.head.check),
+        tone=tone,
+        since=None,
+        summary=summary,
+        stop=False,
+        cancel=False,
+        halted=False,
+    )
+    head = replace(chat.head, headline=state)
+    return Exchange(replace(chat, head=head, frame=frame, asks=(), box=Box()), is_current=False)

@@ -1,0 +1,94 @@
+"""The forms of a card, for `widgets/chat_forms.js`: the arguments of an approval, and the value of a fork."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.durable.journal.approval_requests import argument_lines, call_text, escape_invisible, is_visible
+from agentbook.views.untrusted_text import sentence, visible
+
+LONGEST = 50_000
+"""The maximum length of a value that a form offers for editing."""
+
+Pieces = tuple[tuple[str, str], ...]
+"""Texts, each with the name of the HTML element that marks it, or with an empty string."""
+
+
+@dataclass(frozen=True, slots=True)
+class FormField:
+    """One editable value.
+
+    Attributes:
+        text: the current value; empty if there is none.
+        is_json: True if `text` is JSON, and False if it is the string itself.
+        choices: the only valid values, as JSON.
+    """
+
+    name: str
+    label: str
+    text: str
+    is_json: bool
+    hint: str = ""
+    choices: tuple[str, ...] = ()
+
+
+def field_of(name: str, value: JsonValue, label: str) -> FormField:
+    """Describe a value. A string with invisible characters is edited as JSON, which shows them."""
+    if isinstance(value, str) and is_visible(value.replace("\n", "")):
+        return FormField(name, label, value, False)
+    if isinstance(value, list) and len(value) > 1 and isinstance(value[0], dict):  # a table has one line for each row
+        rows = ",\n ".join(_json(row) for row in value)
+        return FormField(name, label, f"[{rows}]", True)
+    return FormField(name, label, _json(value), True)
+
+
+def _json(value: JsonValue) -> str:
+    return escape_invisible(json.dumps(value, ensure_ascii=False))
+
+
+def argument_fields(arguments: JsonValue, schema: JsonValue) -> Iterator[FormField]:
+    """Yield a field for each argument in a tool's JSON Schema, including those that the call omits."""
+    definitions = _object(_object(schema).get("$defs"))
+    for name, declared in _object(_object(schema).get("properties")).items():
+        reference = str(_object(declared).get("$ref")).rpartition("/")[2]
+        own = _object(definitions.get(reference)) | _object(declared)
+        values = own.get("enum", [True, False] if own.get("type") == "boolean" else None)
+        choices = tuple(map(_json, values)) if isinstance(values, list) else ()
+        value = _object(arguments).get(name, own.get("default", "" if own.get("type") == "string" else None))
+        field = field_of(name, value, visible(name))
+        text = _json(value) if choices else field.text
+        hint = " · ".join(sentence(str(own[key]), 300) for key in ("type", "format", "description") if own.get(key))
+        if len(text) <= LONGEST:
+            yield FormField(name, field.label, text, field.is_json or bool(choices), hint, choices)
+
+
+def _object(value: JsonValue) -> dict[str, JsonValue]:
+    """Return a part of a schema, or an empty one. An MCP server may send any JSON as a schema."""
+    return value if isinstance(value, dict) else {}
+
+
+def held_call(prompt: str, arguments: JsonValue, original: JsonValue, routine: str) -> Pieces:
+    """Rephrase the prompt of a fork's approval, and mark the arguments that differ from the `original` call's.
+
+    Return nothing if the call does not fit on one line. Every reason in the prompt is kept, except the `routine` one.
+    """
+    if "\n" in prompt or not isinstance(arguments, dict):
+        return ()
+    name, found, reason = prompt.removeprefix("May ").partition(f"{call_text('', arguments)} run?")
+    if not found:
+        return ()
+    was = original if isinstance(original, dict) else arguments
+    differing = [key for key in was | arguments if not codec.equal(was.get(key), arguments.get(key))]
+    pieces = [("The fork wants to call ", "b"), (f"{name}(", "code")]
+    for key, value in arguments.items():
+        pieces += [(", ", "code")] * (len(pieces) > 2)
+        pieces.append((argument_lines({key: value})[0], "ins" if key in differing else "code"))
+    pieces += [(")", "code"), (". ", "")]
+    if before := {key: was[key] for key in differing if key in was}:
+        pieces += [("The original had ", ""), (visible(call_text("", before)[1:-1], 300), "del"), (". ", "")]
+    return (*pieces, (f"This call has not run. {reason.strip()[1:-1].replace(routine, '').strip()}".strip(), ""))

@@ -1,0 +1,636 @@
+"""Builds the chat of a run, without I/O: its messages, its calls, and its pending inputs and requests.
+
+`build` reads a whole journal, and `Transcript` follows a growing one. `Drafts` collects streamed text until its record
+arrives. Each chunk carries its offset, so late, lost and duplicate chunks are harmless.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import chain, takewhile
+from operator import attrgetter, itemgetter
+
+from pydantic import JsonValue
+from pydantic_core import from_json
+
+from agentbook.base.codec.arrow_and_images import RichPart, outline
+from agentbook.base.usage import read_usage
+from agentbook.durable.journal.approval_requests import key_of_approval
+from agentbook.durable.journal.block_steps import SENT
+from agentbook.durable.journal.error_locations import place_in_user_code
+from agentbook.durable.journal.payloads import is_blob
+from agentbook.durable.journal.records import (
+    Answer,
+    Claim,
+    Commit,
+    ErrorInfo,
+    HistoryEdited,
+    InputPlaced,
+    Pause,
+    Question,
+    QuestionClosed,
+    Record,
+    Resolution,
+    SagaCompensated,
+    SagaFailed,
+    StepRuling,
+    Stopped,
+)
+from agentbook.durable.runs.snapshots import TERMINAL
+from agentbook.models.messages import FINAL_ANSWER
+from agentbook.views import values, words
+from agentbook.views.card import frame_of
+from agentbook.views.chat.call_panel import Panel
+from agentbook.views.chat.display import Chat
+from agentbook.views.chat.latest_try import latest_try
+from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, EntryKind, EntryTone, InputStatus
+from agentbook.views.history.calls import PROMPT, Call, Event, Origin
+from agentbook.views.history.previews import Listener, Preview
+from agentbook.views.history.processes import Handover
+from agentbook.views.history.run_history import History, outcome_in
+from agentbook.views.run_facts import RunFacts
+from agentbook.views.timeline.run_timeline import Timeline
+from agentbook.views.timeline.run_timeline import build as timeline_of
+from agentbook.views.untrusted_text import prose, sentence, visible
+from agentbook.views.values import written
+
+_DETAILS = 4_000
+_ROWS = ("model", "tool", "step", "sleep")
+
+LONGEST = 20_000
+"""The maximum number of characters that are kept of a streaming response. Older text is dropped."""
+
+GAP = "…"
+
+SIGNS = {
+    "queued": "⋯", "claimed": "⋯", "placed": "✓", "done": "✓", "withdrawn": "⊘", "unanswered": "✗", "closed": "∅",
+    "refused": "✗",
+}  # fmt: skip
+"""The symbol for each state of an input."""
+
+
+def build(
+    records: Sequence[Record],
+    facts: RunFacts | None = None,
+    inputs: Sequence[InputStatus] = (),
+    asks: Sequence[Ask] = (),
+) -> Chat:
+    """Build the chat of a run from all its records."""
+    facts = facts or RunFacts()
+    timeline = timeline_of(records, facts)
+    return chat_of(Transcript(timeline.history), timeline, facts, inputs, asks)
+
+
+def chat_of(
+    transcript: Transcript,
+    timeline: Timeline,
+    facts: RunFacts,
+    inputs: Sequence[InputStatus] = (),
+    asks: Sequence[Ask] = (),
+) -> Chat:
+    """Return the chat of a transcript, given the timeline of the same history."""
+    entries = latest_try(transcript.entries(timeline, facts), timeline.history)
+    history = timeline.history
+    if history.agents and not _is_block(history):
+        facts = replace(facts, listens=True)
+    explained = bool(entries) and _is_error(entries[-1])
+    last = history.events[-1].at if history.events else ""
+    frame = frame_of(timeline, asks=[ask.kind for ask in asks], explained=explained, last=last)
+    frame = replace(frame, stop=_can_stop(facts, asks))
+    if facts.fork is not None:
+        answered = sum(call.is_copied for call in history.calls if call.kind not in words.NOT_CALLS)
+        free = f" The original run answered {words.plural(answered, 'call')}, at no cost." * bool(answered)
+        news = f"It is a {words.fork(facts.fork.of, facts.fork.at)}.{free}" if facts.fork.of else ""
+        frame = replace(frame, lead="This is an experiment.", news=news, original=facts.fork.of)
+    entries = _asked_once(_failed_once(entries, asks), asks)
+    return Chat(timeline.head, entries, tuple(inputs), tuple(asks), _box(facts, asks), frame)
+
+
+def _is_block(history: History) -> bool:
+    """Return True for the run of a `journaled` block, whose loop cannot read messages."""
+    before_first_reply = takewhile(lambda event: event.of != "model", history.events)
+    return any(event.hidden and event.name.startswith(SENT) for event in before_first_reply)
+
+
+def _is_error(entry: Entry) -> bool:
+    return entry.kind == "note" and entry.tone == "bad"
+
+
+def _failed_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry, ...]:
+    """Show equal errors in a row as one entry with a count, and not at all if the run's halt quotes them."""
+    marked, count, last = list(entries), 0, None
+    for at, entry in enumerate(entries):
+        if entry.kind not in ("note", "model"):
+            last = None
+        elif _is_error(entry):
+            count = count + 1 if last is not None and entries[last].text == entry.text else 1
+            if last is not None and count > 1:
+                marked[last] = replace(entries[last], asked=True)
+                marked[at] = replace(entry, text=f"{entry.text} ({count} times)")
+            last = at
+    if last is not None and any(entries[last].text.removesuffix("…") in ask.detail for ask in asks):
+        marked[last] = replace(entries[last], asked=True)
+    return tuple(marked)
+
+
+def _can_stop(facts: RunFacts, asks: Sequence[Ask]) -> bool:
+    answering = facts.status not in TERMINAL and not (facts.step.wait and facts.step.wait.modes)
+    return facts.stoppable and answering and all(ask.kind not in ("halt", "suspended") for ask in asks)
+
+
+def _asked_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry, ...]:
+    """Flag the chat entries that repeat the text of a pending question or halt, so that it is shown only once."""
+    if not asks:
+        return entries
+    marked, titles = list(entries), [prose(ask.title) if ask.kind == "approval" else ask.title for ask in asks]
+    halts = any(ask.kind not in ("question", "approval") for ask in asks)
+    for at in reversed(range(len(entries))):
+        entry = entries[at]
+        if entry.kind == "question" and entry.text in titles:
+            titles.remove(entry.text)
+            marked[at] = replace(entry, asked=True)
+        elif halts and entry is entries[-1] and entry.kind == "note" and entry.tone == "again":
+            marked[at] = replace(entry, asked=True)
+    return tuple(marked)
+
+
+def _box(facts: RunFacts, asks: Sequence[Ask]) -> Box:
+    status = facts.status
+    if status is None or not facts.listens:
+        return Box()
+    if status not in TERMINAL and any(ask.kind in ("question", "approval", "halt") for ask in asks):
+        return Box("steer", words.BOX_HALTED, second=True, only_if_typed=True)
+    if facts.finished and facts.conversation:
+        return Box("follow_up", "Ask something else…")
+    if status in TERMINAL:
+        return Box(None, "This run has ended and accepts no more messages.")
+    if words.status(status, facts.step.wait) == words.YOUR_TURN:
+        return Box("follow_up", "Your message…")
+    if status == "halted":
+        return Box("steer", words.BOX_HALTED, second=True)
+    return Box("steer", "Steer the agent while it works…")
+
+
+def details(value: JsonValue) -> str:
+    return written(value, _DETAILS)
+
+
+class Transcript:
+    """Builds the chat entries of a run as its journal grows, rebuilding only the entries that changed."""
+
+    def __init__(self, history: History) -> None:
+        self._history = history
+        self._read = 0
+        self._entries_at: dict[int, tuple[Entry, ...]] = {}
+        self._dirty: set[int] = set()
+        self._input: tuple[JsonValue, Entry] | None = None
+        self._agent = "agent"
+        self._status = ""
+        self._no_holder = False
+        self._origins: dict[int, dict[Call, Origin]] = defaultdict(dict)  # as last shown, by iteration
+        self._first_calls: dict[int, int] = {}  # sequences, by iteration
+        self._open: set[Call] = set()
+        self._handovers: dict[int, Handover] = {}
+        self._edits: dict[int, str] = {}  # the agent's changed parts, by the sequence at which they are shown
+        self._unplaced_edit = ""
+        self._failed: dict[tuple[int, int], int] = {}
+        self._agent_texts: list[tuple[int, str]] = []
+
+    def fill(self, record: Record) -> None:
+        """Update the entries of an earlier record, now that its large values have been loaded."""
+        self._history.fill(record)
+        event = self._history.event_at(record.seq)
+        if event is not None:
+            self._changed(event)
+
+    def _changed(self, event: Event) -> None:
+        self._dirty.add(event.seq)
+        if event.call in self._open:
+            self._dirty.update(self._handovers)
+        if event.call and event.of in _ROWS and event.kind != "emitted":
+            self._dirty.update(event.call.seqs)
+        elif isinstance(event.record, Commit) and event.record.action == "fail":
+            self._failed[event.turn] = event.seq
+            earlier = takewhile(lambda other: other.turn[0] >= event.turn[0], reversed(self._history.events))
+            self._dirty.update(other.seq for other in earlier if other.turn == event.turn)
+
+    def _read_events(self) -> None:
+        events = self._history.events
+        iterations: set[int] = set()
+        for index in range(self._read, len(events)):
+            event = events[index]
+            self._changed(event)
+            self._place_edit(event)
+            # A claim, its first record and its end can change the origin of every call in their turn.
+            pair = (events[index - 1], event)
+            if any(each.call is None or each.resolution for each in pair):
+                iterations.update(each.record.iteration for each in pair)
+            if event.call and event.call.events[0].claim != event.claim:
+                iterations.add(event.call.iteration)
+            if event.of in _ROWS and not event.hidden:
+                self._first_calls.setdefault(event.record.iteration, event.seq)
+        self._read = len(events)
+        for handover in self._history.handovers[len(self._handovers) :]:
+            self._handovers[handover.claim.seq] = handover
+        self._dirty.update(seq for seq, handover in self._handovers.items() if handover.claim.iteration in iterations)
+        for iteration in iterations:
+            for call, origin in self._origins[iteration].items():
+                if call.origin != origin or call in self._open:
+                    self._dirty.update(call.seqs)
+
+    def _place_edit(self, event: Event) -> None:
+        """Mark a change of the agent at its first call, so that the mark belongs to the answer that it affects."""
+        if isinstance(event.record, Claim) and event.record.changed:
+            self._unplaced_edit = event.record.changed
+        is_work = event.of in _ROWS or isinstance(event.record, Commit)
+        if self._unplaced_edit and is_work and not event.hidden:
+            self._edits[event.seq] = self._unplaced_edit
+            self._unplaced_edit = ""
+
+    def entries(self, timeline: Timeline, facts: RunFacts) -> tuple[Entry, ...]:
+        self._read_events()
+        agent = visible(facts.agent or "agent")
+        if agent != self._agent:
+            self._agent = agent
+            self._dirty.update(self._history.records)
+        has_changed = (self._status, self._no_holder) != (timeline.head.status, facts.no_holder)
+        if has_changed:
+            self._status = timeline.head.status
+            self._no_holder = facts.no_holder
+            self._dirty.update(self._failed.values(), self._handovers)
+        for call in list(self._open):
+            if has_changed or call.status != "open":
+                self._open.remove(call)
+                self._dirty.update(call.seqs)
+        first = self._first(facts.input)
+        for seq in sorted(self._dirty):
+            self._entries_at[seq] = tuple(self._entries(seq))
+        self._dirty.clear()
+        return (*first, *chain.from_iterable(self._entries_at.values()))
+
+    def _first(self, value: JsonValue) -> tuple[Entry, ...]:
+        if value is None:
+            return ()
+        if self._input is None or self._input[0] != value:
+            entry = Entry("0", 0, "person", YOU, "", _message_text(value), position="", attachments=_attachments(value))
+            self._input = value, entry
+        return (self._input[1],)
+
+    def _handover(self, handover: Handover) -> Iterator[Entry]:
+        """Yield the line between two processes, unless the run merely changed workers between two turns."""
+        claim = handover.claim
+        is_within_turn = self._first_calls.get(claim.iteration, claim.seq) < claim.seq
+        if is_within_turn or handover.is_takeover:
+            text = words.handover(handover, len(self._history.replayed_at(handover)))
+            tone = "bad" if handover.is_takeover else "quiet"
+            yield Entry(f"{claim.seq}.fence", claim.seq, "handover", "", "", text, tone)
+
+    def _entries(self, seq: int) -> Iterator[Entry]:
+        if seq in self._edits:
+            text = f"{self._agent} has changed: {sentence(self._edits[seq], 200)}"
+            yield Entry(f"{seq}.edit", seq, "note", "", "", text, "quiet")
+        if seq in self._handovers:
+            yield from self._handover(self._handovers[seq])
+            for call in sorted(self._open, key=attrgetter("order")):
+                if self._restarted_at(call) == seq:
+                    yield replace(self._row(_place_of(call), call), seq=seq)
+        event = self._history.event_at(seq)
+        if event is None:
+            return
+        if event.call and event.of in _ROWS and not event.hidden and event.kind != "emitted":
+            yield from self._row_at(event, event.call)
+        if event.of == "model" and event.kind == "failed" and (cut := _spoken(event.value)):
+            yield replace(self._entry(event, "agent", self._agent, cut, how="truncated"), id=f"{seq}.cut")
+        if isinstance(event.record, Stopped) and event.record.text:
+            stopped = self._entry(event, "agent", self._speaker(event), prose(event.record.text), how="stopped")
+            yield replace(stopped, id=f"{seq}.stopped")
+        if not event.hidden and (entry := self._of(event)) is not None:
+            past = event.turn in self._failed and event.record.kind != "commit"
+            yield replace(entry, past=True) if past else entry
+
+    def _of(self, event: Event) -> Entry | None:
+        match None if event.resolution else event.call:
+            case Call(kind="input"):
+                return self._message(event)
+            case Call(kind="model") if event.kind == "stopped":
+                return None
+            case Call(kind="model") if event.error:
+                return self._note(event, "bad", sentence(event.error.message, 400))
+            case Call(kind="model") if spoken := _spoken(event.value):
+                self._swap_text(event, spoken)
+                return self._entry(event, "agent", self._speaker(event), spoken)
+            case Call(kind="tool") if event.name == FINAL_ANSWER and event.kind == "returned" and not event.reuses:
+                return self._answered(event, event.value)
+            case _:
+                return self._other(event)
+
+    def _other(self, event: Event) -> Entry | None:
+        match record := event.record:
+            case Question():
+                asks = "asks for approval" if key_of_approval(record.id) is not None else "asks"
+                return self._entry(event, "question", self._speaker(event), prose(record.prompt), how=asks)
+            case Answer() if key_of_approval(record.id) is None:
+                text = words.yes_or_no(record.value) or written(record.value)
+                return self._entry(event, "person", _sender(record.by), text, how="answer")
+            case Answer():
+                text = words.decision(record)
+                text += f": {prose(record.reason)}" if record.reason else ""
+                return replace(self._entry(event, "person", _sender(record.by), text, how="approval"), position=None)
+            case QuestionClosed():
+                return self._note(event, "quiet", f"{visible(event.name)} · {words.unanswered(record.at)}")
+            case Resolution() if event.resolution:
+                text = f"{visible(self._history.name_at(record.of))}: {words.resolved(record)}"
+                evidence = f" · {sentence(record.evidence, 200)}" if record.evidence else ""
+                return self._note(event, "quiet", text + evidence)
+            case StepRuling():
+                return self._note(event, "quiet", f"{visible(record.name)}: {words.override(record)}")
+            case Stopped():
+                return self._note(event, "quiet", words.stopped(record.by))
+            case HistoryEdited():
+                return self._note(event, "quiet", "the conversation was edited for the model by its history hook")
+            case SagaFailed():
+                text = f"{words.rollback(record.saga)} started after {words.in_short(record.cause)}"
+                return self._note(event, "bad", text)
+            case SagaCompensated(error=error, skipped=None):
+                text = f"compensation of {visible(self._history.name_at(record.of))}"
+                text += f" failed: {words.in_short(error)}" if error else ""
+                return self._note(event, "bad" if error else "ok", text)
+            case Pause(reason="halt"):
+                return self._note(event, "again", "halted: resolve the unknown outcome of a call")
+            case Pause(reason="parked"):
+                return self._note(event, "again", words.halted(record.cause, 200))
+            case Commit(action="fail"):
+                over = record.retriable is False or self._status in ("failed", "cancelled", "aborted")
+                return self._note(event, "bad", words.failure(record, 200) + ("" if over else " · may be retried"))
+            case Commit() if record.output is not None:
+                return self._answered(event, record.output)
+            case _:
+                return None
+
+    def _message(self, event: Event) -> Entry | None:
+        placed = event.record
+        if event.name == PROMPT or not isinstance(placed, InputPlaced):
+            is_run_input = self._input is not None and self._input[0] == event.value
+            return None if is_run_input else self._entry(event, "person", YOU, written(event.value))
+        if placed.mode == "follow_up":
+            self._swap_text(event, "")  # the next answer is shown even if it equals the last one
+        turn = event.call.turn if event.call else 1
+        if placed.position and not placed.before:
+            turn += 1  # it has joined after this turn's request
+        read = f"steer, read at turn {turn}" if placed.mode == "steer" else ""
+        how = placed.mode.replace("_", "-")
+        entry = self._entry(event, "person", _sender(placed.by), _message_text(event.value), how=how, note=read)
+        return replace(entry, attachments=_attachments(event.value), request=placed.request_id)
+
+    def _row_at(self, event: Event, call: Call) -> Iterator[Entry]:
+        """Yield the row of a call, if `event` is its place in the conversation."""
+        if event is not _place_of(call):
+            return
+        self._origins[call.iteration][call] = call.origin
+        if call.status == "open":
+            self._open.add(call)
+        if self._restarted_at(call) is None:
+            yield self._row(event, call)
+
+    def _restarted_at(self, call: Call) -> int | None:
+        """Return the sequence of the handover after which a call is running again, and has no new record yet."""
+        if call.status != "open" or call.origin != "ran again":
+            return None
+        for seq, handover in reversed(self._handovers.items()):
+            if handover.claim.iteration == call.iteration and seq > _place_of(call).seq:
+                return seq
+        return None
+
+    def _row(self, event: Event, call: Call) -> Entry:
+        origin = call.origin
+        tone, note = self._progress(call, origin) if call.status == "open" else _ending(call, origin)
+        end = None if call.kind == "model" else call.end
+        return Entry(
+            id=f"call-{call.order}",
+            seq=event.seq,
+            kind="model" if call.kind == "model" else "call",
+            who=f"step {visible(call.name)}" if call.kind == "step" else visible(call.name),
+            where=_turn_title(event),
+            tone=tone,
+            note=note,
+            position=call.position,
+            origin=origin,
+            declared=None if call.child else call.replay,
+            arguments=details(call.start.value) if call.kind == "tool" and call.start else None,
+            result=end and _outcome(end),
+            child=call.child,
+            past=event.turn in self._failed,
+            call=_call_line(call),
+            error=end and _error_lines(end),
+            asked=call.name == FINAL_ANSWER and call.status in ("open", "completed"),
+            panel=Panel(call, self._history.calls),
+        )
+
+    def _progress(self, call: Call, origin: Origin) -> tuple[EntryTone, str]:
+        """Describe a call that has no outcome. Only the run's status says whether the call is still executing."""
+        if call.kind == "sleep":
+            return "quiet", "waiting" if self._status == "waiting" else ""
+        if origin not in ("started", "ran again", "continued"):
+            return _origin_words(origin)
+        if self._status in ("running", "rolling_back") and not self._no_holder:
+            return "running", "↻ running again" if origin == "ran again" else "⋯ running"
+        if self._status in ("waiting", "halted") and (call.replay == "safe" or call.child):
+            return "quiet", "waiting"
+        return _origin_words("outcome unknown" if call.replay == "unsafe" and not call.child else "interrupted")
+
+    def _answered(self, event: Event, output: JsonValue) -> Entry | None:
+        previous = self._swap_text(event, answer := written(output))
+        if previous is not None and _same(previous, answer):
+            return None
+        return replace(self._entry(event, "agent", self._speaker(event), answer), attachments=_attachments(output))
+
+    def _speaker(self, event: Event) -> str:
+        """Return the name of the agent that is active at `event`. Defaults to the run's own agent."""
+        agents = self._history.agents
+        at = bisect_left(agents, event.seq + 1, key=itemgetter(0))
+        return visible(agents[at - 1][1]) if at else self._agent
+
+    def _swap_text(self, event: Event, text: str) -> str | None:
+        """Store `text` as the agent's message at `event`, and return the agent's previous message, if any."""
+        texts = self._agent_texts
+        at = bisect_left(texts, event.seq, key=itemgetter(0))
+        if at < len(texts) and texts[at][0] == event.seq:
+            texts[at] = (event.seq, text)
+        else:
+            texts.insert(at, (event.seq, text))
+        return texts[at - 1][1] if at else None
+
+    def _note(self, event: Event, tone: EntryTone, text: str) -> Entry:
+        return replace(self._entry(event, "note", "", text), tone=tone)
+
+    def _entry(
+        self, event: Event, kind: EntryKind, who: str, text: str = "", *, how: str = "", note: str = ""
+    ) -> Entry:
+        where = words.joined(_turn_title(event), how)
+        position = event.call and event.call.position
+        return Entry(str(event.seq), event.seq, kind, who, where, text, note=note, position=position)
+
+
+def _message_text(value: JsonValue) -> str:
+    """Format a user's message. A list of texts and pictures reads as one text, and not as JSON."""
+    attached: list[RichPart] = []
+    parts = outline(value, attached)
+    if attached and isinstance(parts, list) and all(isinstance(part, str) for part in parts):
+        return prose(" ".join(str(part).strip(" ") for part in parts))
+    return written(value)
+
+
+def _attachments(value: JsonValue) -> str | None:
+    return values.render_parts(value, values.SAVED) or None
+
+
+def _turn_title(event: Event) -> str:
+    iteration, attempt = event.turn
+    turn = event.call.turn if event.call else iteration + 1
+    return f"turn {turn}" + (f" · attempt {attempt}" if attempt > 1 else "")
+
+
+def _sender(by: str | None) -> str:
+    return YOU if by is None else visible(by, 60)
+
+
+def _place_of(call: Call) -> Event:
+    """Return the event at which a call is listed. A call that ran again follows the takeover."""
+    events = [event for event in call.events if not event.hidden and event.kind != "emitted"]
+    if events[0].claim == events[-1].claim or "ran again" not in call.origins.values():
+        return events[0]
+    return next(event for event in events if event.claim == events[-1].claim)
+
+
+def _call_line(call: Call) -> str:
+    if call.kind == "model":
+        return "model"
+    if call.kind == "sleep":
+        return f"{visible(call.position)}: timer for {words.instant(visible(str(call.input), 40))}"
+    line = words.call(call.name, call.start and call.start.value) if call.kind == "tool" else visible(call.position)
+    end = call.end
+    return f"{line} → {words.brief(end.value)}" if end and end.kind == "returned" else line
+
+
+def _origin_words(origin: Origin) -> tuple[EntryTone, str]:
+    word = words.ORIGINS[origin]
+    return word.tone, f"{word.sign} {origin}"
+
+
+def _ending(call: Call, origin: Origin) -> tuple[EntryTone, str]:
+    """Describe a call that has ended: by its origin, or by what it took if it simply ran."""
+    tone, note = _origin_words(origin)
+    if origin == "ran again" and call.replay == "safe":
+        return tone, f"{note} (safe)"
+    if origin == "outcome unknown":
+        return tone, f"{note}, not started again"
+    if origin == "already done":
+        return tone, f"{words.ORIGINS[origin].sign} {words.source(call)}"
+    if origin in ("supplied", "skipped"):
+        return tone, words.joined(note, words.source(call))
+    if origin != "ran":
+        return tone, note
+    if call.status == "failed":
+        return "bad", "✗ failed"
+    last = call.events[-1]
+    printed = last.printed and f"printed {words.plural(len(last.printed.splitlines()), 'line')}"
+    return "quiet", words.joined(printed, _spent(last), None if call.ms is None else words.duration(call.ms))
+
+
+def _spent(event: Event) -> str:
+    if not event.usage:
+        return ""
+    usage = read_usage(event.usage)
+    counts = [usage.tokens] if None in (usage.input, usage.output) else [usage.input, usage.output]
+    return words.spent(" → ".join(f"{count:,.0f}" for count in counts if count is not None), usage.cost)
+
+
+def _error_lines(end: Event) -> str | None:
+    if end.error is None or end.kind == "interrupted":
+        return None
+    lines = (f"{end.error.type}: {end.error.message}", place_in_user_code(end.error))
+    return "\n".join(sentence(line, 300) for line in lines if line)
+
+
+def _spoken(response: JsonValue) -> str:
+    text = response.get("text") if isinstance(response, dict) and not is_blob(response) else response
+    return "" if text is None else written(text)
+
+
+def _same(text: str, answer: str) -> bool:
+    if text == answer:
+        return True
+    try:
+        return bool(from_json(text) == from_json(answer))
+    except ValueError:
+        return False
+
+
+def _outcome(end: Event) -> str:
+    if end.error is None:
+        return details(end.value)
+    return prose(end.error.message, _DETAILS) if end.kind == "interrupted" else _raised(end.error)
+
+
+def outcome_line(record: Record | None) -> str:
+    """Summarize a step's outcome on one line."""
+    if record is None:
+        return "no result is recorded"
+    _, value, error = outcome_in(record)
+    if error:
+        return f"raised {sentence(_raised(error), _DETAILS)}"
+    return f"returned {words.brief(value, _DETAILS)}"
+
+
+def _raised(error: ErrorInfo) -> str:
+    return prose(f"{error.type}: {error.message}", _DETAILS)
+
+
+@dataclass(slots=True)
+class _PartialText:
+    of: Preview
+    text: str
+    reached: int
+
+
+@dataclass(slots=True)
+class Drafts:
+    """Collects a run's model responses while they stream. Records and text chunks may arrive in any order."""
+
+    _listener: Listener = field(default_factory=Listener)
+    _texts: dict[str, _PartialText] = field(default_factory=dict[str, _PartialText])
+    _early: list[Preview] = field(default_factory=list[Preview])
+
+    def recorded(self, record: Record) -> bool:
+        """Track a journal record. Return whether the streaming responses changed."""
+        self._listener.recorded(record)
+        kept = {id_: draft for id_, draft in self._texts.items() if self._listener.accepts(draft.of)}
+        gone, self._texts = len(kept) < len(self._texts), kept
+        early, self._early = self._early, []
+        return sum([self.receive(preview) for preview in early]) > 0 or gone
+
+    def receive(self, preview: Preview) -> bool:
+        """Add a chunk of streamed text. Return whether the streaming responses changed."""
+        if self._listener.outruns(preview):
+            self._early = [*self._early[-200:], preview]  # its claim has not arrived yet
+            return False
+        if not self._listener.accepts(preview):
+            return False
+        draft = self._texts.get(id_ := f"{preview.step}/{preview.name}" if preview.name else preview.step)
+        if draft is None or (draft.of.holder, draft.of.request) != (preview.holder, preview.request):
+            draft = self._texts[id_] = _PartialText(preview, "", 0)
+        if preview.at < draft.reached:
+            return False
+        gap = GAP if preview.at > draft.reached else ""
+        draft.text = (draft.text + gap + preview.text)[-LONGEST:]
+        draft.reached = preview.at + len(preview.text)
+        return True
+
+    def shown(self) -> tuple[Draft, ...]:
+        return tuple(
+            Draft(step, held.of.call_position or "", prose(held.text, LONGEST))
+            for step, held in sorted(self._texts.items())
+        )

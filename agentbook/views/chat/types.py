@@ -1,0 +1,146 @@
+"""The data of a run's chat, which `chat.py` builds and `chat_display.py` renders."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal
+
+from agentbook.durable.journal.records import Replay
+from agentbook.views.chat.call_panel import Panel
+from agentbook.views.chat.forms import FormField, Pieces
+from agentbook.views.history.calls import Origin
+
+EntryKind = Literal["person", "agent", "call", "model", "question", "note", "handover"]
+EntryTone = Literal["ok", "replayed", "again", "bad", "quiet", "running"]
+AskKind = Literal[
+    "halt", "question", "approval", "budget", "limit", "error", "mismatch", "rerun", "unreadable", "suspended"
+]
+Mode = Literal["steer", "follow_up"]
+
+YOU = "you"
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """One item of the transcript.
+
+    Attributes:
+        id: a stable id. An updated entry replaces the one with the same id.
+        seq: the entry's record, which determines the order; 0 for the run's input.
+        who: the speaker, or the name of the call.
+        where: the turn, and how the entry arrived.
+        note: a call's origin or duration in words, or when a steer was read.
+        tone: the color of `note`, or of an entry that is a note.
+        position: the position of the entry's call; empty for the run's input.
+        arguments: a call's arguments.
+        result: a call's return value or error.
+        child: the id of a sub-agent's run.
+        past: whether the entry belongs to a failed attempt, which the model does not see in later attempts.
+        call: a call's name, arguments and result on one line.
+        error: a call's error, with the line of user code that raised it.
+        asked: whether an `Ask` or a later entry already shows the same text.
+        attachments: the HTML of the tables and images in a message or an answer.
+        request: the request id of a steer or follow-up.
+        panel: the details of a call or model request, which a live card loads on demand.
+    """
+
+    id: str
+    seq: int
+    kind: EntryKind
+    who: str
+    where: str
+    text: str = ""
+    tone: EntryTone = "quiet"
+    position: str | None = None
+    origin: Origin | None = None
+    note: str = ""
+    declared: Replay | None = None
+    arguments: str | None = None
+    result: str | None = None
+    child: str | None = None
+    past: bool = False
+    call: str | None = None
+    error: str | None = None
+    asked: bool = False
+    attachments: str | None = None
+    request: str | None = None
+    panel: Panel | None = field(default=None, compare=False, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class InputStatus:
+    """A message to the run, and its delivery state.
+
+    Attributes:
+        by: the sender, unless that is the run's owner.
+        delivery: the state in words, which `sign` precedes.
+        open: whether the message is still queued, and so can be withdrawn.
+        unread: whether the message is neither in the transcript nor withdrawn.
+    """
+
+    id: str
+    mode: str
+    text: str
+    state: str
+    sign: str
+    delivery: str
+    by: str | None = None
+    open: bool = False
+    unread: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Ask:
+    """A pending request that the user must act on.
+
+    Attributes:
+        kind: ``halt`` for an unknown outcome, ``limit`` for exhausted turns or time, ``error`` if the code must be
+            fixed or the turn retried, ``mismatch`` if replay refused a call, ``rerun`` if an override is recorded and
+            the cell must be run again. The other kinds are self-explanatory.
+        subject: the id that the user's reply refers to.
+        title: a one-line description. A long approval or a mismatch has further lines for its calls.
+        choices: the possible answers or overrides, each as a label and a value.
+        wanted: a description of the expected answer; empty for any text.
+        do: the Python call that resolves the request.
+        since: when the wait began. It identifies a halt, because a run can halt on the same subject again.
+        fields: the arguments that an approval may change.
+        pretend: whether an approval may supply the call's result.
+        held: for a call that a fork holds, the text that replaces `title`; empty if `title` is shown.
+    """
+
+    kind: AskKind
+    subject: str
+    title: str
+    detail: str = ""
+    choices: tuple[tuple[str, str], ...] = ()
+    wanted: str = ""
+    do: str = ""
+    since: str = ""
+    fields: tuple[FormField, ...] | None = None
+    pretend: bool = False
+    held: Pieces | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Box:
+    """The state of the chat's message box.
+
+    Attributes:
+        mode: how Enter sends the message; None if there is no box.
+        second: whether another action takes priority, so that the send button is not highlighted.
+        only_if_typed: whether to hide the box while it is empty, because a question has its own controls.
+    """
+
+    mode: Mode | None = None
+    hint: str = ""
+    second: bool = False
+    only_if_typed: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """A model's response while it is streamed. A later draft with the same `id` replaces it."""
+
+    id: str
+    position: str
+    text: str

@@ -1,0 +1,265 @@
+"""The control flow of a run: which calls followed each other, and which ran side by side.
+
+A `Flow` is a sequence of stages. A stage is one `Item`, or a `Fan` of concurrent flows.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from agentbook.durable.journal.records import SagaCompensated, SagaFailed
+from agentbook.views import words
+from agentbook.views.history.calls import PROMPT, Call, Event
+from agentbook.views.timeline.run_timeline import Timeline
+from agentbook.views.untrusted_text import sentence, visible
+from agentbook.views.values import written
+
+LABEL_LENGTH = 60
+
+
+@dataclass(slots=True, eq=False)
+class Item:
+    """A call, the start of a rollback, or a compensation.
+
+    Attributes:
+        name: what equal items have in common, by which they are counted.
+        states: what is unusual about the item, such as ``failed``.
+        crossings: the label and the tone of each fence or fork point that lies just before the item.
+        agent: the name of the sub-agent whose calls are `inner`. It has `returned` once it has answered.
+    """
+
+    kind: str
+    name: str
+    title: str
+    detail: str = ""
+    states: list[str] = field(default_factory=list[str])
+    tone: str = "ok"
+    unsafe: bool = False
+    position: str | None = None
+    crossings: dict[str, str] = field(default_factory=dict[str, str])
+    agent: str = ""
+    inner: Flow = ()
+    returned: bool = False
+
+    @property
+    def family(self) -> str:
+        """The name without the numbers that tell the steps of a loop apart: ``fetch-*``."""
+        return self.name if self.kind == "tool" else re.sub(r"\d+", "*", self.name)
+
+
+class Fan(NamedTuple):
+    lanes: list[Flow]
+
+
+Flow = Sequence[Item | Fan]
+
+
+class _Branch(NamedTuple):
+    """Identifies a fan-out, and one of its lanes."""
+
+    fan: object
+    lane: object
+
+
+class _Placed(NamedTuple):
+    """An item, the nested lanes that it is in, and the sequences of its first record and its outcome."""
+
+    item: Item
+    path: tuple[_Branch, ...]
+    start: int
+    end: int
+
+
+def items_in(flow: Flow) -> Iterator[Item]:
+    """Yield the items of all lanes, without those of sub-agents."""
+    for stage in flow:
+        if isinstance(stage, Item):
+            yield stage
+            continue
+        for lane in stage.lanes:
+            yield from items_in(lane)
+
+
+def flow_of(timeline: Timeline) -> Flow:
+    """Return the flow of a run and its sub-agents. The last item is the run's status."""
+    return _Reader(timeline).read()
+
+
+class _Reader:
+    def __init__(self, timeline: Timeline) -> None:
+        self._timeline = timeline
+        self._history = timeline.history
+        self._placed: dict[Call | Event, _Placed] = {}
+        self._sub_agents = dict(timeline.children)
+
+    def read(self) -> Flow:
+        fences = {takeover.claim.seq: takeover.after.number for takeover in self._history.takeovers}
+        crossings: dict[str, str] = {}
+        fork = self._timeline.facts.fork
+        original = fork and fork.of
+        for event in list(self._history.events):
+            if event.seq in fences:
+                crossings[f"fence: process {fences[event.seq]}"] = "bad"
+            item = self._item_at(event)
+            # A call that the new process only closes was made before the fence.
+            if item is None or event.kind == "interrupted" or event.resolution or event.of == "input":
+                continue
+            if original and event.call and not event.call.is_copied:
+                crossings[f"fork: leaves {visible(original, 20)}"] = "replayed"
+                original = None
+            item.crossings |= crossings
+            crossings = {}
+        end = _status(self._timeline)
+        end.crossings = crossings
+        return [*_arrange(list(self._placed.values()), 0), end]
+
+    def _item_at(self, event: Event) -> Item | None:
+        call = event.call
+        if call is None:
+            item = self._rollback_item(event)
+            if item is not None:
+                self._placed[event] = _Placed(item, (), event.seq, event.seq)
+            return item
+        if event.hidden or (call.kind == "input" and call.own_position.endswith(f".{PROMPT}")):
+            return None
+        if call not in self._placed:
+            end = next((each.seq for each in call.events if each.is_outcome), event.seq)
+            if call.kind == "tool" and call.origin == "started":
+                end = self._history.events[-1].seq
+            self._placed[call] = _Placed(self._with_sub_agent(call), self._path(call), event.seq, end)
+        return self._placed[call].item
+
+    def _with_sub_agent(self, call: Call) -> Item:
+        item = _call_item(call, no_holder=self._timeline.facts.no_holder)
+        below = self._sub_agents.pop(call.child or "", None)  # a later attempt may name the same run again
+        if below is not None:
+            item.agent = visible(below.head.agent or call.name, LABEL_LENGTH)
+            item.inner = flow_of(below)[:-1]
+            item.returned = call.status == "completed"
+        return item
+
+    def _rollback_item(self, event: Event) -> Item | None:
+        record = event.record
+        if isinstance(record, SagaFailed):
+            cause = sentence(f"{record.cause.type}: {record.cause.message}", LABEL_LENGTH)
+            return Item("rollback", "rollback", "rollback", cause, tone="bad")
+        if not isinstance(record, SagaCompensated):
+            return None
+        start = self._history.event_at(record.of)
+        if start is None or start.call is None:
+            return None
+        undone = _call_item(start.call)
+        flags = {"failed": record.error, "partial": record.partial, "skipped": record.skipped}
+        return Item(
+            "compensation",
+            f"compensate {undone.name}",
+            f"compensate {undone.title}",
+            states=[state for state, applies in flags.items() if applies],
+            tone="bad" if record.error else "again",
+            position=undone.position,
+        )
+
+    def _path(self, call: Call) -> tuple[_Branch, ...]:
+        outer = self._path(call.within) if call.within else ()
+        position = call.own_position
+        is_approval = call.kind == "question" and position.endswith("/approval")
+        if is_approval:
+            position = position.removesuffix("/approval")
+            approved = self._history.call_at(position)
+            if approved is not None:
+                return self._path(approved)
+        if call.kind == "tool" or is_approval:
+            # The tools of one reply fan out. Those that code calls directly do so only if they overlap.
+            reply = position.rpartition(".")[0], call.attempt
+            return *outer, _Branch(reply if call.call_id or is_approval else position, position)
+        if call.kind == "model" and position != call.step:
+            return outer  # the tasks in which a library makes its requests are not the user's
+        return *outer, *_task_branches(call)
+
+
+def _task_branches(call: Call) -> Iterator[_Branch]:
+    """Yield a lane for each asyncio task around a call, and one for its place in `run.parallel`."""
+    record = call.events[0].record
+    fan_outs: Sequence[str] = getattr(record, "fan_outs", None) or ()
+    yield from map(_Branch, fan_outs, getattr(record, "branch", ()))
+    group = getattr(record, "parallel", None)
+    if group is not None:
+        yield _Branch(group, call.own_position)
+
+
+def _arrange(placed: Sequence[_Placed], depth: int) -> Flow:
+    """Arrange the items of one lane. Whatever starts before a fan-out has ended runs beside it."""
+    ends: dict[object, int] = {}
+    last_members: dict[object, int] = {}  # safe steps may share a record, and so a sequence
+    for index, each in enumerate(placed):
+        for branch in each.path[depth : depth + 1]:
+            ends[branch.fan] = max(each.end, ends.get(branch.fan, 0))
+            last_members[branch.fan] = index
+    if not ends:
+        return [each.item for each in placed]
+
+    stages: list[dict[_Branch | None, list[_Placed]]] = []
+    end = last_member = -1
+    for index, each in enumerate(placed):
+        if index > last_member and each.start >= end:
+            stages.append({})
+        branch = each.path[depth] if depth < len(each.path) else None
+        stages[-1].setdefault(branch, []).append(each)
+        if branch is not None:
+            end = max(end, ends[branch.fan])
+            last_member = max(last_member, last_members[branch.fan])
+
+    flow: list[Item | Fan] = []
+    for stage in stages:
+        lanes = [_arrange(members, depth + 1) for members in stage.values()]
+        flow += lanes[0] if len(lanes) == 1 else [Fan(lanes)]
+    return flow
+
+
+def _call_item(call: Call, *, no_holder: bool = False) -> Item:
+    if call.kind == "input":
+        name = visible(call.own_position if call.name == PROMPT else call.name.replace("_", "-"), LABEL_LENGTH)
+        title = sentence(f"{name}: {_message(call)}", LABEL_LENGTH)
+        return Item("input", name, title, tone="input", position=call.position)
+
+    title = visible(call.position, LABEL_LENGTH)
+    approval = words.approval(call)
+    if approval:
+        name = title = approval
+    elif call.kind in ("model", "tool"):
+        name = "model" if call.kind == "model" else visible(call.name, LABEL_LENGTH)
+        title = f"{title} {name}"
+    else:
+        without_turn = re.sub(r"^(.*/)?\d+\.\d+(·\d+)?/|·\d+$", "", call.own_position)
+        name = visible(without_turn, LABEL_LENGTH)
+    origin = call.origin
+    if no_holder and origin == "started" and call.kind not in ("question", "sleep"):
+        origin = "interrupted"
+    word = words.ORIGINS[origin]
+    item = Item(call.kind, name, title, tone=word.tone, unsafe=call.replay == "unsafe", position=call.position)
+    if call.kind in ("question", "sleep") and not approval:
+        item.detail = call.kind
+    if call.kind == "question" and call.status == "open":
+        item.states.append("not answered")
+    elif origin != "ran":
+        item.states.append(f"{word.sign} {origin}")
+    if call.status in ("failed", "unanswered") and origin not in ("stopped", "skipped"):
+        item.states.append(call.status)
+        item.tone = "bad"
+    return item
+
+
+def _message(call: Call) -> str:
+    return " ".join(written(call.events[-1].value).split())
+
+
+def _status(timeline: Timeline) -> Item:
+    status = timeline.head.status
+    label = words.status(status, timeline.facts.step.wait)
+    cause = timeline.facts.cause
+    tone = "bad" if status in ("failed", "aborted", "halted") else "quiet"
+    states = ["not journaled"] if timeline.facts.step.unjournaled else []
+    return Item("status", label, label, cause and sentence(cause, LABEL_LENGTH), states, tone)

@@ -1,0 +1,199 @@
+"""`Request`: what a model call sent, rebuilt from the parts in the journal (durable/journal/README.md, Requests)."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterator
+from contextlib import suppress
+from html import escape
+from itertools import chain
+from typing import Any, cast
+
+from pydantic import Field, JsonValue, ValidationError
+from pydantic_core import to_json
+
+from agentbook.base import codec
+from agentbook.base.notices import printable
+from agentbook.durable.journal.model_requests import resolved
+from agentbook.durable.journal.records import Record, WithRequest
+from agentbook.models import AssistantMessage, Message, ModelRequest, ToolMessage, ToolRequest, ToolSpec, UserMessage
+from agentbook.models.messages import arguments_of, restored
+
+_BRIEF = 500
+"""The number of characters of each section that `repr` shows, and that HTML shows without folding."""
+
+
+class Request(ModelRequest):
+    """What a model call sent: `Call.request`. It has the attributes of `ModelRequest`, so any model accepts it.
+
+    Secrets are redacted, and HTTP headers are never stored. `repr` shortens long texts, and `print` shows everything.
+
+    Attributes:
+        model: The name of the model that received the request.
+        settings: The model's settings, such as ``temperature``.
+        declared_tools: The tools as an `Agent` declared them. `tools` has their schemas in the provider's dialect.
+        body: If your own code made the request in a client library's format, that request unchanged. The other
+            attributes are then read from it. Otherwise None.
+
+    Example:
+        >>> request = run.calls()[0].request  # doctest: +SKIP
+        >>> request.system, request.messages[-1].content, request.settings  # doctest: +SKIP
+        ('Be brief.', 'Where is order 42?', {'temperature': 0})
+        >>> await ProviderModel(request.model, settings=request.settings).respond(request)  # doctest: +SKIP
+    """
+
+    model: str = ""
+    settings: dict[str, JsonValue] = Field(default_factory=dict[str, JsonValue])
+    declared_tools: list[ToolSpec] = Field(default_factory=list[ToolSpec])
+    body: dict[str, JsonValue] | None = None
+
+    def __repr__(self) -> str:
+        return self._text(_BRIEF)
+
+    def __str__(self) -> str:
+        return self._text(None)
+
+    def sections(self) -> Iterator[tuple[str, str]]:
+        """Yield a label and the unescaped text for the model, the settings, the instructions, each tool and message."""
+        yield "model", self.model
+        if self.settings:
+            yield "settings", ", ".join(f"{name}={_json(value)}" for name, value in self.settings.items())
+        if self.system:
+            yield "instructions", self.system
+        for tool in self.tools:
+            yield f"tool {tool.name}", f"{tool.description}\n{_json(tool.schema)}".lstrip()
+        yield from map(_section, self.messages)
+
+    def _text(self, limit: int | None) -> str:
+        lines: list[str] = []
+        for label, text in self.sections():
+            shown = text if limit is None or len(text) <= limit else f"{text[:limit]}… ({len(text):,} characters)"
+            lines += [printable(label).replace("\n", "\\n") + ":", textwrap.indent(printable(shown), "  ")]
+        return "\n".join(lines)
+
+    def _repr_html_(self) -> str:
+        style, rows = "text-align:left;vertical-align:top;white-space:pre-wrap;overflow-wrap:anywhere", list[str]()
+        for label, text in self.sections():
+            shown = escape(printable(text))
+            if len(text) > _BRIEF:
+                summary = f"{escape(printable(text[:100]))}… ({len(text):,} characters)"
+                shown = f"<details><summary>{summary}</summary>{shown}</details>"
+            heading = f'<th scope="row" style="{style};min-width:7em">{escape(printable(label))}</th>'
+            rows.append(f'<tr>{heading}<td style="{style}">{shown}</td></tr>')
+        return f'<table aria-label="Model request" style="table-layout:auto">{"".join(rows)}</table>'
+
+
+def serialized(message: Message) -> Message:
+    """Return a message of a `Request` with its values serialized, as an agent holds it."""
+    return message.model_copy(update={k: codec.encode(v) for k, v in message if k in ("content", "output")})
+
+
+def _section(message: Message) -> tuple[str, str]:
+    if isinstance(message, UserMessage):
+        return "note" if message.source == "note" else "user", _as_text(message.content)
+    if isinstance(message, AssistantMessage):
+        calls = [f"calls {call.name}({_json(call.input)})" for call in message.tool_calls]
+        return "assistant", "\n".join(filter(None, [message.text, *calls]))
+    if message.error is not None:
+        return f"error of {message.name}", f"{message.error.type}: {message.error.message}"
+    if message.interrupted is not None:
+        return f"unknown outcome of {message.name}", _json(message.interrupted)
+    return f"result of {message.name}", _as_text(message.output)
+
+
+def _as_text(value: object) -> str:
+    return value if isinstance(value, str) else _json(value)
+
+
+def _json(value: object) -> str:
+    return to_json(value).decode()
+
+
+class RequestLog:
+    """The requests of one journal. They are rebuilt on demand, so adding a record costs almost nothing."""
+
+    def __init__(self) -> None:
+        self._records: dict[int, Record] = {}
+        self._first_use: dict[str, int] = {}
+        self._messages: dict[str, Message] = {}
+
+    def add(self, record: Record) -> None:
+        """Add a record, or replace one with a copy whose large values have been loaded."""
+        self._records[record.seq] = record
+        for key in record.parts or () if isinstance(record, WithRequest) else ():
+            if isinstance(key, str):
+                self._first_use.setdefault(key, record.seq)
+
+    def request(self, record: WithRequest, model: str) -> Request | None:
+        """Rebuild the request of a record. Return None if it was not recorded, or if a part is missing."""
+        known, parts = list(self._first_use), record.parts or ()
+        try:
+            spans = ([each] if isinstance(each, str) else [known[n] for n in range(*each)] for each in parts)
+            first, second, *keys = chain.from_iterable(spans)
+            options, tools = self._part(first), self._part(second)
+            if "body" in options:
+                return _from_body(model, options["body"], options["field"], tools, [*map(self._part, keys)])
+            messages = [*map(self._message, keys)]
+        except (LookupError, ValueError):
+            return None
+        declared = [ToolSpec(tool["name"], tool["description"], tool.pop("declared", tool["schema"])) for tool in tools]
+        return Request(model=model, tools=tools, declared_tools=declared, messages=messages, **options)
+
+    def _message(self, key: str) -> Message:
+        if key not in self._messages:  # most messages recur in every later request
+            self._messages[key] = restored([self._part(key)])[0]
+        return self._messages[key]
+
+    @codec.untrusted()
+    def _part(self, key: str) -> Any:
+        part = cast("Any", self._records[self._first_use[key]]).sent[key]
+        return codec.decode(resolved(part, self._records))
+
+
+def _from_body(model: str, rest: dict[str, Any], field: str | None, tools: Any, given: list[Any]) -> Request:
+    """Read a request in agentbook's, OpenAI's or Anthropic's JSON format."""
+    body = {**rest, **({field: given} if field else {}), **({} if tools is None else {"tools": tools})}
+    system = [rest.pop(name) for name in ("system", "instructions") if rest.get(name)]
+    given = given or [rest.pop(name) for name in ("input", "prompt", "contents") if rest.get(name)]
+    messages: list[Message] = []
+    names: dict[str, str] = {}
+    for each in given:
+        match each:
+            case {"role": "system" | "developer", "content": content}:
+                system.append(content)
+            case _:
+                messages.append(_message(each, names))
+    specs = list(map(_tool, cast("list[Any]", tools) if isinstance(tools, list) else ()))
+    settings = {name: value for name, value in rest.items() if name != "model" and value is not None}
+    instructions = "\n\n".join(map(_as_text, system))
+    return Request(model=model, system=instructions, messages=messages, tools=specs, settings=settings, body=body)
+
+
+def _message(given: Any, names: dict[str, str]) -> Message:
+    """Convert a message. One in an unknown format becomes the content of a note. `names` collects the called tools."""
+    with suppress(ValidationError):
+        return restored([given])[0]
+    try:
+        if given["role"] == "tool":
+            id_ = given["tool_call_id"]
+            return ToolMessage(call_id=id_, name=names.get(id_, "tool"), output=given["content"])
+        if given["role"] == "assistant":
+            calls = [
+                ToolRequest(id=id_, name=names.setdefault(id_, call["name"]), input=arguments_of(call["arguments"]))
+                for id_, call in ((each["id"], each["function"]) for each in given.get("tool_calls") or ())
+            ]
+            return AssistantMessage(text=given.get("content") and _as_text(given["content"]), tool_calls=calls)
+        return UserMessage(content=given["content"])
+    except (LookupError, TypeError, AttributeError, ValidationError):
+        return UserMessage(content=given, source="input" if isinstance(given, str) else "note")
+
+
+def _tool(given: Any) -> ToolSpec:
+    match given:
+        case {"function": {"name": str()} as inner}:
+            return _tool(inner)
+        case {"name": str(name)}:
+            keys = [key for key in ("parameters", "input_schema", "schema") if isinstance(given.get(key), dict)]
+            return ToolSpec(name, str(given.get("description") or ""), given[keys[0]] if keys else {})
+        case _:
+            return ToolSpec(_as_text(given), "", {})

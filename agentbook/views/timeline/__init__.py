@@ -1,0 +1,4 @@
+"""The card's Timeline tab, with its slider.
+
+This package is internal. Import public names from `agentbook`.
+"""

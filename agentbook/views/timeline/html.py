@@ -1,0 +1,106 @@
+"""The timeline's table as HTML, for live and static views alike. It is readable without its styles."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from html import escape
+from urllib.parse import quote
+
+from agentbook.views.timeline.bars import Bar
+from agentbook.views.timeline.rows import Mark, Row
+from agentbook.views.timeline.table import CRASH, Column, Section
+from agentbook.views.untrusted_text import visible
+from agentbook.views.words import ORIGINS
+
+_THINNEST_BAR = 1.5  # percent
+_MEANINGS = {f"{word.sign} {origin}": word.meaning for origin, word in ORIGINS.items()}
+_FENCE = "A new claim fences the previous process: the server refuses all its later writes."
+
+
+def render(sections: Sequence[Section], *, live: bool = False) -> str:
+    """Render a table, with all text escaped. If it is `live`, each position is a button that opens its call."""
+    if not sections:
+        return '<div class="ab-timeline"><p class="ab-quiet">No call is recorded.</p></div>'
+    width = max(len(section.columns) for section in sections)
+    bodies = "".join(f"<tbody>{''.join(_section(section, width, live))}</tbody>" for section in sections)
+    several = " ab-several" if width > 1 or len(sections) > 1 else ""
+    return f'<div class="ab-timeline{several}"><table aria-label="Timeline">{bodies}</table></div>'
+
+
+def _section(section: Section, width: int, live: bool) -> Iterator[str]:
+    padding = "<td></td>" * (width - len(section.columns))
+    is_timed = any(row.bars or row.took for row in section.rows)
+    yield '<tr class="ab-columns"><th scope="col">position</th><th scope="col">call</th>'
+    yield from map(_heading, section.columns)
+    yield padding
+    yield '<th scope="col" colspan="2">time</th></tr>' if is_timed else "</tr>"
+    turn = section.rows[0].turn
+    for row in section.rows:
+        starts_turn = ' class="ab-new-turn"' if row.turn != turn else ""
+        current = ' aria-current="step"' if row.is_current else ""
+        turn = row.turn
+        yield f"<tr{starts_turn}{current}>{_position(row, live)}{_call(row)}"
+        yield from (_cell(row, column) for column in section.columns)
+        yield padding
+        if is_timed:
+            yield f'<td class="ab-bars">{_bars(row.bars)}</td><td class="ab-duration">{row.took}</td>'
+        yield "</tr>"
+
+
+def _classes(column: Column) -> str:
+    if column.key == CRASH:
+        return "ab-origins ab-fenced ab-prediction"
+    return "ab-origins ab-fenced" if column.fence else "ab-origins"
+
+
+def _heading(column: Column) -> str:
+    fence = f'<b class="ab-bad" title="{_FENCE}">fence</b> ' if column.fence and column.key != CRASH else ""
+    state = f' <span class="ab-bad">{column.state}</span>' if column.state else ""
+    return (
+        f'<th scope="col" class="{_classes(column)}" title="{escape(column.worker)}">{fence}{column.title}{state}</th>'
+    )
+
+
+def _position(row: Row, live: bool) -> str:
+    # The position of an input would only repeat its label.
+    if not row.position or (row.is_input and not live):
+        return "<td></td>"
+    position = escape(visible(row.position))
+    shown = "→" if row.is_input else f"<bdi>{position}</bdi>"
+    if live:
+        name = f' aria-label="{position}" title="{position}"' if row.is_input else ""
+        shown = f'<button type="button" tabindex="-1" data-position="{quote(row.position)}"{name}>{shown}</button>'
+    order = f" <small>#{row.order}</small>" if row.order else ""
+    return f'<th scope="row">{shown}{order}</th>'
+
+
+def _call(row: Row) -> str:
+    indent = f'<span class="ab-indent" aria-hidden="true">{"│&nbsp;" * row.depth}</span>' if row.depth else ""
+    kind = "ab-invocation" if row.position and row.label != "step" else "ab-quiet"
+    label = f'<bdi class="{kind}">{escape(row.label)}</bdi>'
+    unsafe = ' <span class="ab-unsafe">unsafe</span>' if row.unsafe else ""
+    result = f' <bdi class="ab-returned">→ {escape(row.result)}</bdi>' if row.result else ""
+    notes = "".join(map(_mark, row.notes))
+    call = f'<span class="ab-named-call">{label}{unsafe}{result}</span>'
+    return f'<td class="ab-subject"><div>{indent}{call}</div>{notes}</td>'
+
+
+def _cell(row: Row, column: Column) -> str:
+    marks = "".join(map(_mark, column.marks(row)))
+    return f'<td class="{_classes(column)}" data-column="{column.title}">{marks}</td>'
+
+
+def _mark(mark: Mark) -> str:
+    meaning = _MEANINGS.get(mark.text) if mark.tone != "ok" else None
+    title = f' title="{escape(meaning)}"' if meaning else ""
+    return f'<div class="ab-{mark.tone}"{title}>{escape(mark.text)}</div>'
+
+
+def _bars(bars: Sequence[Bar]) -> str:
+    """Draw bars as SVG, because the web page's content security policy forbids inline styles."""
+    shapes = ""
+    for bar in bars:
+        begin = min(bar.begin, 100 - _THINNEST_BAR)
+        width = max(bar.end - begin, _THINNEST_BAR)
+        shapes += f'<rect class="ab-bar-{bar.kind}" x="{begin:.1f}%" width="{width:.1f}%" height="8" rx="2"/>'
+    return shapes and f'<svg width="120" height="8" aria-hidden="true">{shapes}</svg>'

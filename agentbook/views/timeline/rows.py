@@ -1,0 +1,315 @@
+"""What each row of a timeline says. The text is free of control characters, but not escaped for HTML."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import NamedTuple
+
+from agentbook.base.ids import root_of
+from agentbook.base.usage import is_auxiliary
+from agentbook.durable.journal.approval_requests import key_of_approval
+from agentbook.durable.journal.error_locations import place_in_user_code
+from agentbook.durable.journal.records import (
+    Answer,
+    Claim,
+    Commit,
+    FailedRequest,
+    Pause,
+    QuestionClosed,
+    SagaCompensated,
+    SagaFailed,
+    StepRuling,
+    Stopped,
+    Timer,
+)
+from agentbook.durable.runs.snapshots import TERMINAL
+from agentbook.models.model import RECORDED
+from agentbook.views import words
+from agentbook.views.history.calls import Call, Origin
+from agentbook.views.run_head import AT_WORK, paused
+from agentbook.views.timeline.bars import Bar
+from agentbook.views.timeline.outline import Line
+from agentbook.views.untrusted_text import gist, sentence, visible
+
+_QUOTED = 60
+"""The number of characters of a question that its row shows."""
+
+
+class Mark(NamedTuple):
+    """A text, and the suffix of the CSS class that colors it."""
+
+    text: str
+    tone: str = "quiet"
+
+
+@dataclass(slots=True)
+class Row:
+    """A row of the timeline's table.
+
+    Attributes:
+        position: the call's position; empty if the row is a heading or a remark.
+        order: the rank of a call whose position is a name.
+        cells: what happened in each process, by its number.
+        notes: errors, decisions and other details, which appear below the row.
+        command: the shell command that answers an open question.
+        is_current: whether the slider is at one of this row's records.
+    """
+
+    label: str
+    position: str = ""
+    order: int | None = None
+    result: str = ""
+    unsafe: bool = False
+    cells: dict[int, Mark] = field(default_factory=dict[int, Mark])
+    notes: list[Mark] = field(default_factory=list[Mark])
+    took: str = ""
+    bars: list[Bar] = field(default_factory=list[Bar])
+    command: str = ""
+    depth: int = 0
+    turn: int = 1
+    is_input: bool = False
+    is_current: bool = False
+
+
+def row_of(line: Line) -> Row:
+    """Describe a line of the outline."""
+    if line.call is None:
+        row = _remark(line)
+    else:
+        row = call_row(line.call)
+        source = words.source(line.call)
+        if line.call.is_copied and source.endswith(f"#{line.call.position}"):
+            row.notes.remove(Mark(source))  # the totals name the original, and the position is the same
+        if line.call.status == "open":
+            _show_progress(row, line.call, line)
+    row.depth = line.depth
+    row.turn = line.turn
+    return row
+
+
+def call_row(call: Call) -> Row:
+    """Describe a call, as far as its own records tell."""
+    return Row(
+        label=_label(call),
+        position=call.position,
+        order=call.order if call.kind in ("step", "question", "sleep") and call.within is None else None,
+        result=_result(call),
+        unsafe=call.replay == "unsafe" and call.child is None,
+        cells={process: _origin(call, origin) for process, origin in call.origins.items()},
+        notes=list(_notes(call)),
+        took="" if call.ms is None or call.source else words.duration(call.ms),
+        is_input=call.kind == "input",
+        depth=call.depth,
+        turn=call.turn,
+    )
+
+
+def _label(call: Call) -> str:
+    arguments = call.start.value if call.start else None
+    first = call.events[0]
+    if call.child is not None:
+        return f"sub-agent {words.call(call.name, arguments)}"
+    match call.kind:
+        case "model" if is_auxiliary(first.usage):
+            return f"request to {visible(call.name)}"
+        case "model":
+            return f"model{RECORDED}" if call.name.endswith(RECORDED) else "model"
+        case "tool":
+            return words.call(call.name, arguments)
+        case "input":
+            return f"{visible(call.name).replace('_', '-')} {words.brief(first.value)}"
+        case "question":
+            return f"question {words.brief(arguments or call.name, _QUOTED)}"
+        case "sleep":
+            kind = "time limit" if isinstance(first.record, Timer) and first.record.limit else "sleep"
+            if not isinstance(arguments, str):
+                return kind
+            length = datetime.fromisoformat(arguments) - call.at
+            return f"{kind} {words.duration(length.total_seconds() * 1000)}, until {words.instant(visible(arguments))}"
+        case "step" if call.saga == call.name:
+            return "saga completed"
+        case "step":
+            return "step" if arguments is None else words.call("step", arguments)
+
+
+def _result(call: Call) -> str:
+    end = call.end
+    if end is None or end.kind != "returned" or end.value is None or call.kind in ("input", "question"):
+        return ""
+    if call.kind == "model" and isinstance(end.value, dict):
+        text = end.value.get("text")
+        if isinstance(text, str):
+            text = " ".join(text.split())
+        return words.brief(text) if text else ""
+    return words.brief(end.value)
+
+
+def _origin(call: Call, origin: Origin) -> Mark:
+    word = words.ORIGINS[origin]
+    if origin == "ran" and call.kind == "input":
+        return Mark("✓ read")
+    if origin == "ran" and call.kind == "question":
+        return Mark("✓ answered" if call.status == "completed" else "∅ no answer")
+    if origin == "ran" and call.status == "failed":
+        return Mark(f"{word.sign} ran, failed", "bad")
+    return Mark(f"{word.sign} {origin}", word.tone)
+
+
+def _notes(call: Call) -> Iterator[Mark]:
+    source = words.source(call)
+    if source:
+        yield Mark(source)
+    for event in call.events:
+        record = event.record
+        if event.resolution:
+            yield Mark(words.resolved(event.resolution), "again")
+        elif event.reuses:
+            yield Mark(f"reused from attempt {event.reuses.record.attempt}")
+        elif event.kind == "interrupted":
+            if call.replay == "unsafe":
+                yield Mark("may have happened: not run again", "bad")
+        elif event.error and call.origin != "stopped":
+            again = record.again if isinstance(record, FailedRequest) else None
+            retry = again and f"next request at {words.instant(visible(again, 40))}"
+            yield Mark(words.joined(words.failed(event.error, event.kind), retry), "bad")
+            place = place_in_user_code(event.error)
+            if place:
+                yield Mark(sentence(place, 200))
+        elif isinstance(record, Answer):
+            value = words.yes_or_no(record.value) or words.brief(record.value)
+            answer = words.decision(record) if key_of_approval(record.id) else f"answered {value}"
+            yield Mark(f"{answer} by {visible(record.by, 30)}" if record.by else answer)
+        elif isinstance(record, QuestionClosed):
+            yield Mark(words.unanswered(record.at))
+    pieces = sum(event.kind == "emitted" for event in call.events)
+    if pieces and call.status != "completed":
+        yield Mark(words.plural(pieces, "partial output"))
+
+
+def _show_progress(row: Row, call: Call, line: Line) -> None:
+    """Add what the journal cannot tell about an open call: whether anything is still working on it."""
+    status = line.timeline.head.status
+    process = next(reversed(row.cells), None)
+    if process is None:
+        return
+    if call.kind == "question" and status not in TERMINAL:
+        row.notes.append(Mark(words.NEEDS_ANSWER, "again"))
+        row.command = _how_to_answer(call)
+    if call.kind in ("question", "sleep") or call.origin not in ("started", "ran again", "continued"):
+        return
+    if status in TERMINAL or line.timeline.facts.no_holder:
+        row.cells[process] = _origin(call, "interrupted")
+    elif status in AT_WORK:
+        row.took = "running"
+
+
+def _how_to_answer(question: Call) -> str:
+    key = key_of_approval(question.key)
+    run = root_of(question.run)
+    if key is None:
+        return visible(shlex.join(["agentbook", "answer", run, question.key, "VALUE"]), 400)
+    if len(str(question.input)) > _QUOTED:
+        return "agentbook pending"  # which shows the arguments that the row leaves out, and then the command
+    position = question.position.removesuffix("/approval")
+    # A step's name may be taken by another call, and a sub-agent's own timeline does not count from the root.
+    is_unambiguous = question.run == run and "@" not in key
+    return visible(shlex.join(["agentbook", "approve", run, position if is_unambiguous else key]), 400)
+
+
+def _remark(line: Line) -> Row:
+    record = line.event.record
+    facts = line.timeline.facts
+    match line.kind:
+        case "parallel":
+            return Row("in parallel")
+        case "saga" if line.event.call:
+            name = visible(line.event.call.saga or "", 60)
+            return Row(name if name == "saga" else f"saga {name}")
+        case "attempt":
+            # A manual retry or a rollback can exceed the policy's limit.
+            limit = facts.step.max_attempts if record.attempt <= (facts.step.max_attempts or 0) else None
+            return Row(f"turn {record.iteration + 1} · {words.attempt(record.attempt, limit)}")
+        case "fence" if isinstance(record, Claim):
+            return _fence(record, line)
+        case "refused":
+            what = next(refused.what for refused in facts.refused if refused.claim == record.claim)
+            if not what:
+                return Row("woke up", cells=_own_cell(line, Mark("⊘ already fenced", "bad")))
+            return Row(f"woke up with {visible(what, 60)}", cells=_own_cell(line, Mark("⊘ write refused", "bad")))
+        case _:
+            return _record(line)
+
+
+def _own_cell(line: Line, mark: Mark) -> dict[int, Mark]:
+    process = line.timeline.history.process_of(line.event.claim)
+    return {process.number: mark} if process else {}
+
+
+def _fence(claim: Claim, line: Line) -> Row:
+    history = line.timeline.history
+    facts = line.timeline.facts
+    before = history.claim_before(claim) or claim
+    fenced = history.process_of(before.claim)
+    row = Row(f"fence at record {history.number_of(claim.seq)}")
+    if fenced is None or fenced is history.process_of(claim.claim):
+        row.cells = _own_cell(line, Mark("claimed again"))
+    else:
+        row.cells = {fenced.number: Mark("fenced", "bad"), **_own_cell(line, Mark("took over"))}
+    if claim.attempt > before.attempt:
+        timeout = None if facts.saga else facts.step.timeout
+        reason = f"timed out after {timeout:g} s" if timeout else "was abandoned"
+        row.notes.append(Mark(f"attempt {before.attempt} {reason}", "bad"))
+    return row
+
+
+def _record(line: Line) -> Row:
+    history = line.timeline.history
+    match record := line.event.record:
+        case Claim():
+            before = history.claim_before(record) or record
+            waited = words.after_wait(history.endings.get(before.claim), record)
+            return Row(words.joined(waited, _code_change(record, line)) or "resumed")
+        case Commit(action="fail"):
+            return Row("the attempt ended", notes=[Mark(words.failure(record), "bad")])
+        case Commit(action="abort"):
+            return Row("rolled back")
+        case Commit():
+            return Row(f"waiting {words.waits_for(record.wait)}")
+        case Pause() if record.error is not None:
+            return Row("halted", notes=[Mark(gist(record.cause or words.in_short(record.error), 400), "bad")])
+        case Pause():
+            return Row(paused(record, history))
+        case Stopped():
+            return Row(words.stopped(record.by))
+        case SagaFailed():
+            return Row(f"{words.rollback(record.saga)} after {words.in_short(record.cause)}")
+        case SagaCompensated():
+            return _compensation(record, line)
+        case StepRuling():
+            return Row(f"{visible(record.name)}: {words.override(record)}")
+        case _:
+            return Row("a timer in the code fired")
+
+
+def _code_change(claim: Claim, line: Line) -> str:
+    facts = line.timeline.facts
+    if claim.claim not in line.timeline.history.changed_code:
+        return ""
+    agent = visible(facts.agent or "the agent")
+    notebook = facts.taken_by.get(claim.code)
+    if notebook:
+        return f"continued by {visible(notebook, 80)}, which has different code for `{agent}`"
+    return f"the code of {agent} has changed"
+
+
+def _compensation(record: SagaCompensated, line: Line) -> Row:
+    label = f"compensate {visible(line.timeline.history.name_at(record.of))}"
+    if record.skipped:
+        return Row(label, notes=[Mark("skipped: the call was not executed")])
+    if record.error:
+        error = Mark(words.failed(record.error), "bad")
+        return Row(label, cells=_own_cell(line, Mark("● ran, failed", "bad")), notes=[error])
+    return Row(label, cells=_own_cell(line, Mark("● ran", "ok")))

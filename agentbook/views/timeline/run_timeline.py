@@ -1,0 +1,94 @@
+"""`Timeline`: everything that the views know of a run. It displays as a table of calls and processes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from html import escape
+
+from pydantic import JsonValue
+
+from agentbook.durable.journal.records import Record
+from agentbook.views import html
+from agentbook.views.history.run_history import History
+from agentbook.views.messages import to_json
+from agentbook.views.run_facts import RunFacts
+from agentbook.views.run_head import HeadBuilder
+from agentbook.views.timeline import html as timeline_html
+from agentbook.views.timeline import text as timeline_text
+from agentbook.views.timeline.outline import RunTree, outline
+from agentbook.views.timeline.rows import Row, row_of
+from agentbook.views.timeline.table import shortened
+from agentbook.views.words import joined, plural
+
+
+class Timeline(RunTree):
+    """A run as a table, with a row for each call and a column for each process. ``print`` shows it as text."""
+
+    def rows(self) -> list[Row]:
+        """Return all rows of the table."""
+        return [row_of(line) for line in outline(self)]
+
+    def to_json(self) -> dict[str, JsonValue]:
+        """Return the status line and all rows as plain data."""
+        return {"head": to_json(self.head), "rows": [_plain(row) for row in self.rows()]}
+
+    def to_text(self, *, commands: bool = False) -> str:
+        """Return the table as text. With `commands`, show the shell command that answers each open question."""
+        head = self.head
+        status = joined(head.run, head.agent, head.headline, head.check)
+        table = timeline_text.render(shortened(self), commands=commands)
+        return f"{status}\n{self.totals}\n\n{table}".rstrip()
+
+    def to_html(self, *, head: bool = True) -> str:
+        """Return the table as a self-contained HTML fragment, below the status line if `head` is true."""
+        top = html.heading(self.head) if head else ""
+        bottom = f'<div class="ab-bar ab-quiet">{escape(self.totals)}</div>'
+        return html.figure(f"Run {self.head.run}", top + timeline_html.render(shortened(self)) + bottom, "timeline")
+
+    @property
+    def totals(self) -> str:
+        """The turns, tools, time, usage and records of the run, on one line."""
+        return joined(self.head.detail, self.head.spent, self.head.journal)
+
+    def __str__(self) -> str:
+        return self.to_text()
+
+    def __repr__(self) -> str:
+        return f"<timeline of {self.head.run}: {plural(len(self.history.calls), 'call')}>"
+
+    def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        return {"text/html": self.to_html(), "text/plain": str(self)}
+
+
+Child = Callable[[str], Timeline | None]
+"""Returns a sub-agent's timeline by its run id; None if that run is not known."""
+
+
+def build(records: Sequence[Record], facts: RunFacts | None = None) -> Timeline:
+    """Return the timeline of a whole journal, without its sub-agents."""
+    return TimelineBuilder(History(records)).build(facts or RunFacts())
+
+
+class TimelineBuilder:
+    """Builds the timeline of a run again as its `history` grows."""
+
+    def __init__(self, history: History) -> None:
+        self.history = history
+        self._head = HeadBuilder(history)
+
+    def build(self, facts: RunFacts) -> Timeline:
+        """Return the timeline of the records so far."""
+        return Timeline(self._head.build(facts), self.history, facts)
+
+
+def _plain(row: Row) -> JsonValue:
+    return {
+        "position": row.position,
+        "depth": row.depth,
+        "call": row.label,
+        "unsafe": row.unsafe,
+        "result": row.result,
+        "processes": {str(number): mark.text for number, mark in row.cells.items()},
+        "notes": [note.text for note in row.notes],
+        "time": row.took,
+    }

@@ -1,0 +1,144 @@
+"""The messages of the live timeline: one page of its table, as it is now or as it was at a record.
+
+`timeline.js` sends ``{type: "table", id, record, page}``. Without `record` it gets the present, and without `page` the
+page with the newest record. The slider counts the records of the run together with those of its sub-agents.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import groupby, pairwise
+
+from agentbook.views import words
+from agentbook.views.history.calls import Call, Event
+from agentbook.views.history.crash_prediction import Prediction, predict
+from agentbook.views.messages import Message
+from agentbook.views.timeline import html as timeline_html
+from agentbook.views.timeline.outline import Line, outline
+from agentbook.views.timeline.rows import Mark, Row, row_of
+from agentbook.views.timeline.run_timeline import Timeline, build
+from agentbook.views.timeline.table import CRASH, Column, Section, rows_of, sections
+from agentbook.views.untrusted_text import visible
+
+PAGE = 50
+"""The number of rows on a page. The last page also takes the remainder, so that the newest row never stands alone."""
+
+_CRASH_COLUMN = Column(CRASH, "if the process died here", fence=True)
+_COMMITTED = "not visited again"
+
+
+def present(timeline: Timeline, page: int | None = None) -> Message:
+    """Return a page of the current table."""
+    lines = outline(timeline)
+    shown, paging = _paged(lines, page, len(lines))
+    return {
+        "type": "table",
+        "html": timeline_html.render(sections(rows_of(lines[shown]), timeline), live=True),
+        "records": sum(len(part.history.records) for part in timeline.tree()),
+        "caption": timeline.totals,
+        **paging,
+    }
+
+
+class Past:
+    """A copy of a run's records, from which another thread can build the table while the run continues."""
+
+    def __init__(self, timeline: Timeline) -> None:
+        self._run = timeline.facts.run
+        parts = {self._run: timeline}
+        for part in timeline.tree():
+            parts |= part.children
+        self._facts = {run: part.facts for run, part in parts.items()}
+        self._records = {run: list(part.history.records.values()) for run, part in parts.items()}
+
+    def at(self, number: int, page: int | None = None) -> Message:
+        """Return a page of the table after the slider's record `number`, with what a crash would do to each call."""
+        stops = sorted((record.seq, run) for run, records in self._records.items() for record in records)
+        if not stops:
+            return present(self._until(self._run, 0))
+        number = min(max(number, 1), len(stops))
+        seq, writer = stops[number - 1]
+        parts = {run: self._until(run, seq) for run in self._records}
+        timeline = parts[self._run].adopt(parts.get)
+        histories = {run: part.history for run, part in parts.items()}
+        current = histories[writer].events[-1]
+        shown, paging = _predicted(timeline, predict(timeline.history, None, histories.get), current, page)
+        whose = "record" if writer == self._run else "sub-agent's record"
+        counted = f"{whose} {len(histories[writer].records):,} of {len(self._records[writer]):,}"
+        return {
+            "type": "table",
+            "html": timeline_html.render(shown, live=True),
+            "record": number,
+            "records": len(stops),
+            "caption": words.joined(counted, histories[writer].records[seq].kind),
+            "position": _newest_position(histories[writer].events),
+            **paging,
+        }
+
+    def _until(self, run: str, seq: int) -> Timeline:
+        facts = replace(self._facts[run], status=None, no_holder=False, silent=False, refused=())
+        return build([record for record in self._records[run] if record.seq <= seq], facts)
+
+
+def _newest_position(events: Sequence[Event]) -> str | None:
+    calls = (event.call for event in reversed(events) if event.call and not event.hidden)
+    return next((call.position for call in calls if call.kind != "input"), None)
+
+
+def _predicted(
+    timeline: Timeline, predictions: Mapping[Call, Prediction], current: Event, page: int | None
+) -> tuple[list[Section], Message]:
+    lines: list[Line] = []
+    folded: dict[Line, list[Call]] = {}
+    for _, grouped in groupby(outline(timeline), key=lambda line: line.turn):
+        turn = list(grouped)
+        calls = [line.call for line in turn if line.call and line.call in predictions]
+        is_committed = calls and all(predictions[call].fate == _COMMITTED for call in calls)
+        if is_committed and turn[0].event.record.iteration < timeline.history.events[-1].record.iteration:
+            folded[turn[0]] = calls
+            turn = turn[:1]
+        lines += turn
+    newest = next((index for index, line in enumerate(lines) if _shows(line, current)), len(lines))
+    shown, paging = _paged(lines, page, newest)
+    rows = [_folded(line, folded[line]) if line in folded else row_of(line) for line in lines[shown]]
+    unrecorded = Row("an unrecorded model request or safe step", turn=rows[-1].turn if rows else 1)
+    may_be_calling = shown.stop == len(lines) and any(process.ended is None for process in timeline.history.processes)
+    found = sections([*rows, unrecorded] if may_be_calling else rows, timeline)
+    unrecorded.cells[CRASH] = Mark("runs, even if it was in flight")
+    for line, row in zip(lines[shown], rows, strict=True):
+        row.took = ""
+        row.is_current = _shows(line, current)
+        call = folded[line][0] if line in folded else line.call
+        if call and call in predictions:
+            fate, reason = predictions[call]
+            word = words.FATES[fate]
+            text = f"{word.sign} {fate}: {reason}" if reason and line not in folded else f"{word.sign} {fate}"
+            row.cells[CRASH] = Mark(text, word.tone)
+    return [Section([*section.columns, _CRASH_COLUMN], section.rows) for section in found], paging
+
+
+def _shows(line: Line, event: Event) -> bool:
+    return line.call is event.call if event.call else line.event is event
+
+
+def _folded(first: Line, calls: Sequence[Call]) -> Row:
+    own_calls = [call for call in calls if call.parent is None]
+    last_process = list(own_calls[-1].origins)[-1:]
+    cells = dict.fromkeys(last_process, Mark("committed"))
+    return Row(f"turn {first.turn} · {words.plural(len(calls), 'call')}", cells=cells, turn=first.turn)
+
+
+def _paged(lines: Sequence[Line], page: int | None, newest: int) -> tuple[slice, Message]:
+    count = max(len(lines) // PAGE, 1)
+    bounds = [*range(0, count * PAGE, PAGE), len(lines)]
+    pages = [slice(start, stop) for start, stop in pairwise(bounds)]
+    wanted = newest // PAGE if page is None else page
+    index = min(max(wanted, 0), count - 1)
+    return pages[index], {"page": index, "pages": [_title(lines[each]) for each in pages]}
+
+
+def _title(lines: Sequence[Line]) -> str:
+    first = next((line.call.position for line in lines if line.call), "…")
+    has_fence = any(line.kind == "fence" for line in lines)
+    return words.joined(f"from {visible(first, 30)}", "fence" if has_fence else "")

@@ -1,0 +1,88 @@
+"""The timeline's table as plain text, for a terminal and for ``text/plain``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from rich.cells import cell_len, set_cell_size
+
+from agentbook.views.timeline.rows import Row
+from agentbook.views.timeline.table import Column, Section
+from agentbook.views.untrusted_text import is_whole, visible
+from agentbook.views.words import ORIGINS
+
+_WIDTH = 100
+_NARROWEST_CALL = 28
+
+
+def render(sections: Sequence[Section], *, commands: bool = False) -> str:
+    """Render a table. With `commands`, show the shell command that answers each open question."""
+    return "\n\n".join("\n".join(_section(section, commands)) for section in sections)
+
+
+def legend(table: str) -> str:
+    """Explain the origins that appear in a rendered table."""
+    meanings = {f"{word.sign} {origin}": word.meaning for origin, word in ORIGINS.items()}
+    return "\n".join(f"{origin}: {meaning}" for origin, meaning in meanings.items() if origin in table)
+
+
+def _section(section: Section, commands: bool) -> Iterator[str]:
+    heading = ["position", "call", *map(_heading, section.columns), "time"]
+    cells = [_cells(row, section.columns) for row in section.rows]
+    widths = [max(map(cell_len, column)) for column in zip(heading, *cells, strict=True)]
+    others = sum(widths) - widths[1] + 2 * (len(widths) - 1)
+    widths[1] = min(widths[1], max(_WIDTH - others, _NARROWEST_CALL))
+    yield _line(heading, widths)
+    for row, texts in zip(section.rows, cells, strict=True):
+        margin = " " * (widths[0] + 2 + 2 * row.depth)
+        notes = [note.text for note in row.notes]
+        if not row.position and not row.cells:
+            yield margin + row.label
+        else:
+            if cell_len(texts[1]) > widths[1] or "\n" in texts[1]:
+                # Nobody should answer a question of which they have seen only a part.
+                if is_whole() or row.command or not row.position:
+                    notes.insert(0, texts[1].strip())
+                texts[1] = _shortened_call(row, widths[1])
+            yield _line(texts, widths)
+        if commands and row.command:
+            notes.append(f"To answer: {row.command}")
+        yield from (f"{margin}  {line}" for note in notes for line in note.split("\n"))
+
+
+def _heading(column: Column) -> str:
+    title = f"{column.title} ({column.state})" if column.state else column.title
+    return f"┃ {title}" if column.fence else title
+
+
+def _cells(row: Row, columns: Sequence[Column]) -> list[str]:
+    position = row.position and visible(row.position)
+    order = f" #{row.order}" if row.order else ""
+    result = row.result and f" → {row.result}"
+    cells = [position + order, "  " * row.depth + row.label + _unsafe(row) + result]
+    for column in columns:
+        marks = ", ".join(mark.text for mark in column.marks(row))
+        cells.append(f"┃ {marks}" if column.fence else marks)
+    return [*cells, row.took]
+
+
+def _unsafe(row: Row) -> str:
+    return " [unsafe]" if row.unsafe else ""
+
+
+def _shortened_call(row: Row, width: int) -> str:
+    """Shorten the result first, then the arguments, and never the mark of an unsafe call."""
+    label = "  " * row.depth + row.label
+    if is_whole():  # the next line has the rest
+        label = label.partition("(")[0].partition(' "')[0]
+    call = _clipped(label, width - len(_unsafe(row))) + _unsafe(row)
+    has_room = cell_len(call) + 8 < width and not is_whole()
+    return _clipped(f"{call} → {row.result}", width) if row.result and has_room else call
+
+
+def _clipped(text: str, width: int) -> str:
+    return text if cell_len(text) <= width else set_cell_size(text, width - 1) + "…"
+
+
+def _line(cells: Sequence[str], widths: Sequence[int]) -> str:
+    return "  ".join(map(set_cell_size, cells, widths)).rstrip()

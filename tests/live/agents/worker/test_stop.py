@@ -1,0 +1,266 @@
+"""`Run.stop` ends an answer and keeps the conversation, with our `Agent` and with a Pydantic AI agent."""
+
+import asyncio
+import json
+import threading
+
+import pydantic_ai
+import pytest
+from deadlines import DEADLINE, NEVER
+from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+
+from agentbook import (
+    Agent,
+    OperationRejected,
+    RunHalted,
+    RunWaiting,
+    ScriptedModel,
+    Settings,
+    ToolCall,
+    sub_agent,
+    tool,
+)
+from agentbook.base.errors import AnswerStopped
+from agentbook.testing import assert_replays
+
+NOTE = ("user", AnswerStopped.note)
+
+
+class Desk:
+    """An agent whose model calls the tools that the user names, and never finishes the reply to "ramble"."""
+
+    def __init__(self, kind, **payment):
+        self.busy, self.may_finish = threading.Semaphore(0), threading.Event()
+        self.read, self.started = [], []
+
+        async def pay() -> str:
+            """Pay."""
+            self.started.append("pay")
+            self.busy.release()
+            while not self.may_finish.is_set():  # noqa: ASYNC110 - set from another thread
+                await asyncio.sleep(0.01)
+            return "paid"
+
+        async def search() -> str:
+            """Search."""
+            self.started.append("search")
+            self.busy.release()
+            await asyncio.Future()
+
+        async def wire() -> str:
+            """Wire money."""
+            self.started.append("wire")
+
+        if kind == "ours":
+            tools = [
+                tool(replay="unsafe", **payment)(pay),
+                tool(replay="safe")(search),
+                tool(replay="unsafe", approve=True)(wire),
+            ]
+            self.agent = Agent("desk", model=self.ours, tools=tools)
+        else:
+            tools = [
+                pydantic_ai.Tool(pay, metadata={"agentbook": payment}),
+                pydantic_ai.Tool(search, metadata={"agentbook": {"replay": "safe"}}),
+                pydantic_ai.Tool(wire, requires_approval=True),
+            ]
+            self.agent = pydantic_ai.Agent(FunctionModel(stream_function=self.theirs), name="desk", tools=tools)
+
+    async def reply(self, conversation):
+        self.read = conversation
+        role, last = conversation[-1]
+        if last == "ramble":
+            yield "Once upon"
+            self.busy.release()
+            await asyncio.Future()
+        yield last.split()[1:] if role == "user" and last.startswith("call") else "OK"
+
+    async def ours(self, request):
+        def text(message):
+            if message.role == "tool":
+                return "Outcome unknown" if message.interrupted else message.output or message.error.message
+            return message.content if message.role == "user" else message.text
+
+        async for piece in self.reply([(each.role, text(each)) for each in request.messages if text(each)]):
+            yield piece if isinstance(piece, str) else [ToolCall(name, {}) for name in piece]
+
+    async def theirs(self, messages, _):
+        roles = {"user-prompt": "user", "text": "assistant", "tool-return": "tool"}
+        parts = [part for message in messages for part in message.parts if part.part_kind in roles]
+        async for piece in self.reply([(roles[part.part_kind], part.content) for part in parts]):
+            yield (
+                piece
+                if isinstance(piece, str)
+                else {n: DeltaToolCall(name, json.dumps({})) for n, name in enumerate(piece)}
+            )
+
+    def start(self, book, text, busy=1):
+        run = book.start(self.agent, text, conversation=True)
+        for _ in range(busy):
+            assert self.busy.acquire(timeout=DEADLINE)
+        return run
+
+    def results_read_after(self, run):
+        assert run.wait(DEADLINE) is None
+        run.follow_up("next")
+        assert run.wait(DEADLINE) == "OK"
+        assert self.read[-2:] == [NOTE, ("user", "next")]
+        assert_replays(run, self.agent)
+        return [text for role, text in self.read if role == "tool"]
+
+
+@pytest.fixture(params=["ours", "theirs"])
+def kind(request):
+    return request.param
+
+
+@pytest.fixture
+def short_grace_period(monkeypatch):
+    """For a payment that never finishes, so the grace period cannot end too early."""
+    monkeypatch.setattr(Settings, "grace_period", 0.05)
+
+
+def test_a_stopped_reply_keeps_its_text_and_a_later_message_is_answered(book, kind):
+    desk = Desk(kind)
+    run = desk.start(book, "hello", busy=0)
+    assert (run.wait(), run.stop()) == ("OK", False)
+    run.follow_up("ramble")
+    assert desk.busy.acquire(timeout=DEADLINE)
+    assert run.stop()
+    run.steer("next")
+    assert run.wait() == "OK"
+    assert desk.read[2:] == [("user", "ramble"), ("assistant", "Once upon"), NOTE, ("user", "next")]
+    assert [record.text for record in run.journal() if record.kind == "stopped"] == ["Once upon"]
+    requests = {call.position: call.origin for call in run.calls() if call.kind == "model"}
+    assert requests == {"1.0": "ran", "2.0": "stopped", "3.0": "ran"}
+    assert run.calls()["2.0"].request.messages[-1].content == "ramble"
+    total = run.costs().total
+    assert total.requests + total.interrupted == 3
+    assert [process.number for process in run.timeline.history.processes] == [1]
+    said = [entry.text for entry in run.chat.entries if entry.kind == "agent"]
+    assert (said, run.chat.frame.lead, run.chat.frame.stop) == (["OK", "Once upon", "OK"], "", False)
+
+
+@pytest.mark.parametrize("stopped", ["ramble", "call search"])
+def test_a_fork_stops_where_its_original_was_stopped(book, kind, stopped):
+    desk = Desk(kind)
+    run = desk.start(book, stopped)
+    run.stop()
+    desk.results_read_after(run)
+    read, started, desk.read = desk.read, list(desk.started), []
+    fork = run.fork(at=-1, code=desk.agent)
+    assert (fork.wait(), desk.read, desk.started) == ("OK", read, started)
+    assert fork.check()
+
+
+def test_an_unsafe_call_finishes_and_a_safe_one_is_interrupted(book, kind, monkeypatch):
+    monkeypatch.setattr(Settings, "grace_period", NEVER)
+    desk = Desk(kind)
+    run = desk.start(book, "call pay search", busy=2)
+    assert run.chat.frame.stop
+    run.stop()
+    desk.may_finish.set()
+    paid, searched = desk.results_read_after(run)
+    assert (paid, "stopped" in searched, sorted(desk.started)) == ("paid", True, ["pay", "search"])
+    assert run.info.warning is None
+    assert [run.calls()[position].origin for position in ("1.1", "1.2")] == ["ran", "stopped"]
+
+
+def test_a_fork_can_answer_a_stopped_request(book, kind):
+    desk = Desk(kind)
+    run = desk.start(book, "ramble")
+    run.stop()
+    run.wait()
+    assert run.fork(at="1.0", value="The end.", code=desk.agent).wait() == "The end."
+
+
+def test_the_stopped_request_of_a_sub_agent_is_listed(book, kind):
+    desk = Desk(kind)
+    model = ScriptedModel([ToolCall("ask", {"input": "ramble"})])
+    desk.agent = Agent("boss", model=model, tools=[sub_agent("ask", "Ask.", desk.agent)])
+    run = desk.start(book, "Go.")
+    run.stop()
+    run.wait()
+    assert run.calls()["1.1/1.0"].origins == {1: "stopped"}
+
+
+@pytest.mark.usefixtures("short_grace_period")
+def test_an_unsafe_call_that_does_not_finish_is_reported_and_not_repeated(book, kind):
+    desk = Desk(kind)
+    run = desk.start(book, "call pay")
+    run.stop()
+    assert run.wait() is None
+    assert "pay" in run.info.warning
+    assert [text[:15] for text in desk.results_read_after(run)] == ["Outcome unknown"]
+    run.follow_up("call pay")
+    with pytest.raises(RunWaiting):
+        run.wait(until="pause")
+    assert ([each.kind for each in run.pending()], desk.started) == (["approval"], ["pay"])
+
+
+@pytest.mark.usefixtures("short_grace_period")
+def test_a_stop_does_not_pass_a_call_that_must_be_resolved(book, kind):
+    desk = Desk(kind, on_unknown="halt")
+    run = desk.start(book, "call pay")
+    run.stop()
+    with pytest.raises(RunHalted):
+        run.wait()
+    with pytest.raises(RunHalted):
+        run.stop()
+    run.resolve(run.pending()[0].subject, value="paid by hand")
+    assert desk.results_read_after(run) == ["paid by hand"]
+
+
+def test_an_open_approval_is_denied(book, kind):
+    desk = Desk(kind)
+    run = desk.start(book, "call wire", busy=0)
+    assert run.pending(DEADLINE)
+    run.stop()
+    assert (["denied" in text for text in desk.results_read_after(run)], desk.started) == ([True], [])
+
+
+@pytest.mark.usefixtures("short_grace_period")
+def test_a_stop_reaches_a_sub_agent_and_reports_its_unknown_call(book, kind):
+    desk = Desk(kind)
+    helper = sub_agent("delegate", "Ask.", desk.agent)
+    model = ScriptedModel([ToolCall("delegate", {"input": "call pay"}), "OK"])
+    run = book.start(Agent("boss", model=model, tools=[helper]), "go", conversation=True)
+    assert desk.busy.acquire(timeout=DEADLINE)
+    run.stop()
+    assert run.wait() is None
+    assert "pay" in run.info.warning
+    run.follow_up("next")
+    assert (run.wait(), desk.started) == ("OK", ["pay"])
+    assert book.get(next(call.child for call in run.calls() if call.child)).status == "failed"
+    assert (run.fork(at=-1, value="Edited.").wait(), desk.started) == ("Edited.", ["pay"])
+
+
+def test_a_stop_that_no_worker_has_seen_takes_effect_in_the_next_process(new_book, kind):
+    desk, first = Desk(kind), new_book()
+    run_id = desk.start(first, "ramble").id
+    first.close()
+    second = new_book()
+    assert second.get(run_id).stop()
+    assert desk.results_read_after(second.start(desk.agent, "ramble", run_id=run_id, conversation=True)) == []
+    assert desk.read[0] == ("user", "ramble")
+
+
+def test_a_stop_ends_an_answer_that_is_halted_at_a_limit(book):
+    look = tool(replay="safe", name="look", description="Look.")(lambda: "nothing")
+    agent = Agent("looker", model=ScriptedModel([ToolCall("look", {}), "OK"]), tools=[look], max_iterations=1)
+    run = book.start(agent, "go", conversation=True)
+    with pytest.raises(RunHalted):
+        run.wait()
+    run.stop()
+    assert run.wait() is None
+    run.follow_up("next")
+    assert run.wait() == "OK"
+
+
+@pytest.mark.parametrize("options", [{}, {"conversation": True, "saga": True}])
+def test_only_a_conversation_can_be_stopped(book, options):
+    run = book.start(Desk("ours").agent, "ramble", **options)
+    with pytest.raises(OperationRejected) as refusal:
+        run.stop()
+    assert refusal.value.reason == "not_stoppable"
+    run.cancel()

@@ -1,0 +1,87 @@
+"""`book.start` refuses the id of a fork, so a halted fork or row names its own way to resume. Each way is followed."""
+
+import pytest
+from deadlines import DEADLINE
+from pydantic_evals import Case, Dataset
+
+from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool
+from agentbook.agents.worker.forks import ForkChange
+from agentbook.base.errors import RunHalted
+from agentbook.book import operations
+
+pytestmark = [pytest.mark.anyio]
+
+
+async def broken(request):
+    raise KeyError("eur")
+
+
+async def fixed(request):
+    return "fixed"
+
+
+def clerk(model):
+    return Agent("clerk", model=model)
+
+
+def manager(model):
+    replies = [ToolCall("clerk", {"input": "Go."}), lambda request: request.messages[-1].output]
+    return Agent("manager", model=ScriptedModel(replies), tools=[sub_agent("clerk", "Ask.", clerk(model))])
+
+
+def cause_of(run):
+    with pytest.raises(RunHalted) as halted:
+        run.wait(DEADLINE)
+    return str(halted.value)
+
+
+@pytest.mark.parametrize("make", [clerk, manager])
+def test_a_halted_fork_resumes_if_it_is_forked_again(make, new_book):
+    with new_book() as book:
+        original = book.start(make(ScriptedModel(["old"])), "Go.", run_id="r")
+        original.wait()
+        at = original.calls().find("clerk").position + "/1.0" if make is manager else "1.0"
+        assert "fork run r again with the id f" in cause_of(original.fork("f", at=at, code=make(broken)))
+    assert new_book().fork("r", "f", at=at, code=make(fixed)).wait() == "fixed"
+
+
+def test_a_fork_whose_code_is_gone_resumes_if_it_is_forked_again(new_book):
+    with new_book() as first:
+        first.start(clerk(ScriptedModel(["old"])), "Go.", run_id="r").wait()
+    book = new_book()
+    book.service.call(operations.fork, book, "r", ForkChange("f", at=0), elsewhere=True)
+    book.register(clerk(broken))
+    assert "fork run r again with the id f" in cause_of(book.get("f"))
+    assert book.fork("r", "f", at=0, code=clerk(fixed)).wait() == "fixed"
+
+
+def test_a_run_that_a_fork_started_resumes_with_registered_code(book):
+    @tool(read_only=True)
+    async def delegate() -> str:
+        """Start a run."""
+        return (await book.astart(clerk(broken), "Go.", run_id="inner")).id
+
+    replies = [ToolCall("delegate", {}), lambda request: request.messages[-1].output]
+    original = book.start(Agent("starter", model=ScriptedModel(replies), tools=[delegate]), "Go.")
+    original.wait()
+    inner = original.fork(at="delegate").wait()
+    assert f"book.register() the new code and call book.get({inner!r}).resume()" in cause_of(book.get(inner))
+    book.register(clerk(fixed))
+    book.get(inner).resume()
+    assert book.get(inner).wait() == "fixed"
+
+
+def test_a_halted_row_resumes_with_keep_old(book):
+    (run,) = book.map(clerk(broken), ["Go."], name="rows", progress=False)["run"]
+    assert "book.map() again with name='rows' and keep_old=True" in cause_of(book.get(run))
+    again = book.map(clerk(fixed), ["Go."], name="rows", keep_old=True, progress=False)
+    assert (*again["run"], *again["output"]) == (run, "fixed")
+
+
+@pytest.mark.filterwarnings("ignore::agentbook.base.notices.AgentbookWarning")
+async def test_a_halted_case_resumes_with_keep_old(book):
+    dataset = Dataset(name="cases", cases=[Case(inputs="Go.")])
+    (failure,) = (await book.evaluate("cases", dataset, clerk(broken), progress=False)).failures
+    assert "book.evaluate() again with name='cases' and keep_old=True" in failure.error_message
+    (case,) = (await book.evaluate("cases", dataset, clerk(fixed), keep_old=True, progress=False)).cases
+    assert case.output == "fixed"

@@ -1,0 +1,77 @@
+"""An approval shows everything that it approves, wherever it is shown."""
+
+import html
+
+import pytest
+from deadlines import DEADLINE
+
+from agentbook import Agent, ScriptedModel, ToolCall, tool
+from agentbook.base.errors import RunWaiting
+from agentbook.book.run import next_steps
+from agentbook.book.waiting_reasons import waiting_reasons
+from agentbook.durable.journal.approval_requests import approval_prompt
+
+SECRET = "sk-0123456789abcdef"
+
+
+@tool(replay="unsafe", approve=True)
+def send_mail(body: str, to: str) -> str:
+    """Send a letter."""
+    return "sent"
+
+
+def start(book, body):
+    model = ScriptedModel([ToolCall("send_mail", {"body": body, "to": "eve@example.org"}), "done"])
+    return book.start(Agent("office", model=model, tools=[send_mail]), "Send it.", run_id="mail")
+
+
+@pytest.mark.rule("approvals-come-first")
+@pytest.mark.parametrize("repeats", [15, 3000])
+def test_no_front_end_shortens_an_approval_or_shows_a_secret(book, repeats):
+    book.redact(SECRET)
+    letter = "<b>figures" * repeats
+    run = start(book, f"{letter} {SECRET}")
+    with pytest.raises(RunWaiting) as waiting:
+        run.wait(until="pause")
+    pending, card = book.pending()._repr_mimebundle_(), run.chat._repr_mimebundle_()
+    pages = [pending["text/html"], card["text/html"]]
+    shown = [
+        run.pending(DEADLINE)[0].prompt, str(run.pending(DEADLINE)[0]), str(waiting.value),
+        pending["text/plain"], card["text/plain"],
+        *map(html.unescape, pages), "\n".join(next_steps(run)),
+        "\n".join(reason.text for reason in book.service.call(waiting_reasons, book, run.id, set()).values()),
+    ]  # fmt: skip
+    for text in shown:
+        assert 'to="eve@example.org"' in text
+        assert f'body="{letter} «redacted: secret»"' in text
+        assert SECRET not in text
+    assert not any("<b>figures" in page for page in pages)
+
+
+def test_a_long_member_of_a_structure_does_not_hide_other_members():
+    prompt = approval_prompt("send", {"mails": [{"body": "x" * 300, "to": "eve"}], "urgent": True}, "Why.")
+    assert prompt.split("\n  ") == [
+        "May send run with these arguments?", "Why.", 'mails[0].to="eve"', "urgent=true", f'mails[0].body="{"x" * 300}"'
+    ]  # fmt: skip
+
+
+def test_ordinary_text_is_readable_and_invisible_characters_are_escaped():
+    arguments = {"größe": ["5 € 日本語 🚀", "€\u2066\xa0\u3164\ufe01\U000e0041\x7f"]}
+    assert approval_prompt("pay", arguments) == (
+        r'May pay(größe=["5 € 日本語 🚀","€\u2066\u00a0\u3164\ufe01\udb40\udc41\u007f"]) run?'
+    )
+
+
+def test_hostile_text_cannot_forge_or_hide_an_argument():
+    arguments = {'to="boss", cc': "eve", "note": 'a\n  to="boss"\u202e\u2028\u200b\x1b[8m'}
+    assert approval_prompt("send", arguments, "b\nc") == (
+        r'May send("to=\"boss\", cc"="eve", note="a\n  to=\"boss\"\u202e\u2028\u200b\u001b[8m") run? (b\nc)'
+    )
+
+
+@pytest.mark.parametrize("repeats", [1, 100])
+def test_the_graph_names_the_tool_that_is_held(book, repeats):
+    run = start(book, "figures" * repeats)
+    run.pending(DEADLINE)
+    for folded in (False, True):
+        assert "approval of send_mail · not answered" in str(run.graph(folded=folded))

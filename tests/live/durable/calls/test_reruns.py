@@ -1,0 +1,296 @@
+"""An edited safe step runs again, and nothing else is skipped in silence (durable/calls/reruns.py)."""
+
+import asyncio
+import linecache
+import threading
+import warnings
+from contextlib import suppress
+
+import pytest
+from deadlines import NEVER
+from processes import wait_until
+
+from agentbook import (
+    Agent,
+    AgentbookWarning,
+    OutcomeUnknown,
+    RunCancelledError,
+    RunHalted,
+    Task,
+    UsageError,
+    handler,
+    workflow,
+)
+from agentbook.base.errors import CancelSignal
+from agentbook.durable.journal.records import StepAttempt
+
+pytestmark = [pytest.mark.anyio]
+
+
+class Mailer:
+    def __init__(self):
+        self.sent = []
+        self.full = set()
+
+    def send(self, person):
+        if person in self.full:
+            raise ValueError("the mailbox is full")
+        self.sent.append(person)
+        return f"sent to {person}"
+
+
+@pytest.fixture
+def mailer():
+    return Mailer()
+
+
+def calls_of(run):
+    return [(call.name, call.status) for call in run.calls()]
+
+
+def warning_of(run):
+    return next(info.warning for info in run.book.runs() if info.id == run.id)
+
+
+def source_of(warning):
+    return linecache.getline(warning.filename, warning.lineno)
+
+
+@pytest.mark.rule("recorded-work-is-not-repeated")
+async def test_an_edited_safe_step_runs_again_once_and_under_the_same_key(new_book):
+    keys = []
+
+    def wrong(run):
+        return lambda: keys.append(run.key("total")) or 5
+
+    def right(run):
+        return lambda: keys.append(run.key("total")) or 6
+
+    async def cell(book, total):
+        async with book.run("report") as run:
+            return await run.step("total", total(run), replay="safe")
+
+    book = new_book()
+    assert [await cell(book, total) for total in (wrong, right, right)] == [5, 6, 6]
+    book.close()
+    book = new_book()
+    assert await cell(book, right) == 6
+    assert keys == [keys[0]] * 2
+    assert [call.output for call in book.get("report").calls()] == [6]
+
+
+async def test_an_edit_that_raises_does_not_bring_the_old_value_back(book):
+    async def cell(total):
+        async with book.run("report") as run:
+            return await run.parallel(Task("total", total, replay="safe"), return_exceptions=True)
+
+    assert await cell(lambda: 5) == [5]
+    assert isinstance((await cell(lambda: 1 / 0))[0], ZeroDivisionError)
+    assert await cell(lambda: 6) == [6]
+
+
+@pytest.mark.rule("recorded-work-is-not-repeated")
+@pytest.mark.parametrize("follower", ["unsafe step", "question"])
+async def test_an_edited_safe_step_keeps_a_value_that_was_acted_on(book, mailer, follower):
+    async def cell(total):
+        async with book.run("report") as run:
+            value = await run.step("total", total, replay="safe")
+            if follower == "question":
+                run.handle.answer("next", True, early=True)
+                await run.ask("next", "Send it?", bool)
+            else:
+                await run.step("next", mailer.send, "ada")
+            return value
+
+    await cell(lambda: 5)
+    with pytest.warns(AgentbookWarning, match=f"the {follower} 'next' followed it.* another name") as caught:
+        assert await cell(lambda: 6) == 5
+    assert 'run.step("total"' in source_of(caught[0])
+
+
+async def test_calls_without_an_effect_do_not_keep_an_edited_step_from_running(book, mailer):
+    reader = Agent("reader", model=lambda request: "Fine.")
+    mailer.full.add("adda")
+
+    async def cell(address):
+        async with book.run("report") as run:
+            await run.step("load", int, replay="safe")
+            person = await run.step("address", address, replay="safe")
+            await run.agent("review", reader, person)
+            await run.step("mail", mailer.send, person)
+
+    with pytest.raises(ValueError, match="full"):
+        await cell(lambda: "adda")
+    await cell(lambda: "ada")
+    assert mailer.sent == ["ada"]
+
+
+@pytest.mark.rule("recorded-work-is-not-repeated")
+@pytest.mark.parametrize("concurrently", [False, True])
+def test_an_equal_step_is_listed_once_and_warns_at_its_line_in_each_run(new_book, mailer, concurrently):
+    @workflow()
+    async def remind(run, _):
+        if concurrently:
+            await asyncio.gather(run.step("mail", mailer.send, "ada"), run.step("mail", mailer.send, "ada"))  # here
+        else:
+            await run.step("mail", mailer.send, "ada")
+            await run.step("mail", mailer.send, "ada")  # here
+        await run.ask("done", "Done?")
+
+    book = new_book(replay_waits=True)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("default")
+        for run_id in ("first", "second"):
+            caught.clear()
+            run = book.start(remind, run_id=run_id)
+            wait_until(lambda run=run: run.status == "waiting")
+            assert "repeat=True" in str(caught[0].message)
+            assert "# here" in source_of(caught[0])
+            run.answer("done", True)
+            run.wait()
+    assert calls_of(run) == [("mail", "completed"), ("mail", "skipped"), ("done", "completed")]
+    assert warning_of(run) == "mail: got the result of an equal step"
+    assert "got the result of an equal step" in str(run.timeline)
+
+
+def test_an_equal_step_in_a_later_turn_of_a_handler_is_reported(book, mailer):
+    @handler("clerk")
+    async def clerk(ctx):
+        run = await ctx.workflow()
+        await run.step("mail", mailer.send, "ada")
+        await (ctx.complete(None) if run.iteration else ctx.continue_(None))
+
+    with pytest.warns(AgentbookWarning, match="repeat=True"):
+        book.start(clerk, run_id="clerk").wait()
+    assert calls_of(book.get("clerk")) == [("mail", "completed"), ("mail", "skipped")]
+
+
+async def test_an_equal_step_of_a_cell_is_reported_when_its_block_ends(book, mailer):
+    async with book.run("cell") as run:
+        with pytest.warns(AgentbookWarning, match="repeat=True") as caught:
+            await asyncio.gather(*(run.step("mail", mailer.send, "ada") for _ in range(3)))
+    assert ["asyncio.gather" in source_of(warning) for warning in caught] == [True]
+    assert [status for _, status in calls_of(run.handle)] == ["completed", "skipped", "skipped"]
+    assert warning_of(run.handle) == "mail: got the result of an equal step"
+
+
+@pytest.mark.rule("nothing-is-skipped-in-silence")
+@pytest.mark.parametrize("during", ["step", "sleep", "saga"])
+def test_a_step_that_a_cancellation_prevents_is_reported(book, mailer, during):
+    training = threading.Event()
+
+    async def train():
+        training.set()
+        await asyncio.Event().wait()
+
+    @workflow()
+    async def job(run, _):
+        try:
+            if during == "step":
+                await run.step("train", train, replay="safe")
+            elif during == "sleep":
+                await run.sleep("train", NEVER)
+            else:
+                async with run.saga() as saga:
+                    await saga.do("reserve", int, undo=str)
+                    await run.sleep("train", NEVER)
+        finally:
+            await run.step("teardown", mailer.send, "ops")
+
+    run = book.start(job)
+    wait_until(lambda: training.is_set() or run.status == "waiting")
+    run.cancel()
+    with pytest.raises(RunCancelledError):
+        run.wait()
+    wait_until(lambda: warning_of(run))
+    assert warning_of(run) == "teardown: not started, because the run had stopped"
+    assert calls_of(run)[-1] == ("teardown", "skipped")
+    assert "teardown" in str(run.timeline)
+    assert mailer.sent == []
+
+
+async def test_a_step_of_a_cell_that_a_cancellation_prevents_is_reported(book, mailer):
+    async def train():
+        await asyncio.to_thread(run.cancel)
+        await asyncio.Event().wait()
+
+    with suppress(CancelSignal):
+        async with book.run("cell") as run:
+            try:
+                await run.step("train", train, replay="safe")
+            finally:
+                await run.step("teardown", mailer.send, "ops")
+    assert calls_of(book.get("cell")) == [("teardown", "skipped")]
+
+
+@pytest.mark.rule("a-fallback-pins-the-error")
+async def test_an_old_error_names_the_retry_which_covers_every_failed_item(book, mailer):
+    async def cell():
+        async with book.run("news") as run:
+            for person in ("ada", "bob", "cy", "di", "ed"):
+                with suppress(ValueError):
+                    await run.step("mail", mailer.send, person)
+
+    mailer.full |= {"bob", "di"}
+    with warnings.catch_warnings(action="error"):
+        await cell()
+    mailer.full.clear()
+    with pytest.warns(AgentbookWarning, match=r"an old one.*book.get\('news'\).retry\('mail'\)") as caught:
+        await cell()
+    assert ['run.step("mail"' in source_of(warning) for warning in caught] == [True]
+    book.get("news").retry("mail")
+    await cell()
+    assert mailer.sent == ["ada", "cy", "ed", "bob", "di"]
+
+
+async def test_a_try_that_the_code_has_repeated_itself_is_not_retried(book, mailer):
+    async def cell():
+        async with book.run("news") as run:
+            try:
+                await run.step("mail", mailer.send, "ada")
+            except ValueError:
+                mailer.full.clear()
+                await run.step("mail", mailer.send, "ada")
+
+    mailer.full.add("ada")
+    await cell()
+    with warnings.catch_warnings(action="error"):
+        await cell()
+    with pytest.raises(UsageError, match="has completed"):
+        book.get("news").retry("mail")
+
+
+def test_a_raised_unknown_outcome_continues_after_an_effect_and_an_alert(book, mailer):
+    def pay():
+        raise TimeoutError
+
+    @workflow()
+    async def order(run, _):
+        await run.step("confirm", mailer.send, "ada")
+        try:
+            return await run.step("pay", pay, on_unknown="raise")
+        except OutcomeUnknown:
+            await run.step("alert", mailer.send, "ops")
+            raise
+
+    run = book.start(order, run_id="order")
+    with pytest.raises(RunHalted, match=r"(?s)resolve\('pay'.*retry\('pay'\)"):
+        run.wait()
+    with pytest.raises(UsageError, match="Resolve it first"):
+        run.retry("pay")
+    run.resolve("order.main.@pay", value="receipt")
+    run.retry("pay")
+    assert run.wait() == "receipt"
+    assert mailer.sent == ["ada", "ops"]
+
+
+def test_concurrent_steps_do_not_each_record_every_error(book):
+    @workflow()
+    async def batch(run, _):
+        await run.parallel(*(Task(f"read {n}", int, "x", replay="safe") for n in range(30)), return_exceptions=True)
+        await asyncio.gather(*(run.step("save", int, n) for n in range(30)))
+        await run.step("report", int)
+
+    run = book.start(batch)
+    run.wait()
+    assert sum(len(record.after) for record in run.journal() if isinstance(record, StepAttempt)) == 30

@@ -1,0 +1,411 @@
+"""Copied and moved folders, backups, and moving a book to a cluster."""
+
+import asyncio
+import json
+import os
+import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from datetime import UTC, datetime
+from zipfile import ZipFile
+
+import pytest
+from deadlines import DEADLINE
+from nats_servers import Cluster
+from processes import wait_until
+from typer.testing import CliRunner
+
+import agentbook
+from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
+from agentbook.base.clock import SettableClock
+from agentbook.base.errors import ConfigError, JournalTruncated, RunHalted, RunWaiting, ServerError, UsageError
+from agentbook.base.settings import Settings
+from agentbook.book.starting import first_snapshot
+from agentbook.cli.app import app
+from agentbook.durable.runs import control, idempotent_start, storage
+from agentbook.durable.runs.dispatching import ensure
+from agentbook.durable.runs.suspended_copies import in_a_copy
+from agentbook.jetstream.client import stream_backups, streams
+from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.server import copy_detection, embedded
+from agentbook.jetstream.server.nats_server import Folder, users_of
+
+LARGE = os.urandom(400_000).hex()
+paid = []
+
+
+@tool(replay="unsafe")
+async def pay(*, call: ToolCall) -> str:
+    """Pay."""
+    paid.append(call.key)
+    return "paid"
+
+
+payer = Agent("payer", model=ScriptedModel([ToolCall("pay", {}), "done"]), tools=[pay])
+
+
+@workflow()
+async def order(run, seconds):
+    large = await run.step("fetch", lambda: LARGE, replay="safe")
+    if seconds:
+        await run.sleep("nap", seconds)
+    else:
+        await run.ask("ok", "Pay?", bool)
+    await run.agent("pay", payer, "pay")
+    return large == LARGE
+
+
+@pytest.fixture
+def opened(tmp_path, monkeypatch):
+    """Opens the book of a folder in the test's own, which is the current one."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("AGENTBOOK_DURABILITY", "process")
+    paid.clear()
+    with ExitStack() as books:
+        yield lambda name: books.enter_context(agentbook.open(dir=tmp_path / name))
+    for folder in filter(os.path.isdir, tmp_path.iterdir()):
+        embedded.down(Settings(dir=folder), force=True)
+
+
+def command(*words):
+    done = CliRunner().invoke(app, words, catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    return done.output
+
+
+def waiting(book, run_id, seconds=0, what=order):
+    with pytest.raises(RunWaiting):
+        book.start(what, seconds, run_id=run_id).wait(DEADLINE, until="pause")
+
+
+def leave_asleep(folder, run_id):
+    """Leave a run in a short sleep. Its timer reaches the server only when no book is open to wake the run."""
+    with agentbook.open(dir=folder, clock=SettableClock(datetime.now(UTC))) as book:
+        waiting(book, run_id, 2)
+
+    async def arm():
+        connection = await connect(book.target, book.settings)
+        await ensure(connection, await storage.load(connection, run_id))
+        assert await connection.count(streams.TIMERS, connection.names.subject(">"))
+        await connection.close()
+
+    asyncio.run(arm())
+
+
+def queued(book, run_id):
+    """A run whose task no worker has taken."""
+    book.service.call(idempotent_start.start, book.connection, first_snapshot(payer, run_id, "pay", book="gone"))
+
+
+async def enter(book):
+    async with book.run("cell"):
+        pass
+
+
+def id_of(book):
+    return book.service.call(book.connection.book_id)
+
+
+def keys():
+    """The book's id in the key of each payment, by its run."""
+    found = {key.split(".")[1].partition("~")[0]: key.split(".")[0] for key in paid}
+    assert len(found) == len(paid)
+    return found
+
+
+def served(path):
+    """Return how a supervisor started in this folder classifies it: a copy, or None."""
+    folder = Folder(path)
+    os.close(copy_detection.take(folder))
+    folder.config.write_text(f"jetstream {{ store_dir: {json.dumps(str(path))}, }}")
+    return copy_detection.copy_in(folder)
+
+
+def copy_if_there(old, new):
+    with suppress(FileNotFoundError):  # a draft of the server
+        shutil.copy2(old, new)
+
+
+def linked(old, new):
+    new.symlink_to(old)
+
+
+def to_another_disk(old, new):
+    shutil.copytree(old, new)
+    shutil.rmtree(old)
+
+
+@pytest.fixture
+def original(tmp_path):
+    (tmp_path / "one" / "jetstream").mkdir(parents=True)
+    assert served(tmp_path / "one") is None
+    # File timestamps have a resolution of a few milliseconds, and no real server starts that fast.
+    made = (tmp_path / "one" / "server.conf").stat().st_mtime_ns
+    wait_until(lambda: tmp_path.touch() or tmp_path.stat().st_mtime_ns > made)
+    return tmp_path / "one"
+
+
+@pytest.mark.parametrize("how", [shutil.copytree, os.rename, to_another_disk, linked])
+def test_folder_is_a_copy_only_if_the_original_still_exists(original, tmp_path, how):
+    how(original, tmp_path / "two")
+    found = served(tmp_path / "two")
+    assert (found is not None) == (how is shutil.copytree)
+    assert served(tmp_path / "two") == found
+
+
+def test_copy_that_replaces_its_original_is_detected_and_so_is_its_copy(original, tmp_path):
+    original.rename(tmp_path / "aside")
+    shutil.copytree(tmp_path / "aside", original)
+    first = served(original)
+    assert "which it replaced" in first.what
+    assert served(tmp_path / "aside") is None
+    assert served(shutil.copytree(original, tmp_path / "third")).id != first.id
+
+
+def test_unfinished_runs_of_a_copy_are_suspended_until_resumed(opened, caplog):
+    book = opened("one")
+    waiting(book, "asks")
+    queued(book, "queued")
+    book.service.call(
+        control.acquire, book.connection, control.first_of_cell("cell", book="gone", created=book.runs()[0].created)
+    )
+    old = id_of(book)
+    book.close()  # its server runs on
+    leave_asleep("one", "sleeps")
+    shutil.copytree("one", "two", copy_function=copy_if_there)
+    with ThreadPoolExecutor() as threads:
+        copy, other = threads.map(opened, ["two", "two"])
+    assert copy.target == other.target
+    assert copy.target.url != book.target.url
+    assert copy.target.password != book.target.password
+    assert "a copy made on" in caplog.text
+
+    copy.register(order, payer)
+    copy.get("asks").answer("ok", True)
+    for run in (copy.start(order, 0, run_id="asks"), copy.attach("sleeps"), copy.attach("queued", force=True)):
+        with pytest.raises(RunHalted, match="may repeat work"):
+            run.wait()
+        assert run.status == "halted"
+        assert "a copy made on" in run.timeline.head.headline
+    with pytest.raises(RunHalted, match="%resume cell"):
+        asyncio.run(enter(copy))
+    assert copy.start(order, 2, run_id="new").wait(DEADLINE)  # by then the older sleep is over too
+    assert keys() == {"new": id_of(other)} != {"new": old}
+    assert [each.kind for each in copy.pending()] == ["suspended"] * 4
+
+    assert {copy.get(each.run).resume() for each in copy.pending()} == {"released"}
+    asyncio.run(enter(opened("two")))  # it is not suspended a second time
+    assert all(copy.get(run).wait(DEADLINE) and copy.get(run).check() for run in ("asks", "sleeps", "queued"))
+    assert keys() == {"new": id_of(copy), "asks": old, "sleeps": old, "queued": old}
+
+
+def test_cancelling_a_saga_in_a_copy_runs_no_compensation(opened):
+    @workflow()
+    async def trip(run, _):
+        async with run.saga() as saga:
+            await saga.do("book", lambda: "room", undo=lambda *_: paid.append("refund"))
+            await run.ask("ok", "Go?", bool)
+
+    waiting(opened("one"), "trip", what=trip)
+    shutil.copytree("one", "two", copy_function=copy_if_there)
+    run = opened("two").start(trip, 0, run_id="trip")
+    run.cancel()
+    assert (run.status, paid) == ("cancelled", [])
+
+
+def suspend(book, run_id, **more):
+    changes = {"suspended": "a copy", **more}
+    book.service.call(storage.change, book.connection, run_id, lambda run: run.model_copy(update=changes))
+
+
+def test_release_includes_child_runs_and_keeps_the_code(book):
+    for run_id, more in {"above": {"starts_from": 0}, "below": {"started_by": "above"}, "other": {}}.items():
+        queued(book, run_id)
+        suspend(book, run_id, **more)
+    book.get("above").resume()
+    assert [each.run for each in book.pending()] == ["other"]
+    assert book.service.call(storage.load, book.connection, "above").snapshot.pin == payer.pin
+
+
+@pytest.mark.parametrize("torn", [{"dispatch": 0}, {"iteration": -1}, {"accepted_seq": 1000}])
+def test_inconsistently_copied_run_cannot_be_released(book, torn):
+    waiting(book, "asks")
+    step = book.service.call(storage.load, book.connection, "asks").snapshot.step
+    suspend(book, "asks", step=step.model_copy(update=torn))
+    with pytest.raises(JournalTruncated, match="being copied"):
+        book.get("asks").resume()
+
+
+def test_folder_moved_while_its_server_runs_keeps_its_id(opened, tmp_path):
+    book = opened("one")
+    waiting(book, "asks")
+    old = id_of(book)
+    book.close()
+    (tmp_path / "one").rename("two")
+    moved = opened("two")
+    run = moved.start(order, 0, run_id="asks")
+    run.answer("ok", True)
+    assert run.wait(DEADLINE)
+    assert keys() == {"asks": old} == {"asks": id_of(moved)}
+    assert not (tmp_path / "one").exists()
+
+
+def test_open_book_does_not_continue_in_a_copy_that_replaces_it(opened, tmp_path):
+    book = opened("one")
+    shutil.copytree("one", "two", copy_function=copy_if_there)
+    (tmp_path / "one").rename("aside")
+    (tmp_path / "two").rename("one")
+    lease, password = book.target.lease, book.target.password
+    wait_until(lambda: "was replaced" in lease.trouble or lease.target.password != password)
+    assert lease.target.password == password
+
+
+def test_backup_of_active_runs_is_crash_consistent(opened, tmp_path, monkeypatch):
+    enough = threading.Event()
+
+    @workflow()
+    async def busy(run, _):
+        while not await run.step("look", enough.is_set, replay="safe"):
+            await run.agent("help", helper, "hi")
+        return "over"
+
+    @tool(replay="safe")
+    async def look() -> str:
+        """Look."""
+        return "seen"
+
+    async def model(request):
+        return "over" if enough.is_set() else ToolCall("look", {})
+
+    helper = Agent("helper", model=model, tools=[look], max_iterations=10_000)
+    book = opened("one")
+    runs = [book.start(what, "hi") for what in (busy, helper) * 3]
+
+    async def late(*arguments, download=stream_backups.download):
+        turns = runs[-1].info.turns
+        await asyncio.to_thread(wait_until, lambda: runs[-1].info.turns > turns + 1)
+        return await download(*arguments)
+
+    monkeypatch.setattr(stream_backups, "download", late)  # as in a large book, whose runs advance during the backup
+    wait_until(lambda: runs[-1].info.turns > 2)
+    command("backup", "book.zip", "--dir", "one")
+    enough.set()
+    with pytest.raises(UsageError, match="is open"):
+        command("restore", "book.zip", "--dir", "one", "--replace")
+    old = id_of(book)
+    book.close()
+    with pytest.raises(UsageError, match="--replace"):
+        command("restore", "book.zip", "--dir", "one")
+    damaged = bytearray((tmp_path / "book.zip").read_bytes())
+    damaged[200] ^= 1
+    (tmp_path / "bad.zip").write_bytes(damaged)
+    with pytest.raises(UsageError, match="damaged"):
+        command("restore", "bad.zip", "--dir", "one", "--replace")
+
+    assert "suspended: 6 runs" in command("restore", "book.zip", "--dir", "one", "--replace")
+    command("resume", "--all", "--reason", "suspended", "--dir", "one")
+    book = opened("one")
+    book.register(busy, helper)
+    assert [book.get(run.id).wait() for run in runs] == ["over"] * 6
+    assert all(book.get(run.id).check() for run in runs)
+    assert id_of(book) != old
+
+
+def test_copy_of_a_copy_keeps_the_first_suspension_reason(book):
+    waiting(book, "asks")
+    run = book.service.call(storage.load, book.connection, "asks").snapshot
+    for why in ("made on Monday", "made on Friday"):
+        run = book.service.call(in_a_copy, book.connection, run, why, "id")
+    assert run.suspended == "made on Monday"
+
+
+@pytest.fixture
+def backed_up(opened):
+    """The closed book `one` with a waiting run, and `book.zip` of it."""
+    with opened("one") as book:
+        waiting(book, "asks")
+    command("backup", "book.zip", "--dir", "one")
+
+
+def test_forged_backup_sends_no_api_requests_and_deletes_nothing(opened, backed_up):
+    orders = {"subject": "$JS.API.STREAM.DELETE.AGENT_RUNS", "data": "", "seq": 1, "headers": {}}
+    letters = [
+        orders,
+        orders | {"subject": "dead.x 0\r\n\r\nPUB other"},
+        orders | {"subject": "dead.x", "headers": {"Nats-Rollup": "all"}},
+    ]
+    for forged in [*({"dead": [each]} for each in letters), {"trees": {"x": {"runs": {"x": orders}}}}, {"states": {}}]:
+        with ZipFile("book.zip") as good, ZipFile("bad.zip", "w") as bad:
+            for name in good.namelist():
+                data = good.read(name)
+                bad.writestr(name, json.dumps(json.loads(data) | forged) if name == "book.json" else data)
+        with pytest.raises(UsageError, match="Nothing was changed"):
+            command("restore", "bad.zip", "--dir", "one", "--replace")
+    assert opened("one").get("asks").status == "waiting"
+
+
+def test_a_restore_with_more_replicas_than_servers_deletes_nothing(opened, backed_up):
+    with pytest.raises(ServerError, match="not restored"):
+        command("restore", "book.zip", "--dir", "one", "--replace", "--replicas", "3")
+    assert opened("one").get("asks").status == "waiting"
+
+
+def test_a_restore_that_stops_in_its_first_upload_leaves_no_empty_book(opened, backed_up, monkeypatch):
+    async def silent(*_):
+        raise TimeoutError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(stream_backups, "upload", silent)
+        with pytest.raises(ServerError, match="not restored"):
+            command("restore", "book.zip", "--dir", "one", "--replace")
+    with pytest.raises(ConfigError, match="partly restored"):
+        opened("one")
+    command("restore", "book.zip", "--dir", "one")
+    assert opened("one").get("asks").status == "halted"
+
+
+def test_server_of_a_folder_with_a_similar_path_is_not_reused(opened, tmp_path):
+    opened("one copy")
+    assert users_of(Folder(tmp_path / "one copy"))
+    for other in (tmp_path / "one", tmp_path, tmp_path.parents[-1] / tmp_path.name / "one copy"):
+        assert not users_of(Folder(other))
+
+
+def test_partly_restored_book_cannot_be_opened(book):
+    book.service.call(streams.note, book.connection, {streams.RESTORING: "yes"})
+    with pytest.raises(ConfigError, match="partly restored"):
+        agentbook.open(settings=book.settings)
+    book.service.call(streams.note, book.connection, {streams.RESTORING: ""})
+
+
+@pytest.mark.slow
+def test_book_moved_to_a_cluster_resumes_only_there(opened, tmp_path, monkeypatch, request):
+    cluster = Cluster(tmp_path / "cluster")
+    request.addfinalizer(cluster.kill)
+    monkeypatch.setenv("AGENTBOOK_URL", cluster.start().url())
+    book = opened(".agentbook")
+    waiting(book, "asks")
+    queued(book, "queued")
+    for text in ("one", "two"):
+        book.get("queued").steer(text)
+    old = id_of(book)
+    book.close()
+    leave_asleep(".agentbook", "sleeps")
+
+    command("backup", "shop.zip", "--dir", ".agentbook")
+    command("restore", "shop.zip")
+    command("restore", "shop.zip", "--dir", ".agentbook", "--replace")
+    assert "3 resumed" in command("resume", "--all", "--reason", "suspended")
+    left = opened(".agentbook")
+    left.register(order, payer)
+    with agentbook.open() as moved:
+        assert not moved.embedded
+        for base in (streams.JOURNAL, streams.RUNS):
+            assert len(moved.service.call(moved.connection.info, base)["cluster"]["replicas"]) == 2
+        moved.register(order, payer)
+        moved.get("asks").answer("ok", True)
+        assert all(moved.get(run).wait(DEADLINE) and moved.get(run).check() for run in ("asks", "sleeps", "queued"))
+        assert [each.content for each in moved.get("queued").inputs()] == ["one", "two"]
+    assert keys() == {"asks": old, "sleeps": old, "queued": old}
+    assert [item.kind for item in left.pending()] == ["suspended"] * 3

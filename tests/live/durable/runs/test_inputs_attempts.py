@@ -1,0 +1,47 @@
+"""An input placed by one attempt is still read if the next attempt takes another path."""
+
+import asyncio
+import threading
+
+from deadlines import DEADLINE
+
+from agentbook import Agent, RetryPolicy, ToolCall, tool
+from agentbook.base import failpoints
+from agentbook.durable.journal.records import InputPlaced
+
+
+def test_follow_up_placed_by_a_failed_attempt_is_read_when_the_next_attempt_diverges(book):
+    began, go, told = threading.Event(), threading.Event(), []
+
+    @tool(replay="safe")
+    async def work() -> int:
+        return 1
+
+    async def model(request):
+        told.append([message.content if message.role == "user" else message.role for message in request.messages])
+        if len(told) == 1:
+            began.set()
+            await asyncio.to_thread(go.wait, DEADLINE)
+            return "an answer"
+        return ToolCall("work", {}) if len(told) == 2 else "another answer"
+
+    failed = []
+
+    def fail_once(reached):
+        if reached.name == "after_input_placed" and not failed:
+            failed.append(reached)
+            raise RuntimeError("the attempt fails once it has placed the follow-up")
+
+    agent = Agent("clerk", model=model, tools=[work], retry=RetryPolicy(max_attempts=2, delay=0.0))
+    failpoints.set_hook(fail_once)
+    try:
+        run = book.start(agent, "hi", run_id="r")
+        assert began.wait(DEADLINE)
+        given = run.follow_up("and then?")
+        go.set()
+        run.wait()
+    finally:
+        failpoints.set_hook(None)
+    assert (len(failed), given.wait().state) == (1, "done")
+    assert told[2] == ["hi", "assistant", "tool", "and then?"], told
+    assert sum(isinstance(record, InputPlaced) for record in run.journal()) == 1

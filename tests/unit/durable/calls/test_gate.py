@@ -1,0 +1,37 @@
+"""`admit`: the one decision about a call without a recorded outcome (durable/calls/README.md, The gate)."""
+
+from dataclasses import replace
+
+import pytest
+
+from agentbook.durable.calls.gate import AskApproval, Execute, GateState, Halt, NewToolCall, Use, WaitForReplay, admit
+
+PAY = NewToolCall("tool", "pay", "unsafe", {"cents": 5})
+DECISIONS = [Execute(), Use("paid"), AskApproval("why"), WaitForReplay(), Halt(ValueError("no"))]
+
+
+def deciding(*decisions):
+    return GateState(interceptors=tuple(lambda _, decision=decision: decision for decision in decisions))
+
+
+def test_a_call_that_nothing_objects_to_is_executed():
+    assert admit(PAY, GateState()) == admit(PAY, deciding(None)) == Execute()
+
+
+@pytest.mark.parametrize("decision", DECISIONS)
+def test_the_first_interceptor_that_decides_wins(decision):
+    assert admit(PAY, deciding(None, decision, Use("later"))) == decision
+
+
+@pytest.mark.rule("approvals-come-first")
+@pytest.mark.parametrize("note", ["", "its rule raised"])
+def test_a_tool_that_requires_an_approval_is_executed_only_with_one(note):
+    call = replace(PAY, approval=note)
+    assert admit(call, GateState()) == AskApproval(note)
+    assert admit(replace(call, approved=True), GateState()) == Execute()
+
+
+def test_an_approval_satisfies_an_interceptor_that_asks_for_one_and_overrides_no_other():
+    approved = replace(PAY, approved=True)
+    assert admit(approved, deciding(AskApproval("why"))) == Execute()
+    assert admit(approved, deciding(AskApproval("why"), WaitForReplay())) == WaitForReplay()

@@ -1,0 +1,18 @@
+"""The public signatures name each of `StepOptions`, so that editors can show them."""
+
+import inspect
+
+import pytest
+
+from agentbook import Task, WorkflowContext
+from agentbook.durable.calls.saga import Saga
+from agentbook.durable.calls.step_functions import StepOptions
+
+
+@pytest.mark.parametrize(
+    ("function", "omitted"), [(WorkflowContext.step, ()), (Task, ()), (Saga.do, ("read_only", "on_unknown"))]
+)
+def test_a_signature_has_every_option_with_its_default(function, omitted):
+    defaults = {name: parameter.default for name, parameter in inspect.signature(function).parameters.items()}
+    expected = {name: default for name, default in StepOptions()._asdict().items() if name not in omitted}
+    assert expected.items() <= defaults.items()
