@@ -135,9 +135,12 @@ def with_pydantic_ai(name, model, tools, *, instructions=None, max_iterations=50
         return pydantic_ai.ModelResponse([pydantic_ai.ToolCallPart(n, {"given": g}) for n, g in answer], usage=usage)
 
     agent = pydantic_ai.Agent(
-        FunctionModel(reply), name=name, instructions=instructions, tools=[*map(_pydantic_ai_tool, tools)],
+        FunctionModel(reply),
+        name=name,
+        instructions=instructions,
+        tools=[*map(_pydantic_ai_tool, tools)],
         max_tool_concurrency=max_concurrency,
-    )  # fmt: skip
+    )
     return PydanticAgent(agent, usage_limits=pydantic_ai.UsageLimits(request_limit=max_iterations), **options)
 
 
@@ -244,10 +247,13 @@ def over_http(loop, name, model, tools, *, instructions="Be brief.", max_concurr
         declared = async_function if LOOPS[loop].is_async else function
         declared.__name__, declared.__doc__, own = hosted.name, "A tool.", [hosted.name]
         return journaled_tools(
-            [LOOPS[loop].as_tool(declared)], safe=own * (hosted.replay == "safe"), approve=own * hosted.approve,
-            on_unknown=hosted.on_unknown, reconcile=hosted.reconcile and {hosted.name: hosted.reconcile},
+            [LOOPS[loop].as_tool(declared)],
+            safe=own * (hosted.replay == "safe"),
+            approve=own * hosted.approve,
+            on_unknown=hosted.on_unknown,
+            reconcile=hosted.reconcile and {hosted.name: hosted.reconcile},
             once=hosted.once and {hosted.name: hosted.once},
-        )[0]  # fmt: skip
+        )[0]
 
     def setup(run_id):
         _models[model_name := f"test-{name}{identity}"] = model

@@ -23,12 +23,14 @@ _JUMP = b"\xe9"
 
 def set_clock(pid: int, seconds: int) -> None:
     """Put the wall clock of a child so far ahead of the machine's; 0 makes it true again. Its monotonic one stays."""
-    code = b"".join((
-        bytes.fromhex("b8e4000000 0f05"),  # the system call clock_gettime(edi, rsi)
-        bytes.fromhex("85ff 7507"),  # unless edi is CLOCK_REALTIME, skip the next
-        bytes.fromhex("488106") + struct.pack("<i", seconds),  # add to the seconds at rsi
-        bytes.fromhex("c3"),  # return
-    ))  # fmt: skip
+    code = b"".join(
+        (
+            bytes.fromhex("b8e4000000 0f05"),  # the system call clock_gettime(edi, rsi)
+            bytes.fromhex("85ff 7507"),  # unless edi is CLOCK_REALTIME, skip the next
+            bytes.fromhex("488106") + struct.pack("<i", seconds),  # add to the seconds at rsi
+            bytes.fromhex("c3"),  # return
+        )
+    )
     ours = ctypes.cast(ctypes.CDLL("linux-vdso.so.1")["__vdso_clock_gettime"], ctypes.c_void_p).value
     begin, end = _vdso(pid)
     entry, spare = begin + ours - _vdso(os.getpid())[0], end - len(code)

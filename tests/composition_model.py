@@ -248,9 +248,10 @@ def a_program(rng: random.Random) -> Program:
                 alone += acts
     crashes = tuple(
         Crash(rng.choice(("before", "inside", "after")), rng.choice(alone).name)
-        if alone and rng.random() < 0.6 else None
+        if alone and rng.random() < 0.6
+        else None
         for _ in range(3)
-    )  # fmt: skip
+    )
     answers = {f"s{number}": rng.choice(ANSWERS) for number in range(100)}
     return Program(tuple(ops), crashes, answers)
 

@@ -232,10 +232,15 @@ class GeneratedAgent:
             capabilities.append(HandleDeferredToolCalls(self._handle))
         outputs = self._outputs() + [DeferredToolRequests] * (design.settles == "caller")
         self.agent = Agent(
-            _scripted("clerk", self._reply), name="clerk", instructions="Pay the orders.", retries=9,
-            tools=self._places["tools"], toolsets=self._places["toolsets"], output_type=outputs,
+            _scripted("clerk", self._reply),
+            name="clerk",
+            instructions="Pay the orders.",
+            retries=9,
+            tools=self._places["tools"],
+            toolsets=self._places["toolsets"],
+            output_type=outputs,
             capabilities=capabilities + (durable(True) if design.built_in else []),
-        )  # fmt: skip
+        )
         if design.validator:
             self.agent.output_validator(self._validate)
 
@@ -286,10 +291,15 @@ class GeneratedAgent:
             return Parcel(order)
 
         return {
-            "text": [str], "model": [Receipt], "union": [Receipt, Parcel], "list": [list[str]], "function": [send],
-            "prompted": [PromptedOutput(Receipt)], "native": [NativeOutput(Parcel)],
+            "text": [str],
+            "model": [Receipt],
+            "union": [Receipt, Parcel],
+            "list": [list[str]],
+            "function": [send],
+            "prompted": [PromptedOutput(Receipt)],
+            "native": [NativeOutput(Parcel)],
             "text function": [TextOutput(send)],
-        }[self.design.output]  # fmt: skip
+        }[self.design.output]
 
     async def _validate(self, ctx: RunContext, output):
         retries = self.design.validator == "retries" and self.design.caller != "stream"  # `run_stream` cannot retry
@@ -358,12 +368,14 @@ class GeneratedAgent:
             return [replace(each, description=f"For turn {ctx.run_step}.") for each in definitions]
 
         tool = Tool(
-            self._function(design), name=design.name, sequential=design.sequential,
+            self._function(design),
+            name=design.name,
+            sequential=design.sequential,
             requires_approval=design.rule == "approval",
             args_validator=validate if design.rule == "validated" else None,
             metadata={"agentbook": {"replay": "safe"}} if design.safe else None,
             **({"durable": False} if design.delegates == "with its own steps" else {}),
-        )  # fmt: skip
+        )
         if design.place == "agent":
             self._places["tools"].append(tool)
             return
@@ -378,10 +390,13 @@ class GeneratedAgent:
         if design.rule == "approval once paid":
             toolset = toolset.approval_required(lambda _, __, given: _is_paid(given["order"].lower()))
         toolset = {
-            None: toolset, "prefixed": toolset.prefixed("my"), "renamed": toolset.renamed({design.shown: design.name}),
-            "prepared": toolset.prepared(prepare), "wrapped": _Labelled(toolset),
+            None: toolset,
+            "prefixed": toolset.prefixed("my"),
+            "renamed": toolset.renamed({design.shown: design.name}),
+            "prepared": toolset.prepared(prepare),
+            "wrapped": _Labelled(toolset),
             "hidden once paid": toolset.filtered(lambda *_: not all(map(_is_paid, orders))),
-        }[design.wrapper]  # fmt: skip
+        }[design.wrapper]
         if design.place == "capability":
             self._places["capabilities"].append(Toolset(toolset, id=design.name))
         else:

@@ -85,11 +85,21 @@ class Lab:
     def start(self) -> Lab:
         """Start it, and wait until it answers."""
         command = [
-            sys.executable, "-c", "from agentbook.cli import main; main()", "lab", "--no-browser",
-            "--notebooks", str(self.notebooks), "--port", str(self._port), "--",
-            "--ServerApp.port_retries=0", f"--IdentityProvider.token={self._token}",
-            "--LabApp.expose_app_in_browser=True", "--LabApp.extension_manager=readonly",
-        ]  # fmt: skip
+            sys.executable,
+            "-c",
+            "from agentbook.cli import main; main()",
+            "lab",
+            "--no-browser",
+            "--notebooks",
+            str(self.notebooks),
+            "--port",
+            str(self._port),
+            "--",
+            "--ServerApp.port_retries=0",
+            f"--IdentityProvider.token={self._token}",
+            "--LabApp.expose_app_in_browser=True",
+            "--LabApp.extension_manager=readonly",
+        ]
         with (self.folder / "lab.log").open("ab") as log:
             self._process = subprocess.Popen(
                 command, cwd=self.folder, env=self.environment, stdout=log, stderr=log, start_new_session=True

@@ -80,8 +80,12 @@ class Kernel:
         with (self.folder / "kernel.log").open("ab") as log:
             self._process = subprocess.Popen(
                 [self._python, "-m", "ipykernel_launcher", "-f", str(file), "--colors=nocolor"],
-                cwd=self.folder, env=self._environment, start_new_session=True, stdout=log, stderr=log,
-            )  # fmt: skip
+                cwd=self.folder,
+                env=self._environment,
+                start_new_session=True,
+                stdout=log,
+                stderr=log,
+            )
         ports = self.until(lambda: self._connection_info(file))
         self._session = Session(key=ports["key"].encode())
         self._context = zmq.Context()
@@ -121,9 +125,12 @@ class Kernel:
     def begin(self, code: str, *, allow_stdin: bool = False, **metadata: object) -> Cell:
         """Hand a cell to the kernel, and do not wait for it."""
         request = {
-            "code": code, "silent": False, "store_history": True, "user_expressions": {},
+            "code": code,
+            "silent": False,
+            "store_history": True,
+            "user_expressions": {},
             "stop_on_error": False,
-        }  # fmt: skip
+        }
         if allow_stdin:  # an explicit False would identify a program such as nbclient
             request["allow_stdin"] = True
         sent = self._session.send(self._shell, "execute_request", request, metadata=metadata)

@@ -51,9 +51,12 @@ def a_program(rng, *with_):
         if kind == "race":
             pay = [*step(safe=False)[:3], 0, 1]
             steps.pop()  # whom it pays is an argument, too: it never comes again
-            return [kind, rng.random() < 0.5, pay, *(
-                ["step", f"{pay[1]}.{n}", True, 0, rng.randrange(9)] for n in range(rng.randint(2, 3))
-            )]  # fmt: skip
+            return [
+                kind,
+                rng.random() < 0.5,
+                pay,
+                *(["step", f"{pay[1]}.{n}", True, 0, rng.randrange(9)] for n in range(rng.randint(2, 3))),
+            ]
         count = {"try": 2, "tries": 1}.get(kind) or rng.randint(2, 3)
         return [kind, *(block(depth - 1) for _ in range(count))]
 

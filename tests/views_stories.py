@@ -50,9 +50,15 @@ class Story:
 
     def add(self, record: E, claim: str | None = None) -> E:
         stamped = record.stamped(
-            run=self.run, step="agent", iteration=self.iteration, attempt=self.attempt,
-            claim=claim or self.holder, n=self.n, at="2026-01-01T00:00:00Z", seq=self.next,
-        )  # fmt: skip
+            run=self.run,
+            step="agent",
+            iteration=self.iteration,
+            attempt=self.attempt,
+            claim=claim or self.holder,
+            n=self.n,
+            at="2026-01-01T00:00:00Z",
+            seq=self.next,
+        )
         self.records.append(stamped)  # type: ignore[arg-type]
         self.next += 1
         self.n += 1

@@ -38,6 +38,7 @@ async def charge(cents: int, *, call: ToolCall) -> str:
     return "receipt"
 
 
-sender = Agent("sender", model=ScriptedModel([[ToolCall("send", {"to": "ada"}), ToolCall("ask", {})], "done"]),
-               tools=[send, ask])  # fmt: skip
+sender = Agent(
+    "sender", model=ScriptedModel([[ToolCall("send", {"to": "ada"}), ToolCall("ask", {})], "done"]), tools=[send, ask]
+)
 charger = Agent("charger", model=ScriptedModel([ToolCall("charge", {"cents": 5}), "done"]), tools=[charge])

@@ -39,9 +39,11 @@ class Peer:
         self.spawned = time.monotonic()
         self._process = subprocess.Popen(
             [python, str(Path(__file__).with_name("worker.py")), module, str(folder), url],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
             env={**os.environ, "AGENTBOOK_BENCH_REPLAY": replay, "LANGSMITH_TRACING": "false"},
-        )  # fmt: skip
+        )
 
     @property
     def pid(self) -> int:

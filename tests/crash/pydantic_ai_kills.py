@@ -121,10 +121,17 @@ class Trial:
             assert order in unknown or (said == f"paid {order}" and order in paid), f"{self.id} was told: {said}"
         assert run.check(), f"{run.check()}\n{run.timeline}"
         assert run.costs().total.requests == ROUNDS + 1
-        return Counter({
-            "runs": 1, "kills": len(self.kills), f"kills ({self.way})": len(self.kills), "payments": len(paid),
-            "calls told as unknown": len(unknown), "replies": ROUNDS + 1, "requests cut and sent again": again,
-        })  # fmt: skip
+        return Counter(
+            {
+                "runs": 1,
+                "kills": len(self.kills),
+                f"kills ({self.way})": len(self.kills),
+                "payments": len(paid),
+                "calls told as unknown": len(unknown),
+                "replies": ROUNDS + 1,
+                "requests cut and sent again": again,
+            }
+        )
 
 
 def storm(book, server, folder: Path, kills: int, seed: int, ways=WAYS, kind=Trial) -> Counter[str]:

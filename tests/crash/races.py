@@ -91,10 +91,14 @@ async def race(servers: NatsServer | Cluster, rounds: int) -> dict[str, object]:
         for writer in writers:
             await writer.close()
     return {
-        "cluster": cluster, "rounds": races.rounds, "told": races.told, "leaders fallen": fallen,
-        "stored twice": races.stored_twice, "acknowledged and lost": races.lost,
+        "cluster": cluster,
+        "rounds": races.rounds,
+        "told": races.told,
+        "leaders fallen": fallen,
+        "stored twice": races.stored_twice,
+        "acknowledged and lost": races.lost,
         "seconds": round(time.monotonic() - begun),
-    }  # fmt: skip
+    }
 
 
 async def _topple(servers: Cluster, connection: Connection) -> int:

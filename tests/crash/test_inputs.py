@@ -85,9 +85,14 @@ def test_a_thousand_inputs_of_twenty_clients_are_each_read_once_though_the_worke
                 await killed_twice.wait()
             request_id = f"c{number}-{at}"
             await inputs.submit(
-                reader.connection, "r", None, request_id=request_id, mode="steer", content=request_id,
+                reader.connection,
+                "r",
+                None,
+                request_id=request_id,
+                mode="steer",
+                content=request_id,
                 redactor=reader.redactor,
-            )  # fmt: skip
+            )
             sent.append(request_id)
             await asyncio.sleep(rng.random() * 0.1)
 

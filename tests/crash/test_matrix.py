@@ -70,11 +70,14 @@ class Order:
     def victim(self, failpoint: str, kind: str = "crash", iteration: int = -1):
         """The process that starts the run, and to which the fault happens."""
         return crashlab.holder(
-            "agents.billing:agent", settings=self.place.settings, fault=Fault(failpoint, kind, iteration=iteration),
-            start=self.id, input=self.id,
+            "agents.billing:agent",
+            settings=self.place.settings,
+            fault=Fault(failpoint, kind, iteration=iteration),
+            start=self.id,
+            input=self.id,
             # More than a record holds.
             environment={"BULK": "300000"} if failpoint == "after_spill" else None,
-        )  # fmt: skip
+        )
 
     def look(self):
         return look(self.place.settings, self.id)

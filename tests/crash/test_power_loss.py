@@ -104,9 +104,10 @@ def test_what_is_acknowledged_outlives_a_power_cut_if_the_server_syncs_always(di
 
         async def gone():
             return [
-                seq for subject, seq in known
+                seq
+                for subject, seq in known
                 if (stored := await book.connection.at(JOURNAL, seq)) is None or stored.subject != subject
-            ]  # fmt: skip
+            ]
 
         lost = book.service.call(gone)
         if durability == "process":

@@ -44,9 +44,14 @@ def ledger(server, tmp_path):
 
 def victim(settings, run, fault=None, agent="agent", engine=True, **environment):
     return crashlab.holder(
-        f"agents.provided:{agent}", settings=settings, fault=fault, start=run, input=run, engine=engine,
+        f"agents.provided:{agent}",
+        settings=settings,
+        fault=fault,
+        start=run,
+        input=run,
+        engine=engine,
         environment=environment,
-    )  # fmt: skip
+    )
 
 
 def kinds(book, run):
@@ -58,12 +63,15 @@ def test_at_each_kill_point_only_a_request_without_its_answer_is_sent_again(sett
     apart = replace(settings, namespace=f"{settings.namespace}e")  # an engine dies there, which may be any run's
     victims = {
         failpoint: victim(
-            apart if failpoint == "after_save" else settings, failpoint, Fault(failpoint, iteration=0), failpoint,
+            apart if failpoint == "after_save" else settings,
+            failpoint,
+            Fault(failpoint, iteration=0),
+            failpoint,
             failpoint == "after_save",
             BULK="300000" if failpoint == "after_spill" else "0",
         )
         for failpoint in FAILPOINTS
-    }  # fmt: skip
+    }
     assert {each: child.wait(DEADLINE) for each, child in victims.items()} == dict.fromkeys(FAILPOINTS, -signal.SIGKILL)
     for child in victims.values():
         child.end()

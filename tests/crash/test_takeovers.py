@@ -195,8 +195,10 @@ def test_nothing_of_a_purged_run_comes_back_by_a_holder_that_stood_still(new_boo
         def left():
             names = book.connection.names
             subjects = {
-                JOURNAL: names.journal("r", "agent"), HISTORY: names.history("r"), TASKS: names.subject("task", ">"),
-            }  # fmt: skip
+                JOURNAL: names.journal("r", "agent"),
+                HISTORY: names.history("r"),
+                TASKS: names.subject("task", ">"),
+            }
             return [book.service.call(book.connection.count, stream, subject) for stream, subject in subjects.items()]
 
         purged = left()

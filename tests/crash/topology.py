@@ -102,8 +102,11 @@ class Program:
         with self.log.open("a") as log:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", *map(self._local, self.service["command"])],
-                cwd=self.folder, env=inherited | own | {"PYTHONUNBUFFERED": "1"}, stdout=log, stderr=log,
-            )  # fmt: skip
+                cwd=self.folder,
+                env=inherited | own | {"PYTHONUNBUFFERED": "1"},
+                stdout=log,
+                stderr=log,
+            )
 
     def is_healthy(self) -> bool:
         assert self.process.poll() is None, self.log.read_text()

@@ -152,9 +152,13 @@ def test_all_that_needs_a_person_is_settled_from_pending_by_keyboard(open_cells,
     (gates / "mended").write_text("done")
     # From the question itself, Tab leads to its first button or its field.
     typed = {
-        "approval": "Enter", "denial": "Tab Enter n o Enter", "outcome": "Enter 1 Enter", "bound": "Enter 5 Enter",
-        "code": "Enter", "answer": "X L Enter",
-    }  # fmt: skip
+        "approval": "Enter",
+        "denial": "Tab Enter n o Enter",
+        "outcome": "Enter 1 Enter",
+        "bound": "Enter 5 Enter",
+        "code": "Enter",
+        "answer": "X L Enter",
+    }
     for name, keys in typed.items():
         ask = pending.get_by_role("group", name=f"needs-{name}", exact=True).locator(".ab-ask")
         ask.focus()

@@ -66,10 +66,20 @@ def test_a_fuzzer_gets_no_500_and_no_answer_that_is_not_documented(served, tmp_p
     """)
     checks = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
     fuzz = [
-        "schemathesis", "run", f"{served.url}/openapi.json", "--header", f"Authorization: Bearer {served.token}",
-        "--checks", checks, "--max-examples", os.environ.get("EXAMPLES", "50"), "--suppress-health-check", "all",
-        "--phases", "coverage,fuzzing",
-    ]  # fmt: skip
+        "schemathesis",
+        "run",
+        f"{served.url}/openapi.json",
+        "--header",
+        f"Authorization: Bearer {served.token}",
+        "--checks",
+        checks,
+        "--max-examples",
+        os.environ.get("EXAMPLES", "50"),
+        "--suppress-health-check",
+        "all",
+        "--phases",
+        "coverage,fuzzing",
+    ]
     # A stream ends only with its run, and a run that has ended takes no input: so these come in turn.
     call(tmp_path, *fuzz, "--exclude-name-regex", r"events$|cancel$|DELETE /runs/.run.$")
     for run in served.book.runs(limit=10_000):

@@ -127,9 +127,13 @@ def test_a_thread_is_one_run_with_its_calls_approvals_and_follow_ups(gateway, ch
         assert chat(agent, agent, token=ada, resume=resolved(asked, {"approved": True})).error is None
     seen = chat(agent, agent, token=ada, say="Thanks")
     assert seen.shown == [
-        "user: Refund 42", 'assistant: refund{"order":42}', "tool: paid back", "assistant: That is settled.",
-        "user: Thanks", "assistant: Goodbye.",
-    ]  # fmt: skip
+        "user: Refund 42",
+        'assistant: refund{"order":42}',
+        "tool: paid back",
+        "assistant: That is settled.",
+        "user: Thanks",
+        "assistant: Goodbye.",
+    ]
     assert "".join(event.get("delta", "") for event in seen.events) == "Goodbye."
     assert chat(agent, agent, tab="another").shown == seen.shown
     assert refunded == [42]

@@ -208,8 +208,10 @@ def test_an_input_is_placed_once_or_withdrawn(http):
     approval, inputs = started(http, "said", "payer")["pending"][0]["path"], "/runs/said/steps/agent/inputs"
     answers = [say(http, "said", "m/1", text) for text in ("first", "first", "other")]
     assert [(each.status_code, each.json()["content"], each.json()["differs"]) for each in answers] == [
-        (201, "first", False), (200, "first", False), (200, "first", True),
-    ]  # fmt: skip
+        (201, "first", False),
+        (200, "first", False),
+        (200, "first", True),
+    ]
     say(http, "said", "m2")
     assert [http.delete(f"{inputs}/{each}").status_code for each in ("m2", "m2", "m3")] == [204, 204, 404]
     http.post(approval, json={"approved": True})

@@ -73,11 +73,20 @@ def test_metrics_and_status_follow_the_runs_and_a_replay_costs_nothing(book):
     with serving(book) as gateway, serving(book) as other:
         assert (nonzero(gateway), scraped(gateway)["runs halted"]) == ({}, 0)
         asking, halted = book.start(asks), book.start(paying(charge), "hi")
-        assert_reaches(gateway, {
-            "runs waiting": 1, "waits question": 1, "oldest_wait_seconds question": 1,
-            "runs halted": 1, "halts halt": 1, "oldest_wait_seconds halt": 1,
-            "tokens_total scripted input": 10, "tokens_total scripted output": 3, "cost_total scripted": 0.25,
-        })  # fmt: skip
+        assert_reaches(
+            gateway,
+            {
+                "runs waiting": 1,
+                "waits question": 1,
+                "oldest_wait_seconds question": 1,
+                "runs halted": 1,
+                "halts halt": 1,
+                "oldest_wait_seconds halt": 1,
+                "tokens_total scripted input": 10,
+                "tokens_total scripted output": 3,
+                "cost_total scripted": 0.25,
+            },
+        )
         assert status(book) == (1, {"waiting": 1, "halted": 1})
 
         halted.resolve(halted.pending()[0].subject, value="paid")

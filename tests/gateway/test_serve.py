@@ -135,8 +135,11 @@ def test_link_survives_a_restart_on_an_external_server_with_tls(own_server, tmp_
             address = f"https://127.0.0.1:{second.port}"
             assert second.link == f"{address}/#token={token}"
             run = httpx2.get(
-                f"{address}/runs/r?wait=50s", headers={"Authorization": f"Bearer {token}"}, timeout=DEADLINE,
-                verify=ssl.create_default_context(cafile=tmp_path / "cert"), trust_env=False,
-            )  # fmt: skip
+                f"{address}/runs/r?wait=50s",
+                headers={"Authorization": f"Bearer {token}"},
+                timeout=DEADLINE,
+                verify=ssl.create_default_context(cafile=tmp_path / "cert"),
+                trust_env=False,
+            )
             assert run.json()["output"] == second.process.pid
         assert CliRunner().invoke(app, "token ada", env=environment_of(book) | there["env"]).stdout.startswith(address)

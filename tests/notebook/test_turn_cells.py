@@ -116,10 +116,16 @@ def test_answered_turn_counts_as_finished_until_a_follow_up(kernel):
     name = turn(kernel, "What do we know about the refunds of ada and ben?")
     assert kernel.value("run.info.title") == "'What do we know about the refunds of ada and ben?'"
     for true in (
-        "run.info.finished", "run.id in [each.id for each in book.runs('completed')]", "run._loaded().info.finished",
-        "run.id in book.prune(0, dry_run=True)", "run.resume() == 'ended'", "run.cancel() or run.info.finished",
-        "bool([each async for each in run.stream()])", "bool(run.check())", "'waits' not in str(run.timeline)",
-    ):  # fmt: skip
+        "run.info.finished",
+        "run.id in [each.id for each in book.runs('completed')]",
+        "run._loaded().info.finished",
+        "run.id in book.prune(0, dry_run=True)",
+        "run.resume() == 'ended'",
+        "run.cancel() or run.info.finished",
+        "bool([each async for each in run.stream()])",
+        "bool(run.check())",
+        "'waits' not in str(run.timeline)",
+    ):
         assert kernel.value(true) == "True", true
     ran(kernel, "book.unregister(talker)")  # as after a restart
     ran(kernel, "%followup And carla?")

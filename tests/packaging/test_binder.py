@@ -71,8 +71,11 @@ def test_notebook_01_runs_in_an_environment_made_only_from_binders_files(tmp_pat
     command = [folder / "bin" / "python", "-m", "nbconvert", "--to", "notebook", "--execute", "--output-dir", tmp_path]
     done = subprocess.run(
         [*command, ROOT / "notebooks" / "01_first_agent.ipynb"],
-        capture_output=True, text=True, env={**isolated, "AGENTBOOK_SERVER_GRACE": "1"}, cwd=tmp_path,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        env={**isolated, "AGENTBOOK_SERVER_GRACE": "1"},
+        cwd=tmp_path,
+    )
     embedded.down(Settings(dir=store), force=True)
     assert done.returncode == 0, done.stderr
 

@@ -63,10 +63,14 @@ def test_the_sdist_holds_no_tests_and_no_development_files(sdist: Path) -> None:
         names = {name.split("/", 1)[1] for name in archive.getnames()}
     ours = {name for name in names if not name.startswith("agentbook/")}
     assert ours == {
-        ".gitignore", "LICENSE", "PKG-INFO", "README.md", "pyproject.toml",
+        ".gitignore",
+        "LICENSE",
+        "PKG-INFO",
+        "README.md",
+        "pyproject.toml",
         *(f"widgets/{name}" for name in WIDGETS),
         *(f"notebooks/{name}" for name in NOTEBOOKS),
-    }  # fmt: skip
+    }
 
 
 def test_a_wheel_from_the_sdist_is_the_wheel_from_the_tree(wheel: Path, sdist: Path, tmp_path: Path) -> None:

@@ -64,8 +64,9 @@ class GenerateContent:
         return {
             "candidates": [{"content": {"role": "model", "parts": parts}, "index": 0, **ended}],
             "usageMetadata": {"promptTokenCount": sent, "candidatesTokenCount": said, "totalTokenCount": sent + said},
-            "modelVersion": body["model"], "responseId": f"resp_{index}",
-        }  # fmt: skip
+            "modelVersion": body["model"],
+            "responseId": f"resp_{index}",
+        }
 
     @classmethod
     def whole(cls, body: Json, answer: Answer, index: int) -> Json:

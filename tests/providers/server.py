@@ -87,10 +87,15 @@ class ModelServer:
     def environment(self) -> dict[str, str]:
         """What makes the official clients come here."""
         return {
-            "OPENAI_BASE_URL": f"{self.url}/v1", "OPENAI_API_KEY": KEY,
-            "ANTHROPIC_BASE_URL": self.url, "ANTHROPIC_API_KEY": KEY, "OLLAMA_BASE_URL": f"{self.url}/v1",
-            "GOOGLE_GEMINI_BASE_URL": self.url, "GOOGLE_API_KEY": KEY, "OLLAMA_HOST": self.url,
-        }  # fmt: skip
+            "OPENAI_BASE_URL": f"{self.url}/v1",
+            "OPENAI_API_KEY": KEY,
+            "ANTHROPIC_BASE_URL": self.url,
+            "ANTHROPIC_API_KEY": KEY,
+            "OLLAMA_BASE_URL": f"{self.url}/v1",
+            "GOOGLE_GEMINI_BASE_URL": self.url,
+            "GOOGLE_API_KEY": KEY,
+            "OLLAMA_HOST": self.url,
+        }
 
     def say(self, *items: Item | Callable[[list[str]], Answer]) -> None:
         """Write the conversation down, and forget what was asked.

@@ -94,16 +94,20 @@ class ChatCompletions:
         if answer.calls:
             message["tool_calls"] = [
                 {
-                    "id": call.id, "type": "function",
+                    "id": call.id,
+                    "type": "function",
                     "function": {"name": call.name, "arguments": arguments(answer, answer.calls[n])},
                 }
                 for n, call in enumerate(called(answer, index))
-            ]  # fmt: skip
+            ]
         return {
-            "id": f"chatcmpl-{index}", "object": "chat.completion", "created": 1, "model": body["model"],
+            "id": f"chatcmpl-{index}",
+            "object": "chat.completion",
+            "created": 1,
+            "model": body["model"],
             "choices": [{"index": 0, "message": message, "finish_reason": answer.why}],
             "usage": cls.usage(body, answer),
-        }  # fmt: skip
+        }
 
     @classmethod
     def events(cls, body: Json, answer: Answer, index: int) -> Iterator[str]:
@@ -187,10 +191,15 @@ class Messages:
     @classmethod
     def whole(cls, body: Json, answer: Answer, index: int) -> Json:
         return {
-            "id": f"msg_{index}", "type": "message", "role": "assistant", "model": body["model"],
-            "content": cls.blocks(answer, index), "stop_reason": cls.why(answer), "stop_sequence": None,
+            "id": f"msg_{index}",
+            "type": "message",
+            "role": "assistant",
+            "model": body["model"],
+            "content": cls.blocks(answer, index),
+            "stop_reason": cls.why(answer),
+            "stop_sequence": None,
             "usage": cls.usage(body, answer),
-        }  # fmt: skip
+        }
 
     @classmethod
     def events(cls, body: Json, answer: Answer, index: int) -> Iterator[str]:
@@ -271,29 +280,50 @@ class Responses:
         thought, said = f"rs_{index}", {"type": "output_text", "text": answer.text, "annotations": []}
         reasoning = {"type": "reasoning", "id": thought, "summary": [], "encrypted_content": signature(thought)}
         message = {
-            "type": "message", "id": f"msg_{index}", "role": "assistant", "status": "completed", "content": [said],
-        }  # fmt: skip
+            "type": "message",
+            "id": f"msg_{index}",
+            "role": "assistant",
+            "status": "completed",
+            "content": [said],
+        }
         calls = [
             {
-                "type": "function_call", "id": f"fc_{call.id}", "call_id": call.id, "name": call.name,
-                "arguments": arguments(answer, answer.calls[n]), "status": "completed",
+                "type": "function_call",
+                "id": f"fc_{call.id}",
+                "call_id": call.id,
+                "name": call.name,
+                "arguments": arguments(answer, answer.calls[n]),
+                "status": "completed",
             }
             for n, call in enumerate(called(answer, index))
-        ]  # fmt: skip
+        ]
         return [*([reasoning] if answer.thinking else []), *([message] if answer.text else []), *calls]
 
     @classmethod
     def whole(cls, body: Json, answer: Answer, index: int) -> Json:
         sent, said = counted(body["input"], answer)
         return {
-            "id": f"resp_{index}", "object": "response", "created_at": 1, "model": body["model"],
-            "status": "completed", "output": cls.items(answer, index), "error": None, "incomplete_details": None,
-            "parallel_tool_calls": True, "tool_choice": "auto", "tools": [], "instructions": None, "metadata": {},
+            "id": f"resp_{index}",
+            "object": "response",
+            "created_at": 1,
+            "model": body["model"],
+            "status": "completed",
+            "output": cls.items(answer, index),
+            "error": None,
+            "incomplete_details": None,
+            "parallel_tool_calls": True,
+            "tool_choice": "auto",
+            "tools": [],
+            "instructions": None,
+            "metadata": {},
             "usage": {
-                "input_tokens": sent, "output_tokens": said, "total_tokens": sent + said,
-                "input_tokens_details": {"cached_tokens": 0}, "output_tokens_details": {"reasoning_tokens": 0},
+                "input_tokens": sent,
+                "output_tokens": said,
+                "total_tokens": sent + said,
+                "input_tokens_details": {"cached_tokens": 0},
+                "output_tokens_details": {"reasoning_tokens": 0},
             },
-        }  # fmt: skip
+        }
 
     @classmethod
     def events(cls, body: Json, answer: Answer, index: int) -> Iterator[str]:

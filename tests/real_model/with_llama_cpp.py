@@ -28,10 +28,23 @@ def llama_server():
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     command = [
-        FOLDER / "llama/bin/llama-server", "--model", FOLDER / "smol.gguf", "--alias", "smol", "--port", str(port),
-        "--jinja", "--chat-template-file", Path(__file__).with_name("smollm2-tools.jinja"),
-        "--ctx-size", str(WINDOW), "--parallel", "1", "--threads", "1",
-    ]  # fmt: skip
+        FOLDER / "llama/bin/llama-server",
+        "--model",
+        FOLDER / "smol.gguf",
+        "--alias",
+        "smol",
+        "--port",
+        str(port),
+        "--jinja",
+        "--chat-template-file",
+        Path(__file__).with_name("smollm2-tools.jinja"),
+        "--ctx-size",
+        str(WINDOW),
+        "--parallel",
+        "1",
+        "--threads",
+        "1",
+    ]
 
     def is_ready():
         assert server.poll() is None, f"llama-server has exited: see {log.name}"

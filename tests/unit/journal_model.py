@@ -182,10 +182,14 @@ class Desk:
         try:
             self._append(
                 Claim(
-                    worker=f"w{self.claims}", dispatch=self.dispatch, delivery=1, code="c",
-                    prev=self.last_commit, head=self.paper.head,
+                    worker=f"w{self.claims}",
+                    dispatch=self.dispatch,
+                    delivery=1,
+                    code="c",
+                    prev=self.last_commit,
+                    head=self.paper.head,
                 )
-            )  # fmt: skip
+            )
             self._close_earlier()
             for position, ask in enumerate(asks):
                 self.call(position, ask, declared)

@@ -41,9 +41,15 @@ def main() -> int:
     outages.switch_loopback_on()
     print(f"chaos: seed {given.seed}{', three servers' if given.cluster else ''}, in {given.folder}", flush=True)
     weather = Weather(
-        given.seed, given.runs, given.minutes * 60, given.parallel, given.cluster,
-        bad_days=() if given.cluster else _possible(given.bad_days), longest=given.longest, pace=given.pace,
-    )  # fmt: skip
+        given.seed,
+        given.runs,
+        given.minutes * 60,
+        given.parallel,
+        given.cluster,
+        bad_days=() if given.cluster else _possible(given.bad_days),
+        longest=given.longest,
+        pace=given.pace,
+    )
     # The members say much while they are struck: that goes to a file, and only this process's errors are shown.
     sys.stderr = os.fdopen(os.dup(2), "w", buffering=1)
     os.dup2(os.open(given.folder / "fleet.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), 2)

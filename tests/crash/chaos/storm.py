@@ -24,9 +24,12 @@ def storm(weather: Weather, folder: Path) -> Report:
     begun = time.monotonic()
     os.environ["FLEET_LEDGER"] = str(folder / "ledger")
     settings = Settings(
-        namespace="storm", ack_wait=weather.ack_wait, restart_limit=1000, concurrency=4,
+        namespace="storm",
+        ack_wait=weather.ack_wait,
+        restart_limit=1000,
+        concurrency=4,
         replicas=3 if weather.cluster else 1,
-    )  # fmt: skip
+    )
     with ExitStack() as ends:
         if weather.bad_days:
             servers = ends.enter_context(Site(folder, settings))

@@ -149,12 +149,21 @@ def test_turn_span_records_holder_and_outcome(book, spans):
     (turn,) = named(spans(), "invoke_agent clerk")
     (claim,) = [record for record in run.journal() if record.kind == "claim"]
     expected = {
-        "gen_ai.operation.name": "invoke_agent", "gen_ai.agent.name": "clerk", "gen_ai.conversation.id": "r",
-        "gen_ai.provider.name": "scripted", "gen_ai.request.model": "scripted",
-        "agentbook.run": "r", "agentbook.step": "agent", "agentbook.iteration": 0, "agentbook.attempt": 1,
-        "agentbook.dispatch": 1, "agentbook.delivery": 1, "agentbook.agents.worker": claim.worker,
-        "agentbook.claim": claim.claim, "agentbook.outcome": "step.completed",
-    }  # fmt: skip
+        "gen_ai.operation.name": "invoke_agent",
+        "gen_ai.agent.name": "clerk",
+        "gen_ai.conversation.id": "r",
+        "gen_ai.provider.name": "scripted",
+        "gen_ai.request.model": "scripted",
+        "agentbook.run": "r",
+        "agentbook.step": "agent",
+        "agentbook.iteration": 0,
+        "agentbook.attempt": 1,
+        "agentbook.dispatch": 1,
+        "agentbook.delivery": 1,
+        "agentbook.agents.worker": claim.worker,
+        "agentbook.claim": claim.claim,
+        "agentbook.outcome": "step.completed",
+    }
     assert {name: turn.attributes.get(name) for name in expected} == expected
     assert turn.status.status_code is StatusCode.UNSET
 

@@ -131,9 +131,10 @@ def test_a_stepping_workflow_stops_before_each_step_and_each_tool_of_its_agents(
         return "refunded"
 
     boss = Agent(
-        "boss", model=ScriptedModel([ToolCall("billing", {"input": "go"}), "over"]),
+        "boss",
+        model=ScriptedModel([ToolCall("billing", {"input": "go"}), "over"]),
         tools=[sub_agent("billing", "Refunds.", billing(refund))],
-    )  # fmt: skip
+    )
 
     @workflow()
     async def order(run, _):

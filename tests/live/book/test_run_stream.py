@@ -204,9 +204,16 @@ async def test_a_stream_survives_a_server_restart(own_server):
             elif event.kind == "token":
                 heard.set()
     assert kinds(events) == [
-        "turn_started", "model_ended", "tool_started", "tool_ended", "turn_ended",
-        "turn_started", "model_ended", "turn_ended", "finished",
-    ]  # fmt: skip
+        "turn_started",
+        "model_ended",
+        "tool_started",
+        "tool_ended",
+        "turn_ended",
+        "turn_started",
+        "model_ended",
+        "turn_ended",
+        "finished",
+    ]
     seqs = [event.seq for event in events if event.seq]
     assert seqs == sorted(set(seqs))
     assert next(event.text for event in events if event.kind == "token").startswith("It ")

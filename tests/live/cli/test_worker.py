@@ -58,13 +58,19 @@ def a_worker(book, folder, *arguments):
     settings = book.settings
     process = subprocess.Popen(
         [Path(sys.executable).with_name("agentbook"), "worker", *arguments],
-        cwd=folder, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-        env=os.environ | {
-            "AGENTBOOK_DIR": str(settings.dir.absolute()), "AGENTBOOK_NAMESPACE": settings.namespace,
-            "AGENTBOOK_DURABILITY": settings.durability, "AGENTBOOK_ACK_WAIT": str(settings.ack_wait),
+        cwd=folder,
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        env=os.environ
+        | {
+            "AGENTBOOK_DIR": str(settings.dir.absolute()),
+            "AGENTBOOK_NAMESPACE": settings.namespace,
+            "AGENTBOOK_DURABILITY": settings.durability,
+            "AGENTBOOK_ACK_WAIT": str(settings.ack_wait),
             "AGENTBOOK_SERVER_GRACE": "2",
         },
-    )  # fmt: skip
+    )
     try:
         yield process
     finally:
@@ -95,11 +101,14 @@ def a_notebook(path, *cells):
     """A notebook of code cells, each with its tags."""
     found = [
         {
-            "cell_type": "code", "metadata": {"tags": tags}, "source": text.splitlines(keepends=True), "outputs": [],
+            "cell_type": "code",
+            "metadata": {"tags": tags},
+            "source": text.splitlines(keepends=True),
+            "outputs": [],
             "execution_count": None,
         }
         for text, tags in cells
-    ]  # fmt: skip
+    ]
     path.write_text(json.dumps({"nbformat": 4, "nbformat_minor": 5, "metadata": {}, "cells": found}))
     return path.name
 

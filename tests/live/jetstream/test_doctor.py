@@ -33,8 +33,11 @@ def examine(settings, url=None, **more):
 def test_unused_folder_is_healthy_and_left_untouched(settings):
     checks = examine(settings)
     assert {name: check.verdict for name, check in checks.items()} == {
-        "binary": "ok", "folder": "ok", "disk": "ok", "supervisor": "warn",
-    }  # fmt: skip
+        "binary": "ok",
+        "folder": "ok",
+        "disk": "ok",
+        "supervisor": "warn",
+    }
     assert not settings.dir.exists()
 
 
@@ -97,8 +100,10 @@ def test_url_check_ignores_the_folder(settings, tmp_path):
     try:
         checks = examine(settings, f"localhost:{server.port}")
         assert {name: check.verdict for name, check in checks.items()} == {
-            "connection": "ok", "durability": "warn", "streams": "ok",
-        }  # fmt: skip
+            "connection": "ok",
+            "durability": "warn",
+            "streams": "ok",
+        }
     finally:
         server.kill()
     assert "connection refused" in examine(settings, f"localhost:{server.port}")["connection"].found

@@ -108,9 +108,16 @@ def test_two_leases_share_one_server_until_both_are_released(settings, acquire):
     assert not alive(server)
     assert embedded.status(settings) is None
     assert sorted(path.name for path in settings.dir.iterdir()) == [
-        ".gitignore", "identity.json", "identity.lock", "jetstream", "keeper.lock", "server.conf", "server.log",
-        "supervisor.json", "supervisor.lock",
-    ]  # fmt: skip
+        ".gitignore",
+        "identity.json",
+        "identity.lock",
+        "jetstream",
+        "keeper.lock",
+        "server.conf",
+        "server.log",
+        "supervisor.json",
+        "supervisor.lock",
+    ]
 
 
 def test_lease_taken_within_the_grace_keeps_the_server(settings, acquire):

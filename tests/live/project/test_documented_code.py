@@ -215,11 +215,34 @@ def test_every_method_that_a_page_mentions_exists():
 
 def test_every_class_that_a_page_mentions_is_public():
     elsewhere = {
-        "Command", "Counter", "DataFrame", "Decimal", "Field", "Path", "PurePosixPath", "SecretStr", "Series",
-        "Axes", "BinaryContent", "Figure", "HasMatchingSpan", "DeferredToolRequests", "ModelRetry", "ToolFailed",
-        "StreamEvent", "TaskGroup", "ToolReturn", "TypedDict", "ZoneInfo",
-        "ConcurrencyLimitedModel", "Dockerfile", "Host", "ImportString", "TimeoutStopSec", "SetToolMetadata",
-    }  # fmt: skip
+        "Command",
+        "Counter",
+        "DataFrame",
+        "Decimal",
+        "Field",
+        "Path",
+        "PurePosixPath",
+        "SecretStr",
+        "Series",
+        "Axes",
+        "BinaryContent",
+        "Figure",
+        "HasMatchingSpan",
+        "DeferredToolRequests",
+        "ModelRetry",
+        "ToolFailed",
+        "StreamEvent",
+        "TaskGroup",
+        "ToolReturn",
+        "TypedDict",
+        "ZoneInfo",
+        "ConcurrencyLimitedModel",
+        "Dockerfile",
+        "Host",
+        "ImportString",
+        "TimeoutStopSec",
+        "SetToolMetadata",
+    }
     known = {*dir(agentbook), *adapter_api.__all__, *dir(builtins), *elsewhere}
     assert [(page, name) for page, (name,) in mentions(r"([A-Z][a-z]\w+)(?:[(.]|$)") if name not in known] == []
 

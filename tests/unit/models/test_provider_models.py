@@ -154,10 +154,15 @@ def test_provider_agent_fingerprint_is_deterministic():
     code = f"from agentbook import Agent; print(Agent('clerk', model={CHAT!r}).code)"
     seeds = ("1", "2")
     codes = {
-        subprocess.run([sys.executable, "-c", code], env={**os.environ, "PYTHONHASHSEED": seed}, capture_output=True,
-                       text=True, check=True).stdout
+        subprocess.run(
+            [sys.executable, "-c", code],
+            env={**os.environ, "PYTHONHASHSEED": seed},
+            capture_output=True,
+            text=True,
+            check=True,
+        ).stdout
         for seed in seeds
-    }  # fmt: skip
+    }
     assert codes == {Agent("clerk", model=CHAT).code + "\n"}
 
 

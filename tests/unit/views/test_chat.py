@@ -61,8 +61,11 @@ def test_transcript_has_the_prompt_the_calls_and_the_answer() -> None:
     story.commit("complete", output="Found it.")
     chat = build(story.records, replace(FACTS, status="completed"))
     assert told(chat) == [
-        ("person", "refund order 42"), ("agent", "I look it up."), ("call", "search"), ("agent", "Found it."),
-    ]  # fmt: skip
+        ("person", "refund order 42"),
+        ("agent", "I look it up."),
+        ("call", "search"),
+        ("agent", "Found it."),
+    ]
     assert [entry.where for entry in chat.entries] == ["", "turn 1", "turn 1", "turn 2"]
 
 
@@ -123,9 +126,11 @@ def test_a_question_and_its_answer_and_an_approval() -> None:
     story.add(Answer(id="approve:order-42.agent.0.1", value=False, by="ann", reason="too much"))
     found = [(entry.kind, entry.who, entry.text) for entry in build(story.records, FACTS).entries[1:]]
     assert found == [
-        ("question", "billing", "about colour?"), ("question", "billing", "about approve:order-42.agent.0.1?"),
-        ("person", "you", "blue"), ("person", "ann", "denied: too much"),
-    ]  # fmt: skip
+        ("question", "billing", "about colour?"),
+        ("question", "billing", "about approve:order-42.agent.0.1?"),
+        ("person", "you", "blue"),
+        ("person", "ann", "denied: too much"),
+    ]
 
 
 def test_timed_out_question_and_timeout_are_not_shown_as_sleeps() -> None:

@@ -14,9 +14,16 @@ from agentbook.views.history.previews import Preview
 
 def piece(text: str, at: int = 0, *, claim: int = 1, turn: int = 0, position: int = 0, step: str = "agent") -> Preview:
     return Preview(
-        run="order-42", step=step, iteration=turn, attempt=1, position=position, claim=f"c{claim}",
-        holder=(claim, 1, 1), at=at, text=text,
-    )  # fmt: skip
+        run="order-42",
+        step=step,
+        iteration=turn,
+        attempt=1,
+        position=position,
+        claim=f"c{claim}",
+        holder=(claim, 1, 1),
+        at=at,
+        text=text,
+    )
 
 
 def drafts_of(story: Story) -> Drafts:

@@ -25,11 +25,17 @@ def kinds(events):
 
 def test_turn_yields_events_for_each_call():
     assert kinds(told(before_the_kill())) == [
-        ("turn_started", "kernel 4121"), ("model_ended", "m"), ("tool_started", "search_orders"),
-        ("tool_ended", "search_orders"), ("turn_ended", "continue"),
-        ("turn_started", "kernel 4121"), ("model_ended", "m"), ("tool_started", "get_invoice"),
-        ("tool_ended", "get_invoice"), ("tool_started", "refund"),
-    ]  # fmt: skip
+        ("turn_started", "kernel 4121"),
+        ("model_ended", "m"),
+        ("tool_started", "search_orders"),
+        ("tool_ended", "search_orders"),
+        ("turn_ended", "continue"),
+        ("turn_started", "kernel 4121"),
+        ("model_ended", "m"),
+        ("tool_started", "get_invoice"),
+        ("tool_ended", "get_invoice"),
+        ("tool_started", "refund"),
+    ]
 
 
 def test_takeover_yields_both_holders_and_the_interrupted_call():
@@ -90,9 +96,13 @@ def test_steps_questions_and_resolutions_have_names():
     story.add(Resolution(of=charge.seq, outcome="happened", value=8, by="bob"))
     events = told(story)[1:]
     assert kinds(events) == [
-        ("step_started", "charge"), ("step_ended", "charge"), ("step_ended", "charge"), ("question", "size"),
-        ("answer", "size"), ("resolved", "charge"),
-    ]  # fmt: skip
+        ("step_started", "charge"),
+        ("step_ended", "charge"),
+        ("step_ended", "charge"),
+        ("question", "size"),
+        ("answer", "size"),
+        ("resolved", "charge"),
+    ]
     assert [event.value for event in events[2:]] == [7, None, "XL", 8]
     assert [event.by for event in events[4:]] == ["ada", "bob"]
 

@@ -104,9 +104,14 @@ def failed_in_its_second_attempt(**more):
     step = StepSnapshot(status="failed", attempt=2, dispatch=2, retry=policy, timeout=2.0, **more)
     final = Final(status="failed", error=error, reason="timeout")
     return RunSnapshot(
-        run="r", what="handler", type="w", status="failed", final=final, created="2030-01-01T00:00:00Z",
+        run="r",
+        what="handler",
+        type="w",
+        status="failed",
+        final=final,
+        created="2030-01-01T00:00:00Z",
         step=step,
-    )  # fmt: skip
+    )
 
 
 @pytest.mark.parametrize("more", [{}, {"accepted_dispatch": 1}], ids=["never claimed", "without a journal"])
@@ -125,9 +130,14 @@ def test_run_that_exceeded_a_limit_shows_the_cause():
 
 def test_cancelled_run_shows_the_reason():
     run = RunSnapshot(
-        run="r", what="handler", type="w", status="cancelled", created="2030-01-01T00:00:00Z",
-        final=Final(status="cancelled", reason="the order was withdrawn"), step=StepSnapshot(),
-    )  # fmt: skip
+        run="r",
+        what="handler",
+        type="w",
+        status="cancelled",
+        created="2030-01-01T00:00:00Z",
+        final=Final(status="cancelled", reason="the order was withdrawn"),
+        step=StepSnapshot(),
+    )
     assert build([], facts_of(run)).head.headline == "cancelled · the order was withdrawn"
 
 

@@ -105,9 +105,15 @@ def test_tool_declaration_follows_the_server_unless_overridden(tools, web):
 def test_results_errors_and_images_reach_the_model_as_those_of_any_tool(shop, tools):
     hostile = tools['<img src=x onerror="alert(1)">']
     found, failed, shown, wrong, said = called(
-        shop, "results", tools.values(), ToolCall("search", {"query": "ada"}), ToolCall("charge", {"card": "none"}),
-        ToolCall("picture"), ToolCall("search", {"query": 1}), ToolCall(hostile.name),
-    )  # fmt: skip
+        shop,
+        "results",
+        tools.values(),
+        ToolCall("search", {"query": "ada"}),
+        ToolCall("charge", {"card": "none"}),
+        ToolCall("picture"),
+        ToolCall("search", {"query": 1}),
+        ToolCall(hostile.name),
+    )
     assert found.output in (["ada-0", "ada-1"], {"result": ["ada-0", "ada-1"]})
     assert failed.error.type == "MCPError"
     assert "no such card" in failed.error.message

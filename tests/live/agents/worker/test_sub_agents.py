@@ -167,9 +167,10 @@ def halting_tree(started):
         raise OutcomeUnknown("the line went dead")
 
     clerk = Agent(
-        "clerk", model=ScriptedModel([[ToolCall("charge", {"cents": 5}), ToolCall("charge", {"cents": 6})], "filed"]),
+        "clerk",
+        model=ScriptedModel([[ToolCall("charge", {"cents": 5}), ToolCall("charge", {"cents": 6})], "filed"]),
         tools=[charge],
-    )  # fmt: skip
+    )
     model = ScriptedModel([calls("file", "x"), "passed on"])
     middle = Agent("middle", model=model, tools=[sub_agent("file", "-", clerk)])
     return boss(ScriptedModel([calls("pass", "x"), "done"]), sub_agent("pass", "Passes on.", middle))

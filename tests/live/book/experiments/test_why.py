@@ -148,9 +148,12 @@ def test_a_pydantic_ai_run_is_sampled_with_its_own_model_and_settings(book):
         return ModelResponse([ToolCallPart("refund", {"cents": draw(system, CAUSE in system)})])
 
     agent = pydantic_ai.Agent(
-        FunctionModel(model), name="billing", tools=[refund], instructions=f"{CAUSE} {OTHER}",
+        FunctionModel(model),
+        name="billing",
+        tools=[refund],
+        instructions=f"{CAUSE} {OTHER}",
         model_settings={"temperature": 0.5},
-    )  # fmt: skip
+    )
     started = PydanticAgent(agent, stream=False)
     assert (ended(book, started).why("refund", n=6).causes, effects) == ([CAUSE], [])
 
@@ -176,9 +179,10 @@ def test_a_providers_rate_limit_is_retried_and_changed_settings_are_not_taken_fo
 def test_a_sub_agents_call_goes_to_the_sub_agents_model(book):
     inner = Agent("inner", model=ScriptedModel(["Inner."]))
     outer = Agent(
-        "outer", model=ScriptedModel([ToolCall("inner", {"input": "hi"}), "Outer."]),
+        "outer",
+        model=ScriptedModel([ToolCall("inner", {"input": "hi"}), "Outer."]),
         tools=[sub_agent("inner", "Helps.", inner)],
-    )  # fmt: skip
+    )
     run = ended(book, outer)
     assert run.sample(next(call for call in run.calls() if call.depth), 2).counts == {"Inner.": 2}
 
@@ -208,8 +212,12 @@ def test_sentences_are_left_out_whole_and_the_rest_keeps_its_layout():
     system = 'Pay 1.5 times, e.g. for cups. Say "sorry." Be brief.\n\n1. Look first\n2. Be brief'
     variants = {each.without: each.request.system for each in ablations(ModelRequest(system=system))}
     assert list(variants)[:-1] == [
-        "Pay 1.5 times, e.g. for cups.", 'Say "sorry."', "Be brief.", "1. Look first", "2. Be brief",
-    ]  # fmt: skip
+        "Pay 1.5 times, e.g. for cups.",
+        'Say "sorry."',
+        "Be brief.",
+        "1. Look first",
+        "2. Be brief",
+    ]
     assert variants['Say "sorry."'] == system.replace('Say "sorry." ', "")
 
 

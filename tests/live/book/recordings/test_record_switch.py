@@ -218,8 +218,10 @@ def test_a_folder_of_notebooks_runs_without_keys_and_one_whose_prompt_has_change
     said = subprocess.run(
         [sys.executable, "-m", "pytest", *options],
         env={name: value for name, value in os.environ.items() if name not in provider.environment},
-        cwd=tmp_path, capture_output=True, text=True,
-    ).stdout  # fmt: skip
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+    ).stdout
     assert "1 failed, 3 passed" in said, said
     assert "FAILED changed.ipynb" in said
     assert '+  "content": "who paid?"' in said

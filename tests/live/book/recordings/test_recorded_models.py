@@ -326,8 +326,9 @@ def test_the_run_of_a_pydantic_ai_agent_is_a_recording_too(book):
     first = book.start(theirs, "Find them.")
     first.wait()
     assert [[message.role for message in each.request.messages] for each in recorded_in(first)] == [
-        ["user"], ["user", "assistant", "tool"],
-    ]  # fmt: skip
+        ["user"],
+        ["user", "assistant", "tool"],
+    ]
     again = book.start(Agent("ours", model=RecordedModel(first, strict=False), tools=[search]), "Find them.")
     assert again.wait() == "Two orders."
     assert [(call.kind, call.input) for call in again.calls()] == [(call.kind, call.input) for call in first.calls()]

@@ -36,11 +36,15 @@ def test_no_front_end_shortens_an_approval_or_shows_a_secret(book, repeats):
     pending, card = book.pending()._repr_mimebundle_(), run.chat._repr_mimebundle_()
     pages = [pending["text/html"], card["text/html"]]
     shown = [
-        run.pending(DEADLINE)[0].prompt, str(run.pending(DEADLINE)[0]), str(waiting.value),
-        pending["text/plain"], card["text/plain"],
-        *map(html.unescape, pages), "\n".join(next_steps(run)),
+        run.pending(DEADLINE)[0].prompt,
+        str(run.pending(DEADLINE)[0]),
+        str(waiting.value),
+        pending["text/plain"],
+        card["text/plain"],
+        *map(html.unescape, pages),
+        "\n".join(next_steps(run)),
         "\n".join(reason.text for reason in book.service.call(waiting_reasons, book, run.id, set()).values()),
-    ]  # fmt: skip
+    ]
     for text in shown:
         assert 'to="eve@example.org"' in text
         assert f'body="{letter} «redacted: secret»"' in text
@@ -51,8 +55,12 @@ def test_no_front_end_shortens_an_approval_or_shows_a_secret(book, repeats):
 def test_a_long_member_of_a_structure_does_not_hide_other_members():
     prompt = approval_prompt("send", {"mails": [{"body": "x" * 300, "to": "eve"}], "urgent": True}, "Why.")
     assert prompt.split("\n  ") == [
-        "May send run with these arguments?", "Why.", 'mails[0].to="eve"', "urgent=true", f'mails[0].body="{"x" * 300}"'
-    ]  # fmt: skip
+        "May send run with these arguments?",
+        "Why.",
+        'mails[0].to="eve"',
+        "urgent=true",
+        f'mails[0].body="{"x" * 300}"',
+    ]
 
 
 def test_ordinary_text_is_readable_and_invisible_characters_are_escaped():

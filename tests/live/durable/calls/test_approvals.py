@@ -156,8 +156,10 @@ def test_a_rule_may_be_async_or_take_the_whole_input(book):
 
 def test_a_call_with_invalid_input_needs_no_approval(book):
     charges = Charges()
-    run = book.start(Agent("payer", model=ScriptedModel([ToolCall("charge", {"cents": "many"}), "done"]),
-                           tools=[charges.tool]), run_id="r")  # fmt: skip
+    run = book.start(
+        Agent("payer", model=ScriptedModel([ToolCall("charge", {"cents": "many"}), "done"]), tools=[charges.tool]),
+        run_id="r",
+    )
     run.wait()
     assert of(run, Question) == []
     assert of(run, ToolResult)[0].error.type == "InvalidInput"
@@ -196,8 +198,11 @@ def test_an_approval_cannot_be_given_in_advance(book):
 
 def test_a_sub_agents_call_is_approved_through_its_root_or_its_own_run(book):
     charges = Charges()
-    boss = Agent("boss", model=ScriptedModel([ToolCall("hand", {"input": "x"}), "done"]),
-                 tools=[sub_agent("hand", "Hands it on.", charges.agent(7))])  # fmt: skip
+    boss = Agent(
+        "boss",
+        model=ScriptedModel([ToolCall("hand", {"input": "x"}), "done"]),
+        tools=[sub_agent("hand", "Hands it on.", charges.agent(7))],
+    )
     run = book.start(boss, run_id="r")
     wait_until(lambda: run.status == "waiting")
     (id_,) = of(run, Pause)[-1].wait.questions

@@ -164,10 +164,11 @@ class Staff:
         self.mission, self.effects, self.undos, self.counts = mission, [], [], {}
         self.calls, self.models = {}, {}
         self.tools = [
-            self.tool("look", "safe"), self.tool("pay", "unsafe", on_unknown="tell_model"),
+            self.tool("look", "safe"),
+            self.tool("pay", "unsafe", on_unknown="tell_model"),
             self.tool("book", "unsafe", undo=True, on_unknown="tell_model"),
             self.tool("risky", "unsafe", on_unknown="halt"),
-        ]  # fmt: skip
+        ]
         self.boss = self.agent(mission.agent)
 
     def tool(self, name, replay, *, undo=False, **more):

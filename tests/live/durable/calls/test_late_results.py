@@ -48,9 +48,13 @@ class Bank:
 
     def as_agent(self, function="pay", on_unknown="halt", **options):
         declare = tool(
-            replay="unsafe", name="pay", description="Pay.", on_unknown=on_unknown,
-            compensate=lambda result: self.refunded.append(result), **options,
-        )  # fmt: skip
+            replay="unsafe",
+            name="pay",
+            description="Pay.",
+            on_unknown=on_unknown,
+            compensate=lambda result: self.refunded.append(result),
+            **options,
+        )
         model = ScriptedModel([ToolCall("pay", {}), "receipt"])
         return Agent("clerk", model=model, tools=[declare(getattr(self, function))])
 

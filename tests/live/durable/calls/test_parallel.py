@@ -83,9 +83,11 @@ async def test_all_run_even_if_some_fail_and_every_failure_is_raised_at_once(run
     run = await runs.holder()
     errors = [ValueError("a"), KeyError("c")]
     tasks = [
-        Task("a", runs.does("a", errors[0])), Task("b", runs.does("b")),
-        Task("c", runs.does("c", errors[1]), replay="safe"), Task("d", runs.does("d"), replay="safe"),
-    ]  # fmt: skip
+        Task("a", runs.does("a", errors[0])),
+        Task("b", runs.does("b")),
+        Task("c", runs.does("c", errors[1]), replay="safe"),
+        Task("d", runs.does("d"), replay="safe"),
+    ]
     with pytest.raises(ExceptionGroup) as caught:
         await run.parallel(*tasks, limit=1)
     assert all(map(same, caught.value.exceptions, errors))
@@ -121,10 +123,12 @@ async def test_duplicate_task_names_are_rejected_before_anything_runs(runs):
     run = await runs.holder()
     twice = [Task("a", runs.does("a")), Task("b", runs.does("b")), Task("a", runs.does("a"))]
     for use in (
-        lambda: run.parallel(*twice), lambda: run.first_completed("race", *twice),
-        lambda: anext(run.as_completed("order", *twice)), lambda: run.first_completed("a", Task("a", runs.does("a"))),
+        lambda: run.parallel(*twice),
+        lambda: run.first_completed("race", *twice),
+        lambda: anext(run.as_completed("order", *twice)),
+        lambda: run.first_completed("a", Task("a", runs.does("a"))),
         lambda: run.first_completed("race"),
-    ):  # fmt: skip
+    ):
         with pytest.raises(ConfigError):
             await use()
     assert await runs.step.kinds() == ["claim"]
@@ -136,10 +140,13 @@ async def test_a_halt_waits_for_its_siblings_and_outranks_their_failures(runs):
     gates = Gates(runs, "slow")
     running = asyncio.create_task(
         run.parallel(
-            Task("charge", runs.does("charge", TimeoutError())), gates.task("slow"),
-            Task("fails", runs.does("fails", ValueError())), Task("last", runs.does("last")), limit=2,
+            Task("charge", runs.does("charge", TimeoutError())),
+            gates.task("slow"),
+            Task("fails", runs.does("fails", ValueError())),
+            Task("last", runs.does("last")),
+            limit=2,
         )
-    )  # fmt: skip
+    )
     await gates.all_entered()
     await gates.recorded("last")
     assert not running.done()
@@ -150,8 +157,10 @@ async def test_a_halt_waits_for_its_siblings_and_outranks_their_failures(runs):
     records = await runs.step.records()
     assert (records[-1].kind, records[-1].subjects) == ("pause", [runs.key("charge")])
     assert [await runs.told(name) for name in ("slow", "fails", "last")] == [
-        ["start", "value"], ["start", "failed"], ["start", "value"],
-    ]  # fmt: skip
+        ["start", "value"],
+        ["start", "failed"],
+        ["start", "value"],
+    ]
 
 
 async def test_a_fence_outranks_everything_and_no_further_task_starts(runs):

@@ -46,9 +46,7 @@ async def halted(runs, *names):
 
 def say(runs, answer, name="charge", **more):
     place = (runs.id, "agent")
-    return resolve(
-        runs.step.connection, place, runs.key(name), answer, deadline=10, redactor=Redactor(), **more
-    )  # fmt: skip
+    return resolve(runs.step.connection, place, runs.key(name), answer, deadline=10, redactor=Redactor(), **more)
 
 
 @pytest.mark.rule("only-a-known-failure-starts-again")

@@ -168,9 +168,12 @@ def test_a_sub_agent_that_a_later_attempt_does_not_call_again_is_rolled_back_bef
 
     clerk = trip.agent("clerk", wants("flight"), [ToolCall("linger")], tools=[linger])
     boss = Agent(
-        "boss", model=changes_its_mind, tools=[trip.book, sub_agent("clerk", "-", clerk)],
-        retry=RetryPolicy(max_attempts=2, delay=0), timeout=60,
-    )  # fmt: skip
+        "boss",
+        model=changes_its_mind,
+        tools=[trip.book, sub_agent("clerk", "-", clerk)],
+        retry=RetryPolicy(max_attempts=2, delay=0),
+        timeout=60,
+    )
     run = book.start(boss, "go", run_id="r", saga=True)
     assert inside.wait(DEADLINE)
     clock.advance(timedelta(seconds=70))

@@ -482,8 +482,9 @@ async def test_with_other_arguments_a_name_is_another_step(runs):
     await WorkflowControl(run).record_override(StepRuling(name="charge", ruling="added", by="ada"))
     assert await run.step("charge", runs.does("charge", 2), 200, card="a") == 2
     assert [record.name for record in await runs.step.records() if isinstance(record, StepValue)] == [
-        "charge", "charge·2",
-    ]  # fmt: skip
+        "charge",
+        "charge·2",
+    ]
 
 
 async def test_two_functions_under_one_name_in_one_execution_are_rejected_and_named(runs):
@@ -693,10 +694,14 @@ async def test_waits_and_unsafe_steps_are_rejected_inside_a_step(runs, replay):
             await what()
         assert await runs.step.kinds() == before
 
-    for number, what in enumerate([
-        lambda: run.step("inner", runs.does("inner")), lambda: run.sleep("s", 1), lambda: run.ask("q", "?"),
-        lambda: run.parallel(),
-    ]):  # fmt: skip
+    for number, what in enumerate(
+        [
+            lambda: run.step("inner", runs.does("inner")),
+            lambda: run.sleep("s", 1),
+            lambda: run.ask("q", "?"),
+            lambda: run.parallel(),
+        ]
+    ):
         if number < 3:
             await run.step(f"outer {number}", inside, what, number, replay=replay)
     reads = await run.step("reads", lambda: run.step("inner", runs.does("inner"), replay="safe"), replay=replay)

@@ -290,8 +290,14 @@ def test_a_sub_agents_question_is_answered_at_its_root_by_its_own_id(book):
         return await call.ask("Which?", str)
 
     clerk = agent(ask, name="clerk")
-    run = book.start(Agent("boss", model=ScriptedModel([ToolCall("hand", {"input": "x"}), "done"]),
-                           tools=[sub_agent("hand", "Hands it on.", clerk)]), run_id="r")  # fmt: skip
+    run = book.start(
+        Agent(
+            "boss",
+            model=ScriptedModel([ToolCall("hand", {"input": "x"}), "done"]),
+            tools=[sub_agent("hand", "Hands it on.", clerk)],
+        ),
+        run_id="r",
+    )
     wait_until(lambda: run.status == "waiting")
     (id_,) = of(run, Pause)[-1].wait.questions
     assert id_ == "r~agent~0~1.agent.0.1/question"

@@ -539,7 +539,13 @@ async def test_turn_survives_server_crashes(own_server, effects):
     await journal.tool(ToolCall("b"), "unsafe", restart)
     await journal.commit("complete", state=None, output="done")
     assert [record.kind for record in await step.audit()] == [
-        "claim", "model", "tool.intent", "tool.result", "tool.intent", "tool.result", "commit",
-    ]  # fmt: skip
+        "claim",
+        "model",
+        "tool.intent",
+        "tool.result",
+        "tool.intent",
+        "tool.result",
+        "commit",
+    ]
     assert (effects.requests, effects.starts) == (1, ["a", "b"])
     await connection.close()

@@ -36,8 +36,14 @@ async def test_first_claim_is_the_head_and_records_its_dispatch(step):
     journal = await step.open(dispatch=3, delivery=2, worker="kernel 7", code="abc")
     (claim,) = await step.records()
     assert claim.model_dump(include={"worker", "dispatch", "delivery", "code", "prev", "head", "n"}) == {
-        "worker": "kernel 7", "dispatch": 3, "delivery": 2, "code": "abc", "prev": None, "head": None, "n": 0,
-    }  # fmt: skip
+        "worker": "kernel 7",
+        "dispatch": 3,
+        "delivery": 2,
+        "code": "abc",
+        "prev": None,
+        "head": None,
+        "n": 0,
+    }
     assert claim.claim == journal.writer.claim
     assert int(claim.claim, 16) < 2**128
     assert len(claim.claim) == 32

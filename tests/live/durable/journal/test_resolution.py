@@ -239,9 +239,14 @@ def subject_of(step, number=0):
 def say(step, answer, subject=None, connection=None, **more):
     place = (step.run, "agent")
     return resolve(
-        connection or step.connection, place, subject or subject_of(step), answer,
-        deadline=DEADLINE, redactor=Redactor(), **more,
-    )  # fmt: skip
+        connection or step.connection,
+        place,
+        subject or subject_of(step),
+        answer,
+        deadline=DEADLINE,
+        redactor=Redactor(),
+        **more,
+    )
 
 
 HAPPENED = StatedOutcome("happened", "ann", value="receipt 7", evidence="the ledger")

@@ -75,8 +75,9 @@ def test_steer_joins_after_the_tool_calls_and_follow_up_after_the_final_answer(b
         ["hi", "assistant", "tool", "use staging", "assistant", {"and": "then"}],
     ]
     assert [(each.request_id, each.state, each.iteration, each.position) for each in run.inputs()] == [
-        ("f", "done", 1, 1), ("s", "done", 1, 0),
-    ]  # fmt: skip
+        ("f", "done", 1, 1),
+        ("s", "done", 1, 0),
+    ]
 
 
 def test_a_steer_during_three_tools_joins_after_all_their_results_and_in_order(book):
@@ -109,8 +110,11 @@ def test_input_has_a_defined_outcome_in_every_run_state(book):
     @handler("waits")
     async def waits(ctx):
         await ctx.journal()
-        await (ctx.continue_(until_input=True) if ctx.iteration == 0 else ctx.complete(
-            [each.content for each in await ctx.place_inputs("steer")]))  # fmt: skip
+        await (
+            ctx.continue_(until_input=True)
+            if ctx.iteration == 0
+            else ctx.complete([each.content for each in await ctx.place_inputs("steer")])
+        )
 
     listener = Listener()
     running = book.start(listener.agent, "hi", run_id="running")

@@ -110,9 +110,18 @@ def test_submit_get_and_withdraw_from_a_process_without_agentbook(client, run):
     at = told.pop("at")
     assert datetime.datetime.fromisoformat(at).tzinfo is not None
     assert (told, code) == (
-        {"run": "r", "step": "main", "request_id": "m", "mode": "steer", "content": {"use": "staging"},
-         "by": "nats:ada", "state": "queued", "created": True}, None,
-    )  # fmt: skip
+        {
+            "run": "r",
+            "step": "main",
+            "request_id": "m",
+            "mode": "steer",
+            "content": {"use": "staging"},
+            "by": "nats:ada",
+            "state": "queued",
+            "created": True,
+        },
+        None,
+    )
     told, code = client.ask("submit", mode="follow_up", content="other")
     assert (told["created"], told["content"], told["mode"], code) == (False, {"use": "staging"}, "steer", None)
     assert "'other' was not sent" in told.get("warning", "")

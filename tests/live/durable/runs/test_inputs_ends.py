@@ -192,9 +192,15 @@ def test_input_claimed_by_a_fenced_holder_wakes_a_run_that_starts_to_wait(book):
     async def claimed_by_a_fenced_holder():
         """Store only the claimed state, because the engine's consumer may never see the queued one."""
         given = inputs.StoredInput(
-            run="r", step="main", request_id="a", mode="steer", content="a", state="claimed", first=1,
+            run="r",
+            step="main",
+            request_id="a",
+            mode="steer",
+            content="a",
+            state="claimed",
+            first=1,
             at="2026-01-01T00:00:00.000Z",
-        )  # fmt: skip
+        )
         await book.connection.publish(book.connection.names.input("r", "main", "a"), given.encode())
 
     book.service.call(claimed_by_a_fenced_holder)
@@ -223,8 +229,11 @@ def test_wake_for_an_input_that_was_already_read_is_stale(book):
 def test_wildcard_run_id_matches_no_other_run(book, run):
     held = book.start(waits, run_id="r")
     wait_until(lambda: held.status == "waiting")
-    for wanted in (submit(book, run, "a"), inputs.find(book.connection, run, None, "a"),
-                   inputs.withdraw(book.connection, run, None, "a")):  # fmt: skip
+    for wanted in (
+        submit(book, run, "a"),
+        inputs.find(book.connection, run, None, "a"),
+        inputs.withdraw(book.connection, run, None, "a"),
+    ):
 
         async def ask(wanted=wanted):
             with pytest.raises(RunNotFound):

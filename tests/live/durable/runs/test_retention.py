@@ -24,10 +24,14 @@ def left(book):
     """Return the run's remaining messages in every stream."""
     names = book.connection.names
     subjects = {
-        JOURNAL: names.subject("journal", "r", ">"), HISTORY: names.history("r"), MEMO: names.memo("r", "*"),
-        TASKS: names.task("*", "r", "*", "*"), INPUTS: names.subject("input", "r", ">"), DEAD: names.dead("r"),
+        JOURNAL: names.subject("journal", "r", ">"),
+        HISTORY: names.history("r"),
+        MEMO: names.memo("r", "*"),
+        TASKS: names.task("*", "r", "*", "*"),
+        INPUTS: names.subject("input", "r", ">"),
+        DEAD: names.dead("r"),
         RUNS: names.run("r"),
-    }  # fmt: skip
+    }
     held = {base: book.service.call(book.connection.count, base, subject) for base, subject in subjects.items()}
     timed = [names.subject(kind, "r", ">") for kind in ("timer", "wake")]
     held[TIMERS] = sum(book.service.call(book.connection.count, TIMERS, subject) for subject in timed)

@@ -101,9 +101,13 @@ def ours(instructions, settings, **options):
 
 def theirs(instructions, settings, **options):
     return pydantic_ai.Agent(
-        "openai-chat:gpt-4o", name="clerk", instructions=instructions or None, model_settings=settings,
-        tools=[look_up, count], **options,
-    )  # fmt: skip
+        "openai-chat:gpt-4o",
+        name="clerk",
+        instructions=instructions or None,
+        model_settings=settings,
+        tools=[look_up, count],
+        **options,
+    )
 
 
 def requests_of(run):

@@ -37,8 +37,9 @@ def test_model_reads_the_rows_of_a_redacted_table(table):
     redactor = Redactor()
     redactor.add(SECRET)
     assert readable(decode(redactor.value(encode(table)))) == [
-        {"key": "*" * len(SECRET), "day": "2030-05-01", "sizes": [1, 2]}, {"key": None, "day": None, "sizes": []},
-    ]  # fmt: skip
+        {"key": "*" * len(SECRET), "day": "2030-05-01", "sizes": [1, 2]},
+        {"key": None, "day": None, "sizes": []},
+    ]
 
 
 @pytest.mark.parametrize("column", COLUMNS)

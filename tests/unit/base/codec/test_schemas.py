@@ -44,5 +44,8 @@ def test_invalid_schema_is_reported():
 
 def test_simple_schema_is_described_by_its_type():
     assert [described(schema) for schema in ({}, True, {"type": "string"}, {"enum": [1]})] == [
-        "", "", "string", "{'enum': [1]}",
-    ]  # fmt: skip
+        "",
+        "",
+        "string",
+        "{'enum': [1]}",
+    ]

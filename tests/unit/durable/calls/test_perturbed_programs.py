@@ -101,12 +101,18 @@ class Trial:
             for journal in world.journals()
             for record in journal
         ]
-        return "\n".join([
-            f"{fault}",
-            f"SEED={self.seed}, perturbed by {', '.join(self.kinds)}; ran {', then '.join(history)}",
-            "", "The program (- original, + perturbed):", *(line for line in lines if not line.startswith("?")),
-            "", "The journal:", *records,
-        ])  # fmt: skip
+        return "\n".join(
+            [
+                f"{fault}",
+                f"SEED={self.seed}, perturbed by {', '.join(self.kinds)}; ran {', then '.join(history)}",
+                "",
+                "The program (- original, + perturbed):",
+                *(line for line in lines if not line.startswith("?")),
+                "",
+                "The journal:",
+                *records,
+            ]
+        )
 
 
 _SHOWN = {"name", "input", "value", "output", "outcome", "reason", "action", "code", "interrupted", "reused", "prompt"}

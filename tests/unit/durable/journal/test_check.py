@@ -163,8 +163,10 @@ def test_finds_an_advancing_commit_by_a_second_attempt():
 def test_finds_a_second_commit_in_an_attempt():
     only(
         journal(("a", FIRST), ("a", commit("fail")), ("b", claim()), ("b", commit("fail"))),
-        "one commit per attempt", 4, 2,
-    )  # fmt: skip
+        "one commit per attempt",
+        4,
+        2,
+    )
 
 
 def test_finds_a_record_in_a_committed_turn():
@@ -182,15 +184,19 @@ def test_finds_a_record_after_a_fencing_claim():
 def test_finds_a_record_after_a_fencing_resolution():
     only(
         journal(*TURN[:3], ("r", Resolution(of=3, outcome="happened", by="ada")), ("a", result(3))),
-        "no record after the fence", 5, 4,
-    )  # fmt: skip
+        "no record after the fence",
+        5,
+        4,
+    )
 
 
 def test_finds_a_record_after_its_writers_pause():
     only(
         journal(*TURN[:2], ("a", Pause(reason="requested", head=HEAD)), ("a", model(1))),
-        "no record after its own pause", 4, 3,
-    )  # fmt: skip
+        "no record after its own pause",
+        4,
+        3,
+    )
 
 
 def test_finds_a_record_after_its_writers_failure():
@@ -225,9 +231,7 @@ def test_finds_a_result_at_the_wrong_position():
 
 def test_finds_an_input_placed_twice():
     placed = InputPlaced(request_id="i1", mode="steer", content="x", position=1)
-    only(
-        journal(*TURN[:2], ("a", placed), ("b", claim()), ("b", placed)), "each input placed once", 5, 3
-    )  # fmt: skip
+    only(journal(*TURN[:2], ("a", placed), ("b", claim()), ("b", placed)), "each input placed once", 5, 3)
 
 
 @pytest.mark.parametrize(("turns", "clean"), [(0, False), (1, True), (2, False)])
@@ -256,41 +260,58 @@ def test_failed_attempt_does_not_count_as_a_turn():
 @pytest.mark.parametrize("other", [{"input": 2}, {"name": "refund"}, {"input": True}])
 def test_finds_two_calls_with_the_same_key(other):
     records = journal(
-        *TURN[:4], ("a", commit("fail")), ("b", claim(), 0, 2),
-        ("b", intent(1, **other), 0, 2), ("b", result(7), 0, 2),
-    )  # fmt: skip
+        *TURN[:4],
+        ("a", commit("fail")),
+        ("b", claim(), 0, 2),
+        ("b", intent(1, **other), 0, 2),
+        ("b", result(7), 0, 2),
+    )
     only(records, "one call per key", 7, 3)
 
 
 def test_finds_two_positions_with_the_same_key():
     only(
         journal(*TURN[:4], ("a", intent(2, call=1)), ("a", result(5, 2)), ("a", commit())),
-        "one position per key and attempt", 5, 3,
-    )  # fmt: skip
+        "one position per key and attempt",
+        5,
+        3,
+    )
 
 
 @pytest.mark.parametrize("target", [2, 3, 99])
 def test_finds_a_reuse_of_a_record_that_is_not_a_result(target):
     records = journal(
-        *TURN[:4], ("a", commit("fail")), ("b", claim(), 0, 2), ("b", result(3, reused=target), 0, 2),
+        *TURN[:4],
+        ("a", commit("fail")),
+        ("b", claim(), 0, 2),
+        ("b", result(3, reused=target), 0, 2),
         ("b", commit(), 0, 2),
-    )  # fmt: skip
+    )
     only(records, "a reused result exists in an earlier attempt", 7)
 
 
 def test_finds_a_reuse_of_another_calls_result():
     records = journal(
-        *TURN[:4], ("a", intent(2)), ("a", result(5, 2)), ("a", commit("fail")), ("b", claim(), 0, 2),
-        ("b", result(5, reused=4), 0, 2), ("b", commit(), 0, 2),
-    )  # fmt: skip
+        *TURN[:4],
+        ("a", intent(2)),
+        ("a", result(5, 2)),
+        ("a", commit("fail")),
+        ("b", claim(), 0, 2),
+        ("b", result(5, reused=4), 0, 2),
+        ("b", commit(), 0, 2),
+    )
     only(records, "a reused result exists in an earlier attempt", 9)
 
 
 def test_finds_a_result_reused_twice_in_an_attempt():
     records = journal(
-        *TURN[:4], ("a", commit("fail")), ("b", claim(), 0, 2), ("b", result(3, 0, reused=4), 0, 2),
-        ("b", result(3, 1, reused=4), 0, 2), ("b", commit(), 0, 2),
-    )  # fmt: skip
+        *TURN[:4],
+        ("a", commit("fail")),
+        ("b", claim(), 0, 2),
+        ("b", result(3, 0, reused=4), 0, 2),
+        ("b", result(3, 1, reused=4), 0, 2),
+        ("b", commit(), 0, 2),
+    )
     found = reported(records)
     assert {seq for _, seq in found} == {8}, found
 
@@ -364,10 +385,16 @@ def a_fenced_writer(records, rng):
     fenced = rng.choice(claims[:-1])
     records.append(
         ToolPartial(intent=1, output=1).stamped(
-            run=RUN, step=STEP, iteration=records[-1].iteration, attempt=1, claim=fenced.claim,
-            n=1 + max(r.n for r in records if r.claim == fenced.claim), at=AT, seq=records[-1].seq + 1,
+            run=RUN,
+            step=STEP,
+            iteration=records[-1].iteration,
+            attempt=1,
+            claim=fenced.claim,
+            n=1 + max(r.n for r in records if r.claim == fenced.claim),
+            at=AT,
+            seq=records[-1].seq + 1,
         )
-    )  # fmt: skip
+    )
     return records[-1].seq
 
 
@@ -393,10 +420,11 @@ def a_key_of_another_call(records, rng):
         for intents in by_iteration.values()
         for one in intents
         for two in intents
-        if one.seq < two.seq and spelled(Ask(one.name, one.input)) != spelled(Ask(two.name, two.input))
+        if one.seq < two.seq
+        and spelled(Ask(one.name, one.input)) != spelled(Ask(two.name, two.input))
         and one.key != two.key
         and two.key not in {other.key for other in intents if other is not two}
-    ]  # fmt: skip
+    ]
     if not pairs:
         return None
     one, two = rng.choice(pairs)

@@ -96,8 +96,12 @@ def test_events_and_snapshots_are_read(records):
     events = [json.loads(line) for line in (FOLDER / "events.jsonl").read_text("utf-8").splitlines()]
     by_seq = {record.seq: record for record in records}
     assert {event["type"] for event in events if event["type"].startswith("step")} == {
-        "step.continue", "step.completed", "step.failed", "step.paused", "step.resolved",
-    }  # fmt: skip
+        "step.continue",
+        "step.completed",
+        "step.failed",
+        "step.paused",
+        "step.resolved",
+    }
     for event in events:
         read = decode_event(stored(event))
         assert json.loads(read.encode()) == event

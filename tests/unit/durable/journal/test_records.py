@@ -142,9 +142,16 @@ def stamp(record, n=3):
 def raw(kind="tool.result", **changed):
     """A record as another writer might have stored it; None leaves the field out."""
     fields = {
-        "v": FORMAT_VERSION, "kind": kind, "run": "r", "step": "s", "iteration": 0, "attempt": 1, "claim": "c",
-        "n": 0, "at": "t",
-    }  # fmt: skip
+        "v": FORMAT_VERSION,
+        "kind": kind,
+        "run": "r",
+        "step": "s",
+        "iteration": 0,
+        "attempt": 1,
+        "claim": "c",
+        "n": 0,
+        "at": "t",
+    }
     fields |= changed
     return json.dumps({name: value for name, value in fields.items() if value is not None}).encode()
 

@@ -55,10 +55,14 @@ class Story:
         self.attempt, self.iteration = attempt or self.attempt, self.iteration if iteration is None else iteration
         return self.add(
             Claim(
-                worker="w", dispatch=self.claims, delivery=1, code="c",
-                prev=None if self.last is None else self.last.seq, head=self.paper.head,
+                worker="w",
+                dispatch=self.claims,
+                delivery=1,
+                code="c",
+                prev=None if self.last is None else self.last.seq,
+                head=self.paper.head,
             )
-        )  # fmt: skip
+        )
 
     def turn(self):
         self.last = self.add(Commit(action="continue", state={}, snapshot=None, head=self.paper.head))

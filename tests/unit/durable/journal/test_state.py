@@ -16,9 +16,10 @@ from agentbook.durable.journal.records import Claim, Commit, ModelResponse, Tool
 
 scalars = st.none() | st.booleans() | st.integers(-5, 5) | st.floats(-2, 2) | st.sampled_from(["", "a", "ü😀"])
 values = st.recursive(
-    scalars, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from("abc/~ "), inner, max_size=3),
+    scalars,
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from("abc/~ "), inner, max_size=3),
     max_leaves=6,
-)  # fmt: skip
+)
 keys = st.sampled_from(["messages", "a/b", "", "/", "at", "append", "~1"])
 
 

@@ -148,10 +148,17 @@ class History:
             wait = None
         seq = self.append(kind, asked, dispatch)
         event = StepEvent(
-            type=kind, run="r", step="agent", iteration=asked[0], attempt=asked[1], journal_seq=seq, wait=wait,
-            reason=reason, error=ErrorInfo(type="E", message="no") if kind == "step.failed" else None,
+            type=kind,
+            run="r",
+            step="agent",
+            iteration=asked[0],
+            attempt=asked[1],
+            journal_seq=seq,
+            wait=wait,
+            reason=reason,
+            error=ErrorInfo(type="E", message="no") if kind == "step.failed" else None,
             retriable=rng.random() < 0.8,
-        )  # fmt: skip
+        )
         self.published[seq] = event
         if not self.steady and rng.random() < 0.2:
             self.tasks.add(dispatch)  # it died between its commit and its event

@@ -22,9 +22,18 @@ def stored(**changes):
 @pytest.mark.parametrize("content", [None, 0, "", [], {}, {"$blob": {"sha256": "x", "size": 1}}, "é\u2028"])
 def test_input_round_trips(content):
     given = StoredInput(
-        run="r", step="agent", request_id="m", mode="follow_up", content=content, state="placed", first=3,
-        iteration=1, position=2, at="2026-01-01T00:00:00.000Z", seq=9,
-    )  # fmt: skip
+        run="r",
+        step="agent",
+        request_id="m",
+        mode="follow_up",
+        content=content,
+        state="placed",
+        first=3,
+        iteration=1,
+        position=2,
+        at="2026-01-01T00:00:00.000Z",
+        seq=9,
+    )
     assert StoredInput.decode(given.encode(), 9) == given
     assert b"seq" not in given.encode()
 

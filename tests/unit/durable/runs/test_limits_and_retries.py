@@ -245,8 +245,9 @@ def test_saga_always_rolls_back_before_ending():
     timed = a_run(saga=True, timeout=5, loop=LoopBounds(max_iterations=1, max_duration=60))
     halted = [
         accept(timed, fired(timed, "timeout"), 5),
-        accept(timed, fired(timed, "duration"), 60), accept(timed, event("step.continue", 5)),
-    ]  # fmt: skip
+        accept(timed, fired(timed, "duration"), 60),
+        accept(timed, event("step.continue", 5)),
+    ]
     assert [run.status for run in halted] == ["halted"] * 3
     given_up = [finish(run, Final(status="failed", at=AT)) for run in halted]
     ends = [finish(timed, CANCELLED), accept(timed, failing(5)), *given_up]
@@ -329,12 +330,15 @@ def things(draw):
         case _:
             identity = draw(st.sampled_from(["seq", "seq", "dispatch", "none"]))
             return event(
-                draw(kinds), draw(st.integers(1, 40)) if identity == "seq" else None,
-                iteration=draw(st.integers(0, 4)), attempt=draw(st.integers(1, 3)),
+                draw(kinds),
+                draw(st.integers(1, 40)) if identity == "seq" else None,
+                iteration=draw(st.integers(0, 4)),
+                attempt=draw(st.integers(1, 3)),
                 dispatch=draw(st.integers(1, 6)) if identity == "dispatch" else None,
-                reason=draw(st.sampled_from([None, "halt", "parked", "requested"])), wait=draw(waits),
+                reason=draw(st.sampled_from([None, "halt", "parked", "requested"])),
+                wait=draw(waits),
                 retriable=draw(st.booleans()),
-            )  # fmt: skip
+            )
 
 
 @given(st.lists(things(), max_size=40), st.booleans())

@@ -188,9 +188,13 @@ class Model:
 
     def state(self):
         return (
-            self.standing, self.iteration, self.attempt, self.dispatches, len(self.commits),
+            self.standing,
+            self.iteration,
+            self.attempt,
+            self.dispatches,
+            len(self.commits),
             self.accepted[-1] if self.accepted else None,
-        )  # fmt: skip
+        )
 
 
 def state_of(run):

@@ -123,8 +123,10 @@ def test_calls_of_sub_agents_are_listed_in_recorded_order():
     parent.model(1)
     calls = call_tree(History(parent.records), {"child": History(child.records)}.get)
     assert [(call.position, call.run, call.depth) for call in calls] == [
-        ("1.0", "order-42", 0), ("1.0/1.0", "child", 1), ("1.1", "order-42", 0),
-    ]  # fmt: skip
+        ("1.0", "order-42", 0),
+        ("1.0/1.0", "child", 1),
+        ("1.1", "order-42", 0),
+    ]
     assert calls[0].children == [calls[1]]
 
 

@@ -8,9 +8,16 @@ from agentbook.views.history.previews import Listener, Preview
 
 def piece(holder, position=0, *, iteration=0, attempt=1, at=0, claim="c"):
     return Preview(
-        run="r", step="agent", iteration=iteration, attempt=attempt, position=position, claim=claim,
-        holder=(holder, 1, 1), at=at, text="x",
-    )  # fmt: skip
+        run="r",
+        step="agent",
+        iteration=iteration,
+        attempt=attempt,
+        position=position,
+        claim=claim,
+        holder=(holder, 1, 1),
+        at=at,
+        text="x",
+    )
 
 
 def told(*records):
