@@ -383,7 +383,10 @@ def test_a_call_is_approved_with_other_arguments_and_then_edited_and_forked(serv
     def decide(request):
         return ToolCall("refund", {"order": 42, "cents": request.messages[-1].output})
 
-    model = ScriptedModel([ToolCall("find_order", {"customer": "ada"}), decide, lambda r: r.messages[-1].output])
+    def answer(request):
+        return request.messages[-1].output.splitlines()[-1]  # after the note about the changed arguments
+
+    model = ScriptedModel([ToolCall("find_order", {"customer": "ada"}), decide, answer])
     served.book.start(Agent("billing", model=model, tools=[find_order, refund]), "Refund my order", run_id="order-42")
     page = visit(f"{served.page}#/runs/order-42?token={served.token}", 940)
     choose(button(page, "Edit arguments…"))
