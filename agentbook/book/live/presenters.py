@@ -76,10 +76,10 @@ class CardPresenter:
         self, send: Send, views: RunViews, frame: Callable[[], Frame] | None = None, message: str | None = None
     ) -> None:
         self._message = message
-        self._exchange = exchange_of(views.transcript.chat, message)
+        self._exchange = exchange_of(views.chat.chat, message)
         self._send = send
         self._chat = views.chat
-        self._frame = frame or (lambda: views.transcript.chat.frame)
+        self._frame = frame or (lambda: views.chat.chat.frame)
         self._tabs = {
             "timeline": TimelinePresenter(lambda message: send({**message, "part": "timeline"}), views),
             "graph": GraphPresenter(lambda message: send({**message, "part": "graph"}), views),
