@@ -48,9 +48,15 @@ class Amendment(NamedTuple):
 
 
 async def answer(
-    connection: Connection, run: str, question: str, value: object, *,
-    by: str | None, reason: str | None, redactor: Redactor,
-) -> StoredInput:  # fmt: skip
+    connection: Connection,
+    run: str,
+    question: str,
+    value: object,
+    *,
+    by: str | None,
+    reason: str | None,
+    redactor: Redactor,
+) -> StoredInput:
     """Answer a question of a run or of its sub-agents. The first answer wins.
 
     Returns:
@@ -68,8 +74,10 @@ async def answer(
     snapshot = current.snapshot
     question = await _find_question_id(connection, snapshot, subject_of(question, run))
     identity = f"{inputs.ANSWER}{question}"
-    amendment = value if isinstance(value, Amendment) else None
-    value = value if amendment is None else {amendment.field: amendment.content}
+    amendment = None
+    if isinstance(value, Amendment):
+        amendment = value
+        value = {amendment.field: amendment.content}
     existing = await inputs.get(connection, run, snapshot.step_name, identity)
     if existing is not None and existing.state not in ("withdrawn", "unanswered"):
         return await _first_answer(connection, question, existing, value, redactor)
@@ -77,34 +85,61 @@ async def answer(
         raise RunEnded(f"Cannot answer: run {run} is already {snapshot.status}.")
     await _check_answer(connection, snapshot, question, value, amendment, redactor)
     stored, created = await inputs.submit(
-        connection, run, None, request_id=identity, mode="answer", content=value, by=by, reason=reason,
+        connection,
+        run,
+        None,
+        request_id=identity,
+        mode="answer",
+        content=value,
+        by=by,
+        reason=reason,
         redactor=redactor,
-    )  # fmt: skip
-    return stored if created else await _first_answer(connection, question, stored, value, redactor)
+    )
+    if created:
+        return stored
+    return await _first_answer(connection, question, stored, value, redactor)
 
 
 async def keep(
-    connection: Connection, run: str, question: str, value: object, request_id: str | None, *,
-    by: str | None, reason: str | None, redactor: Redactor,
-) -> StoredInput:  # fmt: skip
+    connection: Connection,
+    run: str,
+    question: str,
+    value: object,
+    request_id: str | None,
+    *,
+    by: str | None,
+    reason: str | None,
+    redactor: Redactor,
+) -> StoredInput:
     """Keep an answer for the next open question with this name. Idempotent by `request_id`, which defaults to the name.
 
     Raises:
         UsageError: `question` is an approval.
         OperationRejected: the id was used for a different answer, or the question has refused the value.
     """
-    run, question = root_of(run), subject_of(check_name("question", question), run)
+    question = subject_of(check_name("question", question), run)
+    run = root_of(run)
     if key_of_approval(question) is not None:
         raise UsageError(f"Cannot answer {question!r} early: a call can be approved only after it was requested.")
     redactor.refuse_in_name(question)
     stored, created = await inputs.submit(
-        connection, run, None, request_id=f"{inputs.EARLY}:{request_id or question}", mode=inputs.EARLY, content=value,
-        by=by, reason=reason, question=question, redactor=redactor,
-    )  # fmt: skip
-    if not created and stored.question != question:
-        raise OperationRejected(f"Request id {request_id!r} was used for {stored.question!r}.", "already_answered")
-    if not created and (warning := await inputs.why_dropped(connection, stored, inputs.EARLY, value, redactor)):
-        raise OperationRejected(warning, "already_answered")
+        connection,
+        run,
+        None,
+        request_id=f"{inputs.EARLY}:{request_id or question}",
+        mode=inputs.EARLY,
+        content=value,
+        by=by,
+        reason=reason,
+        question=question,
+        redactor=redactor,
+    )
+    if not created:
+        if stored.question != question:
+            raise OperationRejected(f"Request id {request_id!r} was used for {stored.question!r}.", "already_answered")
+        warning = await inputs.why_dropped(connection, stored, inputs.EARLY, value, redactor)
+        if warning:
+            raise OperationRejected(warning, "already_answered")
     await early_answers.deliver_if_asked(connection, stored)
     stored = await inputs.get(connection, run, stored.step, stored.request_id) or stored
     if stored.state == "refused":
@@ -133,7 +168,8 @@ async def _find_question_id(connection: Connection, run: RunSnapshot, asked: str
     """
     if run.ended:
         return asked
-    if (call := key_of_approval(asked)) is not None:
+    call = key_of_approval(asked)
+    if call is not None:
         # Accept a step name in place of its key. An ambiguous name is rejected later, with the list of keys.
         approvals = filter(key_of_approval, await questions_of(connection, run))
         named = [candidate for candidate in approvals if candidate.endswith((f".@{call}", f"/{call}"))]
@@ -153,48 +189,52 @@ async def _find_question_id(connection: Connection, run: RunSnapshot, asked: str
 
 
 async def _check_answer(
-    connection: Connection, run: RunSnapshot, question: str, value: object, amendment: Amendment | None,
+    connection: Connection,
+    run: RunSnapshot,
+    question: str,
+    value: object,
+    amendment: Amendment | None,
     redactor: Redactor,
-) -> None:  # fmt: skip
+) -> None:
     facts = await facts_asking(connection, run, question)
     first = facts.answers.get(question)
     if first is not None:
         _check_same(run.run, question, SubmittedAnswer(first.value, first.by), value, redactor)
-    if (closed := facts.closed.get(question)) is not None:
+    closed = facts.closed.get(question)
+    if closed is not None:
         raise _too_late(run.run, question, closed.at)
     asked = facts.questions.get(question)
-    if asked is not None and asked.until is not None and asked.until < timestamp(connection.clock.now()):
+    if asked is None:
+        if amendment is None and run.step.wait is not None and question in (run.step.wait.questions or ()):
+            return  # asked through a tool's own signal, so there is no schema
+        open_ids = await questions_of(connection, run)
+        raise _not_asked(run.run, question, open_ids)
+    if asked.until is not None and asked.until < timestamp(connection.clock.now()):
         # The worker may have crashed before it could close the question.
         await inputs.close_question(connection, run.run, run.step_name, question)
         raise _too_late(run.run, question, asked.until)
-    if asked is not None and amendment is not None:
-        if fault := _amendment_error(asked, amendment, redactor):
+    if amendment is not None:
+        fault = _amendment_error(asked, amendment, redactor)
+        if fault:
             raise OperationRejected(f"Cannot approve call {key_of_approval(question)}: {fault}", "wrong_answer")
         return
-    if asked is not None:
-        fault = schemas.validation_error(value, asked.schema_)
-        if fault:
-            schema = schemas.described(asked.schema_)
-            hint = f". Expected: {schema}" if schema else ""
-            raise OperationRejected(
-                f"Invalid answer to question {question!r} of run {run.run}: {fault}{hint}", "wrong_answer"
-            )
-        return
-    if amendment is None and run.step.wait is not None and question in (run.step.wait.questions or ()):
-        return  # asked through a tool's own signal, so there is no schema
-    open_ids = await questions_of(connection, run)
+    fault = schemas.validation_error(value, asked.schema_)
+    if fault:
+        message = f"Invalid answer to question {question!r} of run {run.run}: {fault}"
+        schema = schemas.described(asked.schema_)
+        if schema:
+            message += f". Expected: {schema}"
+        raise OperationRejected(message, "wrong_answer")
+
+
+def _not_asked(run: str, question: str, open_ids: list[str]) -> NotFound:
     key = key_of_approval(question)
     if key is None:
-        problem, label, if_empty = f"has not asked {question!r}", "Open questions", "It has no open questions."
-    else:
-        open_ids = [call for open_id in open_ids if (call := key_of_approval(open_id)) is not None]
-        problem, label, if_empty = (
-            f"has not requested approval for {key!r}",
-            "Pending approvals",
-            "It has no pending approvals.",
-        )
-    detail = f"{label}: {', '.join(open_ids)}" if open_ids else if_empty
-    raise NotFound(f"Run {run.run} {problem}. {detail}")
+        detail = f"Open questions: {', '.join(open_ids)}" if open_ids else "It has no open questions."
+        return NotFound(f"Run {run} has not asked {question!r}. {detail}")
+    calls = [call for call in map(key_of_approval, open_ids) if call is not None]
+    detail = f"Pending approvals: {', '.join(calls)}" if calls else "It has no pending approvals."
+    return NotFound(f"Run {run} has not requested approval for {key!r}. {detail}")
 
 
 def _amendment_error(asked: Question, amendment: Amendment, redactor: Redactor) -> str:
@@ -203,19 +243,25 @@ def _amendment_error(asked: Question, amendment: Amendment, redactor: Redactor) 
         return "it has started before, or is not a journaled tool call or step. Approve it as it is, or deny it."
     if amendment.field == "value":
         return ""
-    changes, schema = cast("dict[str, JsonValue]", amendment.content), asked.parameters
+    changes = cast("dict[str, JsonValue]", amendment.content)
+    schema = asked.parameters
     if not isinstance(schema, dict) or not isinstance(asked.input, dict):
         return (
             "its arguments cannot be changed, because the code that runs or compensates it has its own copy of them. "
             "Approve it as it is, supply its result with value=…, or deny it with a reason."
         )
     names = cast("dict[str, JsonValue]", schema.get("properties", {}))
-    if not schema.get("additionalProperties") and (unknown := changes.keys() - names.keys()):
-        return f"{min(unknown)!r:.80} is not an argument that can be changed. Expected any of: {', '.join(names)}."
+    if not schema.get("additionalProperties"):
+        unknown = changes.keys() - names.keys()
+        if unknown:
+            expected = ", ".join(names)
+            return f"{min(unknown)!r:.80} is not an argument that can be changed. Expected any of: {expected}."
     if redactor.value(changes) != changes:
         return "an argument contains a secret, which cannot be stored. Let the tool read the secret itself."
     fault = schemas.validation_error(changes, {**schema, "required": []})
-    return fault and f"invalid argument {fault}."
+    if fault:
+        return f"invalid argument {fault}."
+    return ""
 
 
 def _check_same(run: str, question: str, first: SubmittedAnswer, value: object, redactor: Redactor) -> None:
@@ -223,12 +269,13 @@ def _check_same(run: str, question: str, first: SubmittedAnswer, value: object, 
     encoded = redactor.value(codec.encode(value, "the answer"))
     if codec.same(redactor.value(first.value), encoded):
         return
-    if (call := key_of_approval(question)) is None:
-        author = f" by {first.by}" if first.by else ""
+    author = f" by {first.by}" if first.by else ""
+    call = key_of_approval(question)
+    if call is None:
         message = f"Question {question!r} of run {run} was already answered{author}: {str(first.value)!r:.200}"
     else:
         decided = verdict(first.value).replace("supplied", "given a result")
-        message = f"Call {call} of run {run} was already {decided}{f' by {first.by}' if first.by else ''}."
+        message = f"Call {call} of run {run} was already {decided}{author}."
     raise OperationRejected(message, "already_answered")
 
 
@@ -274,7 +321,12 @@ async def resolve(
         raise OperationRejected(
             f"Run {run} has no call {subject!r}. Pass a position or a key from run.calls().", "not_halted"
         )
-    root = await storage.load(connection, root_of(run)) if snapshot.parent is not None else current
+    root = current
+    if snapshot.parent is not None:
+        root = await storage.load(connection, root_of(run))
+    final_status = None
+    if root is not None and root.snapshot.ended:
+        final_status = root.snapshot.status
 
     async def is_idle() -> bool:
         latest = await storage.load(connection, root_of(run))
@@ -292,7 +344,7 @@ async def resolve(
         redactor=redactor,
         head=snapshot.step.head,
         min_age=min_age,
-        ended=root.snapshot.status if root is not None and root.snapshot.ended else None,
+        ended=final_status,
         is_idle=is_idle,
     )
     await resume_resolved(connection, snapshot, record)
@@ -364,7 +416,9 @@ class AnswersFromInputs:
     async def last(self, question: str) -> SubmittedAnswer | None:
         """Close a question. Return the answer if one arrived first, otherwise None."""
         stored = await inputs.close_question(self._connection, self._run, self._step, question)
-        return None if stored is None else await self.so_far(question)
+        if stored is None:
+            return None
+        return await self.so_far(question)
 
 
 class AwaitedAnswers(AnswersFromInputs):
@@ -388,7 +442,10 @@ class AwaitedAnswers(AnswersFromInputs):
         subject = self._connection.names.subject("input", self._run, ">")
         subscription = await self._connection.subscribe(subject, notify)
         try:
-            while (answer := await self.so_far(question)) is None:
+            while True:
+                answer = await self.so_far(question)
+                if answer is not None:
+                    return answer
                 notified.clear()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_POLL_SECONDS):
@@ -396,6 +453,5 @@ class AwaitedAnswers(AnswersFromInputs):
                     await asyncio.sleep(_STORED_SECONDS)
                 if question in self._asked:
                     await self.deliver_early(self._asked[question])
-            return answer
         finally:
             await subscription.close()

@@ -110,7 +110,8 @@ async def backup(connection: Connection, path: Path, place: str) -> Contents:
     Raises `UsageError` if the file cannot be written, and `ServerError` if a request to the server fails.
     """
     try:
-        handle = system.create_private(draft := path.parent / f".{path.name}.{secrets.token_hex(8)}")
+        draft = path.parent / f".{path.name}.{secrets.token_hex(8)}"
+        handle = system.create_private(draft)
         try:
             with os.fdopen(handle, "wb") as file:
                 contents = await _write(connection, file, place)
@@ -126,7 +127,8 @@ async def backup(connection: Connection, path: Path, place: str) -> Contents:
 
 async def _write(connection: Connection, file: IO[bytes], place: str) -> Contents:
     with _server_errors("No backup was made"), ZipFile(file, "w") as archive:
-        made, upto = await _now(connection), await _last(connection, JOURNAL)
+        made = await _now(connection)
+        upto = await _last(connection, JOURNAL)
         changes = _Changes(connection)
         trees = await _cut(connection, changes)
         states: dict[str, Json] = {}
@@ -135,13 +137,21 @@ async def _write(connection: Connection, file: IO[bytes], place: str) -> Content
                 states[base] = await stream_backups.download(connection, connection.names.stream(base), member)
         await changes.read()
         for root, tree in trees.items():
-            if _is_purged(latest := changes.trees[root]):  # if it was purged during the backup, its records are gone
-                tree.runs, tree.inputs = latest.runs, {}
+            latest = changes.trees[root]
+            if _is_purged(latest):  # if it was purged during the backup, its records are gone
+                tree.runs = latest.runs
+                tree.inputs = {}
         dead = [_Entry.of(stored) async for stored in connection.read(DEAD, connection.names.dead("*"))]
         contents = Contents(
-            made=made, place=place, namespace=connection.names.namespace, book_id=await connection.book_id(),
-            upto=upto, trees=trees, dead=dead, states=states,
-        )  # fmt: skip
+            made=made,
+            place=place,
+            namespace=connection.names.namespace,
+            book_id=await connection.book_id(),
+            upto=upto,
+            trees=trees,
+            dead=dead,
+            states=states,
+        )
         archive.writestr(_CONTENTS, contents.model_dump_json(), ZIP_DEFLATED)
     return contents
 
@@ -158,17 +168,26 @@ class _Changes:
 
     async def read(self) -> set[str]:
         """Read the messages stored since the last call, and return the ids of the affected root runs."""
-        names, changed = self._connection.names, set[str]()
-        for base, subject, token in ((RUNS, names.run("*"), -1), (INPUTS, names.subject("input", ">"), -3)):
-            while (last := await self._connection.last(base, subject)) and last.seq > self._reached[base]:
-                async for stored in self._connection.read(base, subject, start=self._reached[base] + 1):
-                    changed.add(root := root_of(stored.subject.split(".")[token]))
-                    tree = self.trees[root]
-                    (tree.runs if base == RUNS else tree.inputs)[stored.subject] = _Entry.of(stored)
-                    self._reached[base] = stored.seq
-                if self._reached[base] >= last.seq:  # otherwise a lagging replica answered
-                    break
+        names = self._connection.names
+        changed = await self._read_stream(RUNS, names.run("*"), run_token=-1)
+        changed |= await self._read_stream(INPUTS, names.subject("input", ">"), run_token=-3)
         return changed
+
+    async def _read_stream(self, base: str, subject: str, *, run_token: int) -> set[str]:
+        changed: set[str] = set()
+        while True:
+            last = await self._connection.last(base, subject)
+            if last is None or last.seq <= self._reached[base]:
+                return changed
+            async for stored in self._connection.read(base, subject, start=self._reached[base] + 1):
+                root = root_of(stored.subject.split(".")[run_token])
+                changed.add(root)
+                tree = self.trees[root]
+                entries = tree.runs if base == RUNS else tree.inputs
+                entries[stored.subject] = _Entry.of(stored)
+                self._reached[base] = stored.seq
+            if self._reached[base] >= last.seq:  # otherwise a lagging replica answered
+                return changed
 
 
 async def _cut(connection: Connection, changes: _Changes) -> dict[str, _Tree]:
@@ -188,7 +207,8 @@ def contents_of(file: Path) -> Contents:
     """Verify a backup and return its contents. Raises `UsageError` if it is invalid, or `FormatVersion`."""
     try:
         with ZipFile(file) as archive:
-            if (damaged := archive.testzip()) is not None:
+            damaged = archive.testzip()
+            if damaged is not None:
                 raise BadZipFile(damaged)
             contents = Contents.model_validate_json(archive.read(_CONTENTS))
             if contents.v != FORMAT_VERSION:
@@ -205,13 +225,15 @@ def contents_of(file: Path) -> Contents:
 
 
 def _is_a_book(contents: Contents) -> bool:
-    under, trees = streams.Names(contents.namespace).subject, contents.trees.values()
-    return (
-        list(contents.states) == [JOURNAL, PAYLOADS]
-        and all(entry.is_confined_to(under("run")) for tree in trees for entry in tree.runs.values())
-        and all(entry.is_confined_to(under("input")) for tree in trees for entry in tree.inputs.values())
-        and all(entry.is_confined_to(under("dead")) for entry in contents.dead)
-    )
+    names = streams.Names(contents.namespace)
+    if list(contents.states) != [JOURNAL, PAYLOADS]:
+        return False
+    for tree in contents.trees.values():
+        if not all(entry.is_confined_to(names.subject("run")) for entry in tree.runs.values()):
+            return False
+        if not all(entry.is_confined_to(names.subject("input")) for entry in tree.inputs.values()):
+            return False
+    return all(entry.is_confined_to(names.subject("dead")) for entry in contents.dead)
 
 
 async def restore(connection: Connection, file: Path, contents: Contents, *, replace: bool) -> list[str]:
@@ -239,20 +261,26 @@ async def restore(connection: Connection, file: Path, contents: Contents, *, rep
         await _delete(connection, MEMO)  # the journal now carries the RESTORING marker
         for base in streams.layout(connection.names).keys() - contents.states.keys():
             await streams.ensure(connection, base)
-        seq, records = contents.upto, connection.names.journal("*", "*")
-        while stored := await connection.next(JOURNAL, records, seq + 1):
-            seq, tree = stored.seq, contents.trees.get(root_of(stored.subject.split(".")[-2]))
-            if tree is None or seq > tree.upto:
-                await connection.delete(JOURNAL, seq)
+        await _drop_records_after_cut(connection, contents)
         trees = list(contents.trees.values())
         for first in range(0, len(trees), _CONCURRENCY):
-            await asyncio.gather(
-                *(_put_tree(connection, tree, contents) for tree in trees[first : first + _CONCURRENCY])
-            )
+            batch = trees[first : first + _CONCURRENCY]
+            await asyncio.gather(*(_put_tree(connection, tree, contents) for tree in batch))
         for letter in contents.dead:
             await _put(connection, letter, letter.data)
         await streams.note(connection, {RESTORING: "", BOOK_ID: secrets.token_hex(8)})
         return await suspended(connection)
+
+
+async def _drop_records_after_cut(connection: Connection, contents: Contents) -> None:
+    subject = connection.names.journal("*", "*")
+    seq = contents.upto
+    while stored := await connection.next(JOURNAL, subject, seq + 1):
+        seq = stored.seq
+        run = stored.subject.split(".")[-2]
+        tree = contents.trees.get(root_of(run))
+        if tree is None or seq > tree.upto:
+            await connection.delete(JOURNAL, seq)
 
 
 async def _clear_destination(connection: Connection, replace: bool) -> None:
@@ -283,21 +311,27 @@ async def _put_tree(connection: Connection, tree: _Tree, contents: Contents) -> 
     """Store a run tree's inputs and snapshots under new sequences. Unreadable ones are copied unchanged."""
     inputs: list[tuple[int, _Entry, bytes]] = []
     for entry in tree.inputs.values():
-        order, data = entry.seq, entry.data
+        order = entry.seq
+        data = entry.data
         with suppress(JournalError):
             stored_input = StoredInput.decode(data, entry.seq)
-            order, data = stored_input.order, stored_input.model_copy(update={"first": None}).encode()
+            data = stored_input.model_copy(update={"first": None}).encode()
+            order = stored_input.order
         inputs.append((order, entry, data))
     for _, entry, data in sorted(inputs, key=lambda item: item[0]):
         await _put(connection, entry, data)
     reason = warning_of(f"a copy made on {contents.made} of {contents.place}")
     for entry in tree.runs.values():
         data = entry.data
-        with storage.unless_unreadable(name := entry.subject.rpartition(".")[2]):
+        name = entry.subject.rpartition(".")[2]
+        with storage.unless_unreadable(name):
             run = storage.decode_snapshot(data, name)
-            run = run.model_copy(update={"starts_from": None if run.starts_from is None else 0})
-            data = (await in_a_copy(connection, run, reason, contents.book_id)).encode()
-            if not run.ended and await connection.blobs.size(seal := f"{name}/{SEAL_OBJECT}") is not None:
+            if run.starts_from is not None:
+                run = run.model_copy(update={"starts_from": 0})
+            copied = await in_a_copy(connection, run, reason, contents.book_id)
+            data = copied.encode()
+            seal = f"{name}/{SEAL_OBJECT}"
+            if not run.ended and await connection.blobs.size(seal) is not None:
                 await connection.blobs.remove(seal)  # it may cover records after the cut, which would look removed
         await _put(connection, entry, data)
 

@@ -48,11 +48,15 @@ class Budget:
 
     def over(self, other: Budget | None) -> Budget:
         """Return this budget, with unset limits taken from `other`."""
-        return self if other is None else self._with(other, lambda own, theirs: theirs if own is None else own)
+        if other is None:
+            return self
+        return self._with(other, lambda own, theirs: theirs if own is None else own)
 
     def raised(self, other: Budget | None) -> Budget:
         """Return a budget with the higher of each limit in this budget and `other`."""
-        return self if other is None else self._with(other, lambda own, theirs: max(own or 0, theirs or 0) or None)
+        if other is None:
+            return self
+        return self._with(other, lambda own, theirs: max(own or 0, theirs or 0) or None)
 
     def exceeded(self, run: str, spent: Spent) -> tuple[Overrun, str] | None:
         """Return the first limit that another request would exceed, with a message, or None.
@@ -61,7 +65,8 @@ class Budget:
             run: the id of the run that owns the budget.
             spent: the run's usage so far.
         """
-        calls, limit = spent.model_calls, self.max_model_calls
+        calls = spent.model_calls
+        limit = self.max_model_calls
         if limit is not None and calls >= limit:
             message = f"max_model_calls of run {run} is {_format_number(limit)}, and it has made {calls:,} model calls"
             return Overrun(run=run, bound="max_model_calls", limit=limit, reached=calls), message

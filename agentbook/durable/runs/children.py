@@ -29,7 +29,8 @@ async def cancel_children(connection: Connection, run: RunSnapshot) -> AsyncIter
     for child in await open_children(connection, run):
         final = Final(status="cancelled", reason=f"run {run.run} is {run.status}", at=now_of(connection))
         saved = await storage.change(connection, child, partial(finish, final=final, undone=True))
-        if (current := saved or await storage.load(connection, child)) is not None:
+        current = saved or await storage.load(connection, child)
+        if current is not None:
             yield current
 
 
@@ -39,7 +40,7 @@ async def note_start(connection: Connection, run: str) -> bool:
     Raises:
         RunCancelledError: the run is cancelled.
     """
-    while (current := await storage.load(connection, run)) is not None:
+    while current := await storage.load(connection, run):
         snapshot = current.snapshot
         if snapshot.status == "cancelled":
             raise RunCancelledError(run, "it cannot start another run. Pass detached=True for a run that outlives it")
@@ -55,18 +56,20 @@ async def cancel_started(connection: Connection, run: RunSnapshot) -> AsyncItera
     """Cancel the runs that a cancelled run has started, and yield each one after it has ended."""
     if run.starts_from is None:
         return
-    for child in [other async for other in storage.every(connection, run.starts_from) if other.started_by == run.run]:
+    children = [other async for other in storage.every(connection, run.starts_from) if other.started_by == run.run]
+    for child in children:
         final = Final(status="cancelled", reason=f"together with run {run.run}", at=now_of(connection))
         current = await storage.load(connection, child.run)
         while current is not None and current.snapshot.final is None:
             saved = await storage.save(connection, finish(current.snapshot, final), current.seq)
             current = saved or await storage.load(connection, child.run)
-        if current is not None and current.snapshot.cancelled:
+        if current is None:
+            continue
+        if current.snapshot.cancelled:
             yield current
-        elif current is not None:
-            async for descendant in cancel_started(
-                connection, current.snapshot
-            ):  # its own children may still be running
+        else:
+            # Its own children may still be running.
+            async for descendant in cancel_started(connection, current.snapshot):
                 yield descendant
 
 
@@ -94,7 +97,9 @@ async def open_children(connection: Connection, run: RunSnapshot) -> list[str]:
 
 async def rollback_summaries(connection: Connection, run: str, step: str = AGENT_STEP) -> list[RollbackSummary]:
     records = await read_journal(connection, run, step)
-    nested = [summary for child in children_in(records) for summary in await rollback_summaries(connection, child)]
+    nested: list[RollbackSummary] = []
+    for child in children_in(records):
+        nested += await rollback_summaries(connection, child)
     return [summarize(records), *nested]
 
 

@@ -201,11 +201,13 @@ async def dead_letters(connection: Connection) -> list[DeadLetter]:
 
 async def replay_dead_letter(connection: Connection, seq: int) -> str:
     """Republish a dead letter to its original subject and return its run id. Raises `UsageError` if it is missing."""
-    stored = await connection.at(DEAD, seq) if 0 < seq < _SEQUENCES else None
-    subject = stored.headers.get("Agentbook-Subject") if stored is not None else None
+    stored = None
+    if 0 < seq < _SEQUENCES:
+        stored = await connection.at(DEAD, seq)
+    subject = stored.headers.get("Agentbook-Subject", "") if stored else ""
     prefixes = tuple(connection.names.subject(kind, "") for kind in ("history", "wake", "input"))
     # Validate the subject: the letter may come from an untrusted backup, and server API requests are messages too.
-    if stored is None or subject is None or not subject.startswith(prefixes) or subject.split() != [subject]:
+    if stored is None or not subject.startswith(prefixes) or subject.split() != [subject]:
         raise UsageError(f"Dead letter {seq} not found. See `agentbook dead list`.")
     # The server might drop the original message id as a duplicate. This id still deduplicates a repeated replay.
     await store(connection, subject, stored.data, what=f"dead letter {seq}", msg_id=f"replay.{seq}")

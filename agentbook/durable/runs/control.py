@@ -60,7 +60,8 @@ async def cancel(connection: Connection, run: str, reason: str | None = None) ->
         RunNotFound: the run does not exist.
         UsageError: the run is a sub-agent, which ends with its root.
     """
-    if (root := root_of(run)) != run:
+    root = root_of(run)
+    if root != run:
         raise UsageError(f"Cannot cancel {run}: it is a sub-agent of run {root}. Cancel {root} instead.")
     return await end(connection, run, reason)
 
@@ -69,7 +70,8 @@ async def end(connection: Connection, run: str, reason: str | None = None) -> Ve
     while True:
         current = await _load(connection, run)
         ending = current.snapshot.rolling_back and not current.snapshot.suspended
-        if not (await effective_snapshot(connection, current.snapshot)).ended and not ending:
+        effective = await effective_snapshot(connection, current.snapshot)
+        if not effective.ended and not ending:
             message = None if reason is None else shortened(reason)
             final = Final(status="cancelled", reason=message, at=now_of(connection))
             saved = await storage.save(connection, finish(current.snapshot, final), current.seq)
@@ -89,7 +91,11 @@ async def stop(connection: Connection, run: str, by: str | None = None) -> bool:
         OperationRejected: (``not_stoppable``) the run has no conversation to keep.
         RunHalted: the run is suspended, or is halted on a call with an unknown outcome.
     """
-    while not (snapshot := (current := await _load(connection, run)).snapshot).ended:
+    while True:
+        current = await _load(connection, run)
+        snapshot = current.snapshot
+        if snapshot.ended:
+            return False
         refuse_suspended(snapshot)
         if not snapshot.stoppable:
             raise OperationRejected(
@@ -97,9 +103,13 @@ async def stop(connection: Connection, run: str, by: str | None = None) -> bool:
                 f"neither a saga nor an agent of a remote worker. To end the run, cancel {root_of(run)}.",
                 "not_stoppable",
             )
-        step, at = snapshot.step, now_of(connection)
-        if step.status == "halted" and (halts := await halts_of(connection, snapshot)):
-            raise RunHalted(run, f"cannot stop the answer while the outcome of {halts[0].name} is unknown", halts[0])
+        step = snapshot.step
+        at = now_of(connection)
+        if step.status == "halted":
+            halts = await halts_of(connection, snapshot)
+            if halts:
+                call = halts[0]
+                raise RunHalted(run, f"cannot stop the answer while the outcome of {call.name} is unknown", call)
         unread = [id_ for _, id_ in await queued(connection, run, snapshot.step_name, MODES)]
         has_answered = step.wait is not None and bool(step.wait.modes)
         if has_answered and not unread:
@@ -107,16 +117,21 @@ async def stop(connection: Connection, run: str, by: str | None = None) -> bool:
         stopping = snapshot.with_step(stop=StopRequest(by=by, dispatch=step.dispatch, inputs=unread))
         if step.status != "running" and not has_answered:  # otherwise the queued message wakes the run
             stopping = schedule_dispatch(stopping, at, supersedes=True)
-        if (saved := await _save_and_wake(connection, current, stopping)) is not None:
+        saved = await _save_and_wake(connection, current, stopping)
+        if saved is not None:
             await ensure(connection, saved)
             return True
-    return False
 
 
 async def resume(
-    connection: Connection, run: str, *, force: bool = False, bounds: Mapping[str, float] | None = None,
-    code: str | None = None, seen: RunSnapshot | None = None,
-) -> Resumed:  # fmt: skip
+    connection: Connection,
+    run: str,
+    *,
+    force: bool = False,
+    bounds: Mapping[str, float] | None = None,
+    code: str | None = None,
+    seen: RunSnapshot | None = None,
+) -> Resumed:
     """Dispatch a run to a worker, unless a live holder has it.
 
     Args:
@@ -147,7 +162,8 @@ async def resume(
         forced = force and holding == "held"
         outdated = holding == "waiting" and await _waits_with_other_code(connection, snapshot, code)
         if forced or outdated or holding in ("idle", "abandoned"):
-            if (saved := await _dispatch_again(connection, current, forced=forced)) is None:
+            saved = await _dispatch_again(connection, current, forced=forced)
+            if saved is None:
                 continue
             await ensure(connection, saved)
             return "halted" if saved.snapshot.step.over else "dispatched"
@@ -159,11 +175,16 @@ async def resume(
 
 
 async def resume_by_user(
-    connection: Connection, run: str, *, force: bool = False, bounds: Mapping[str, float] | None = None,
+    connection: Connection,
+    run: str,
+    *,
+    force: bool = False,
+    bounds: Mapping[str, float] | None = None,
     seen: RunSnapshot | None = None,
-) -> Resumed:  # fmt: skip
+) -> Resumed:
     """Resume a run at the user's request. Unlike `resume`, this releases a suspended run and returns ``released``."""
-    if not (await _load(connection, run, seen)).snapshot.suspended:
+    current = await _load(connection, run, seen)
+    if not current.snapshot.suspended:
         return await resume(connection, run, force=force, bounds=bounds, seen=seen)
     if bounds:
         await allow(connection, run, bounds)
@@ -177,14 +198,18 @@ async def release(connection: Connection, run: str) -> None:
     Raises:
         JournalTruncated: the book's files were copied at different times and are inconsistent.
     """
-    while (current := await _load(connection, run)).snapshot.suspended:
+    while True:
+        current = await _load(connection, run)
         snapshot = current.snapshot
+        if not snapshot.suspended:
+            return
         await _refuse_torn(connection, snapshot)
         if snapshot.starts_from is not None:
             async for other in storage.every(connection, snapshot.starts_from):
                 if other.started_by == run:
                     await release(connection, other.run)
-        if (saved := await _save_and_wake(connection, current, released(snapshot, now_of(connection)))) is not None:
+        saved = await _save_and_wake(connection, current, released(snapshot, now_of(connection)))
+        if saved is not None:
             await ensure(connection, saved)
 
 
@@ -213,13 +238,18 @@ async def _waits_with_other_code(connection: Connection, run: RunSnapshot, code:
 
 async def resume_early(connection: Connection, run: str, pause: int) -> None:
     """Resume a waiting run early, because its code can continue. `pause` is the sequence of the pause record."""
-    while (current := await storage.load(connection, run)) is not None and not current.snapshot.ended:
+    while True:
+        current = await storage.load(connection, run)
+        if current is None or current.snapshot.ended:
+            return
         step = current.snapshot.step
         if (step.accepted_seq or 0) > pause or (step.accepted_seq == pause and step.status != "waiting"):
             return
         if step.accepted_seq != pause:
             await asyncio.sleep(_NOT_READ_YET)  # no engine has processed the pause yet
-        elif (saved := await _dispatch_again(connection, current)) is not None:
+            continue
+        saved = await _dispatch_again(connection, current)
+        if saved is not None:
             await ensure(connection, saved)
             return
 
@@ -230,7 +260,8 @@ async def _publish_last_event(connection: Connection, run: RunSnapshot) -> None:
     Otherwise the next holder would publish it only after the ack wait, about 30 seconds later. The event is derived
     from the record alone, so the server drops a duplicate.
     """
-    if (event := await storage.unaccepted_event(connection, run)) is not None:
+    event = await storage.unaccepted_event(connection, run)
+    if event is not None:
         await storage.publish_event(connection, event)
 
 
@@ -249,15 +280,18 @@ async def allow(connection: Connection, run: str, bounds: Mapping[str, float]) -
         raise UsageError(
             f"Run {run} is driven by a cell and has no {' or '.join(bounds)}. Run the cell again to resume it."
         )
-    if budget := {name: limit for name, limit in bounds.items() if name in BUDGET_BOUNDS}:
-        for run_id in {over.run for over in reached if over.bound in BUDGET_BOUNDS} or {run}:
-            await change(
-                connection,
-                run_id,
-                lambda run_snapshot: _with_budget(run_snapshot, Budget(**budget).over(run_snapshot.budget)),
-            )
+    budget = {name: limit for name, limit in bounds.items() if name in BUDGET_BOUNDS}
+
+    def with_new_budget(current: RunSnapshot) -> RunSnapshot:
+        return _with_budget(current, Budget(**budget).over(current.budget))
+
+    if budget:
+        over_budget = {over.run for over in reached if over.bound in BUDGET_BOUNDS}
+        for run_id in over_budget or {run}:
+            await change(connection, run_id, with_new_budget)
     for name in bounds.keys() - budget.keys():
-        for run_id in {over.run for over in reached if over.bound == name} or {run}:
+        at_limit = {over.run for over in reached if over.bound == name}
+        for run_id in at_limit or {run}:
             await change(connection, run_id, partial(with_bounds, bounds={name: bounds[name]}))
 
 
@@ -266,7 +300,9 @@ async def allow_as(connection: Connection, first: RunSnapshot) -> None:
 
     def raised(run: RunSnapshot) -> RunSnapshot:
         run = with_bounds(run, first.step.bounds, only_more=True)
-        return run if first.budget is None else _with_budget(run, first.budget.raised(run.budget))
+        if first.budget is None:
+            return run
+        return _with_budget(run, first.budget.raised(run.budget))
 
     await change(connection, first.run, raised)
 
@@ -276,17 +312,20 @@ def _with_budget(run: RunSnapshot, budget: Budget) -> RunSnapshot:
 
 
 async def _overruns(connection: Connection, run: RunSnapshot) -> list[Overrun]:
-    if (own := await overrun(connection, run)) is None and run.driver != "cell":
+    own = await overrun(connection, run)
+    if own is None and run.driver != "cell":
         return []
     found = [] if own is None else [own[0]]
     for child in await open_children(connection, run):
-        if (sub_agent := await storage.load(connection, child)) is not None:
+        sub_agent = await storage.load(connection, child)
+        if sub_agent is not None:
             found += await _overruns(connection, sub_agent.snapshot)
     return found
 
 
 async def change(connection: Connection, run: str, changed: Callable[[RunSnapshot], RunSnapshot]) -> None:
-    if (saved := await storage.change(connection, run, changed)) is not None:
+    saved = await storage.change(connection, run, changed)
+    if saved is not None:
         await _arm_bounds(connection, saved.snapshot)
         await ensure(connection, saved)
 
@@ -305,7 +344,8 @@ async def fail(connection: Connection, run: str, reason: str | None = None) -> N
         OperationRejected: the run is not halted, or is halted during its rollback.
         UsageError: the run is a sub-agent, which ends with its root.
     """
-    if (root := root_of(run)) != run:
+    root = root_of(run)
+    if root != run:
         raise UsageError(f"Cannot fail {run}: it is a sub-agent of run {root}. Use book.get({root!r}).fail() instead.")
     while True:
         current = await _load(connection, run)
@@ -322,16 +362,25 @@ async def fail(connection: Connection, run: str, reason: str | None = None) -> N
             raise OperationRejected(
                 f"Run {run} is {snapshot.status}, not halted. To end it now, use run.cancel().", "not_halted"
             )
-        over = await overrun(connection, snapshot)
-        message = (snapshot.step.halt or "").partition("\n")[0] + (f" ({shortened(reason)})" if reason else "")
-        final = Final(
-            status="failed", error=ErrorInfo(type="LimitReached" if over else "RunHalted", message=message),
-            reason=over[0].bound if over else None, at=now_of(connection),
-        )  # fmt: skip
-        if (saved := await storage.save(connection, finish(snapshot, final), current.seq)) is not None:
+        final = await _failure_of_halted(connection, snapshot, reason)
+        saved = await storage.save(connection, finish(snapshot, final), current.seq)
+        if saved is not None:
             failpoint("after_save")
             await ensure(connection, saved)
             return
+
+
+async def _failure_of_halted(connection: Connection, run: RunSnapshot, reason: str | None) -> Final:
+    reached = await overrun(connection, run)
+    message = (run.step.halt or "").partition("\n")[0]
+    if reason:
+        message += f" ({shortened(reason)})"
+    if reached is None:
+        error = ErrorInfo(type="RunHalted", message=message)
+        return Final(status="failed", error=error, at=now_of(connection))
+    over, _ = reached
+    error = ErrorInfo(type="LimitReached", message=message)
+    return Final(status="failed", error=error, reason=over.bound, at=now_of(connection))
 
 
 async def retry(connection: Connection, run: str, seen: RunSnapshot | None = None) -> Versioned:
@@ -353,7 +402,8 @@ async def retry(connection: Connection, run: str, seen: RunSnapshot | None = Non
             raise RunEnded(f"Cannot retry: run {run} is {snapshot.status}. {advice}")
         if snapshot.status != "halted":
             raise OperationRejected(f"Cannot retry: run {run} is {snapshot.status}, not halted.", "not_halted")
-        if unknown := await unknown_calls(connection, snapshot, this_turn=True):
+        unknown = await unknown_calls(connection, snapshot, this_turn=True)
+        if unknown:
             call = unknown[0]
             cause = f"cannot retry, because the outcome of {call.name} is unknown and a new attempt might repeat it"
             raise RunHalted(run, cause, call)
@@ -375,7 +425,8 @@ async def as_seen(connection: Connection, run: str, revision: int | None) -> Run
     """
     if revision is None:
         return None
-    if (current := await _load(connection, run)).seq != revision:
+    current = await _load(connection, run)
+    if current.seq != revision:
         raise _moved_on(current)
     return current.snapshot
 
@@ -409,7 +460,8 @@ async def _save_and_wake(connection: Connection, current: Versioned, updated: Ru
         failpoint("after_save")
         await _arm_bounds(connection, updated)
         # Inputs that arrived while the run was halted at a limit have not woken it.
-        if (arrival := await waking_input(connection, updated)) is not None:
+        arrival = await waking_input(connection, updated)
+        if arrival is not None:
             woken = advance(saved.snapshot, arrival, at=now_of(connection))
             if isinstance(woken, Accepted):
                 saved = await storage.save(connection, woken.snapshot, saved.seq) or saved
@@ -421,14 +473,28 @@ async def _save_and_wake(connection: Connection, current: Versioned, updated: Ru
 
 
 def first_of_cell(
-    run: str, *, book: str, created: str, title: str | None = None, origin: Origin | None = None,
+    run: str,
+    *,
+    book: str,
+    created: str,
+    title: str | None = None,
+    origin: Origin | None = None,
     agent: str | None = None,
-) -> RunSnapshot:  # fmt: skip
+) -> RunSnapshot:
     """Return the first snapshot of a run held by a cell. `agent` is set if the run wraps a single agent."""
+    labels = {"agent": agent} if agent else {}
     return RunSnapshot(
-        run=run, title=title, what="workflow", type=CELL_TYPE, driver="cell", book=book, created=created,
-        step=StepSnapshot(), origin=origin, labels={"agent": agent} if agent else {},
-    )  # fmt: skip
+        run=run,
+        title=title,
+        what="workflow",
+        type=CELL_TYPE,
+        driver="cell",
+        book=book,
+        created=created,
+        step=StepSnapshot(),
+        origin=origin,
+        labels=labels,
+    )
 
 
 async def acquire(connection: Connection, first: RunSnapshot, *, takeover: bool = False) -> Versioned:
@@ -456,7 +522,9 @@ async def acquire(connection: Connection, first: RunSnapshot, *, takeover: bool 
                 await ensure(connection, current)
                 return current
             refuse_suspended(current.snapshot)
-            holder = None if current.snapshot.book == first.book else await living_holder(connection, current.snapshot)
+            holder = None
+            if current.snapshot.book != first.book:
+                holder = await living_holder(connection, current.snapshot)
             if holder is not None and await _committed(connection, current.snapshot):
                 return current
             if holder is not None and not takeover:
@@ -481,22 +549,28 @@ async def until_free(connection: Connection, run: str, book: str) -> None:
             return
         if await _committed(connection, current.snapshot):
             return
-        missed = missed + 1 if await living_holder(connection, current.snapshot) is None else 0
+        if await living_holder(connection, current.snapshot) is None:
+            missed += 1
+        else:
+            missed = 0
 
 
 async def _committed(connection: Connection, run: RunSnapshot) -> bool:
     """Return whether a cell's run has its final commit, even if no engine has processed it yet."""
-    step, record = run.step, await storage.last_record(connection, run.run, run.step_name)
+    step = run.step
+    record = await storage.last_record(connection, run.run, run.step_name)
     return isinstance(record, Commit) and (record.iteration, record.attempt) == (step.iteration, step.attempt)
 
 
 async def keep_head(connection: Connection, run: str, head: int) -> None:
     """Save the sequence of the journal's first record, so that truncation can be detected."""
-    await storage.change(
-        connection,
-        run,
-        lambda run_snapshot: run_snapshot.with_step(head=head) if run_snapshot.step.head is None else run_snapshot,
-    )
+
+    def with_head(snapshot: RunSnapshot) -> RunSnapshot:
+        if snapshot.step.head is not None:
+            return snapshot
+        return snapshot.with_step(head=head)
+
+    await storage.change(connection, run, with_head)
 
 
 async def leave(connection: Connection, run: str, dispatch: int, pause: int, *, finished: bool = False) -> None:
@@ -507,12 +581,13 @@ async def leave(connection: Connection, run: str, dispatch: int, pause: int, *, 
         pause: sequence of the pause record.
         finished: its block has recorded an answer, so the run is shown as completed until it is entered again.
     """
-    while (current := await storage.load(connection, run)) is not None:
+    while current := await storage.load(connection, run):
         snapshot = current.snapshot
         if snapshot.ended or snapshot.step.dispatch != dispatch:
             return
         paused = waiting(snapshot.with_step(accepted_seq=pause), None, now_of(connection))
-        paused = paused.model_copy(update={"book": None, "finished_at": now_of(connection) if finished else None})
+        finished_at = now_of(connection) if finished else None
+        paused = paused.model_copy(update={"book": None, "finished_at": finished_at})
         if await storage.save(connection, paused, current.seq):
             failpoint("after_save")
             return

@@ -91,7 +91,8 @@ def dispatch_of(run: RunSnapshot) -> Dispatch:
 
 
 async def _dispatch(connection: Connection, run: RunSnapshot) -> None:
-    step, task = run.step, partial(connection.names.task, run.type, run.run, run.step_name)
+    step = run.step
+    task = partial(connection.names.task, run.type, run.run, run.step_name)
     if step.supersedes:
         # Remove the task that a dead or fenced holder has not acknowledged.
         await connection.purge(TASKS, task(step.dispatch - 1))
@@ -113,9 +114,13 @@ async def _publish_end(connection: Connection, run: RunSnapshot, new: bool) -> N
     if not new and await _in_history(connection, run.run, event.message_id):
         return
     await store(
-        connection, connection.names.history(run.run), event.encode(),
-        what=f"the end of run {run.run}", msg_id=event.message_id, headers=tracing.headers(run.trace),
-    )  # fmt: skip
+        connection,
+        connection.names.history(run.run),
+        event.encode(),
+        what=f"the end of run {run.run}",
+        msg_id=event.message_id,
+        headers=tracing.headers(run.trace),
+    )
 
 
 async def _in_history(connection: Connection, run: str, message_id: str) -> bool:
@@ -142,15 +147,22 @@ async def halts_of(connection: Connection, run: RunSnapshot) -> list[ResumeHalt]
         halts = open_halts(fold) + await _sub_agent_halts(connection, run.run, fold)
     except JournalError:
         return []  # an unreadable journal is the reason for the halt
-    return None if not halts and run.step.over is None and halt_pause(fold) is not None else halts
+    if not halts and run.step.over is None and halt_pause(fold) is not None:
+        return None
+    return halts
 
 
 async def unknown_calls(connection: Connection, run: RunSnapshot, *, this_turn: bool = False) -> list[ResumeHalt]:
     """Return the unsafe calls with an unknown outcome in a run and its sub-agents. The run must not be executing."""
     fold = await fold_of(connection, run)
-    since = fold.last_commit.seq if this_turn and fold.last_commit is not None else 0
-    calls = await earlier_calls(connection, fold, {})
-    return [call.as_halt(fold.book) for call in calls if call.status == "unknown" and start_of(call.call).seq > since]
+    since = 0
+    if this_turn and fold.last_commit is not None:
+        since = fold.last_commit.seq
+    halts: list[ResumeHalt] = []
+    for call in await earlier_calls(connection, fold, {}):
+        if call.status == "unknown" and start_of(call.call).seq > since:
+            halts.append(call.as_halt(fold.book))
+    return halts
 
 
 async def overrun(connection: Connection, run: RunSnapshot) -> tuple[Overrun, str] | None:
@@ -170,20 +182,21 @@ async def overrun(connection: Connection, run: RunSnapshot) -> tuple[Overrun, st
 
 
 async def raise_at_bound(connection: Connection, run: RunSnapshot) -> None:
-    if (found := await overrun(connection, run)) is not None:
+    found = await overrun(connection, run)
+    if found is not None:
         over, message = found
         raise LimitReached(run.run, message, over.bound, over.limit, over.reached, over.run)
 
 
 async def _sub_agent_halts(connection: Connection, run: str, fold: Fold) -> list[ResumeHalt]:
     pause = halt_pause(fold)
+    if pause is None:
+        return []
     found: list[ResumeHalt] = []
-    for child in dict.fromkeys(run_of(subject) for subject in (pause.subjects if pause is not None else ())):
-        if child != run:
-            child_fold = await read_fold(connection, child, AGENT_STEP, None, FoldCache())
-            found += [
-                halt
-                for halt in open_halts(child_fold) or open_halts(child_fold, pause)
-                if run_of(halt.subject) == child
-            ]
+    for child in dict.fromkeys(run_of(subject) for subject in pause.subjects):
+        if child == run:
+            continue
+        child_fold = await read_fold(connection, child, AGENT_STEP, None, FoldCache())
+        halts = open_halts(child_fold) or open_halts(child_fold, pause)
+        found += [halt for halt in halts if run_of(halt.subject) == child]
     return found

@@ -22,12 +22,7 @@ from agentbook.jetstream.client.connection import Connection
 
 async def deliver(connection: Connection, run: str, step: str, question: Question) -> None:
     """Answer an open question with its oldest valid early answer, and refuse invalid ones that precede it."""
-    while kept := [
-        item
-        for item in await inputs.listed(connection, run, inputs.EARLY, rare=True)
-        if item.unread and item.question in (question.id, question.asked)
-    ]:
-        oldest = kept[0]
+    while oldest := await _oldest_unread(connection, run, question):
         if oldest.state == "claimed":
             await _hand_over(connection, oldest)
             continue
@@ -35,10 +30,18 @@ async def deliver(connection: Connection, run: str, step: str, question: Questio
         if is_late or await inputs.get(connection, run, step, f"{inputs.ANSWER}{question.id}") is not None:
             return
         value = codec.shown(await inputs.content_of(connection, oldest))
-        if fault := schemas.validation_error(value, question.schema_):
+        fault = schemas.validation_error(value, question.schema_)
+        if fault:
             await inputs.move(connection, oldest, state="refused", refusal=fault)
         else:
             await inputs.move(connection, oldest, state="claimed", link=f"{inputs.ANSWER}{question.id}")
+
+
+async def _oldest_unread(connection: Connection, run: str, question: Question) -> StoredInput | None:
+    for early in await inputs.listed(connection, run, inputs.EARLY, rare=True):
+        if early.unread and early.question in (question.id, question.asked):
+            return early
+    return None
 
 
 async def deliver_if_asked(connection: Connection, early: StoredInput) -> None:
@@ -62,4 +65,5 @@ async def _hand_over(connection: Connection, claimed: StoredInput) -> None:
     copy = {"request_id": claimed.link, "link": claimed.request_id, "question": None, "first": None}
     answer = claimed.model_copy(update={**copy, "mode": "answer", "state": "queued"})
     first, _ = await inputs.create(connection, answer)
-    await inputs.move(connection, claimed, state="placed" if first.link == claimed.request_id else "queued")
+    state = "placed" if first.link == claimed.request_id else "queued"
+    await inputs.move(connection, claimed, state=state)

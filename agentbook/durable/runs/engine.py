@@ -63,9 +63,13 @@ class Engine:
     """
 
     def __init__(
-        self, connection: Connection, settings: Settings, *, reconcile_every: float = RECONCILE_SECONDS,
+        self,
+        connection: Connection,
+        settings: Settings,
+        *,
+        reconcile_every: float = RECONCILE_SECONDS,
         on_end: Callable[[Connection, str], Awaitable[None]] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Create an engine that reconciles every `reconcile_every` seconds.
 
         Args:
@@ -99,7 +103,10 @@ class Engine:
     def error(self) -> BaseException | None:
         if self._error is not None:
             return self._error
-        return next((error for consumer in self._consumers for error in consumer.trouble.values()), None)
+        for consumer in self._consumers:
+            for error in consumer.trouble.values():
+                return error
+        return None
 
     async def run(self) -> None:
         """Process messages until `stop` is called or the task is cancelled. Failures are reported in `error`."""
@@ -161,7 +168,8 @@ class Engine:
     async def _sleep(self, seconds: float) -> None:
         """Sleep between reconciler passes. Time in system suspend counts, because timers are overdue after it."""
         clock = self._connection.server_clock
-        waits = nap(self._stopping, seconds), clock.wait_until(clock.now() + timedelta(seconds=seconds))
+        until = clock.now() + timedelta(seconds=seconds)
+        waits = [nap(self._stopping, seconds), clock.wait_until(until)]
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(wait) for wait in waits]
             _, others = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -219,23 +227,30 @@ class Engine:
 
     async def _handle(self, trigger: StepEvent | Wake | Arrival, *, again: bool = False) -> None:
         """Apply an event, timer or input to its run. A turn that finished in time wins over its timeout."""
-        overtaken = await self._preceding_event(trigger) if isinstance(trigger, Wake) else None
+        if isinstance(trigger, Wake):
+            await self._catch_up_before(trigger)
+        await self._advance(trigger, again=again)
+
+    async def _catch_up_before(self, wake: Wake) -> None:
+        overtaken = await self._preceding_event(wake)
         if overtaken is not None:
             await self._advance(overtaken)
-        if isinstance(trigger, Wake) and self._connection.clock is self._connection.server_clock:
-            if trigger.until > now_of(self._connection):
-                await self._connection.read_clock()  # the server fired the timer, so our clock is behind
-            if trigger.purpose == "timeout":
-                await control.change(self._connection, trigger.run, partial(self._extend_timeout, trigger))
-        await self._advance(trigger, again=again)
+        if self._connection.clock is not self._connection.server_clock:
+            return
+        if wake.until > now_of(self._connection):
+            await self._connection.read_clock()  # the server fired the timer, so our clock is behind
+        if wake.purpose == "timeout":
+            await control.change(self._connection, wake.run, partial(self._extend_timeout, wake))
 
     def _extend_timeout(self, wake: Wake, run: RunSnapshot) -> RunSnapshot:
         step = run.step
         if step.times_out is None or step.timeout is None or not timer_is_due(run, wake):
             return run
         since = datetime.fromisoformat(step.times_out.put_off_at or later(wake.until, -step.timeout))
-        until = timestamp(self._connection.server_clock.extend(datetime.fromisoformat(wake.until), since))
-        if until <= (now := now_of(self._connection)):
+        deadline = datetime.fromisoformat(wake.until)
+        until = timestamp(self._connection.server_clock.extend(deadline, since))
+        now = now_of(self._connection)
+        if until <= now:
             return run
         times_out = step.times_out.model_copy(update={"until": until, "put_off_at": now})
         return run.with_step(times_out=times_out)
@@ -262,7 +277,9 @@ class Engine:
         if wake.purpose not in ("timeout", "duration"):
             return None
         current = await storage.load(self._connection, wake.run)
-        return None if current is None else await unaccepted_event(self._connection, current.snapshot)
+        if current is None:
+            return None
+        return await unaccepted_event(self._connection, current.snapshot)
 
     async def _advance(self, trigger: StepEvent | Wake | Arrival, *, again: bool = False) -> None:
         """Apply the transition, save the snapshot and perform the effects.
@@ -328,7 +345,8 @@ class Engine:
 
     async def _wake_if_input_queued(self, entered: Versioned) -> None:
         """Wake a run that has just started to wait, if a matching input arrived while its turn was running."""
-        if (arrival := await waking_input(self._connection, entered.snapshot)) is not None:
+        arrival = await waking_input(self._connection, entered.snapshot)
+        if arrival is not None:
             await self._advance(arrival)
 
     async def _redeliver(self, run: str, delivery: Delivery, error: Exception) -> None:

@@ -69,7 +69,8 @@ class StepEvent(BaseModel):
 
     @property
     def message_id(self) -> str:
-        return f"{self.run}.{self.step}.{self.journal_seq if self.dispatch is None else f'd{self.dispatch}'}"
+        identity = self.journal_seq if self.dispatch is None else f"d{self.dispatch}"
+        return f"{self.run}.{self.step}.{identity}"
 
     @property
     def advancing(self) -> bool:
@@ -120,13 +121,22 @@ def event_of(record: Commit | Pause | Resolution) -> StepEvent:
     """Build the engine's event for a commit, a pause, or the resolution that unblocks a halted run."""
     if isinstance(record, Resolution):
         return StepEvent(
-            type="step.resolved", run=record.run, step=record.step, iteration=record.iteration,
-            attempt=record.attempt, journal_seq=record.seq,
-        )  # fmt: skip
+            type="step.resolved",
+            run=record.run,
+            step=record.step,
+            iteration=record.iteration,
+            attempt=record.attempt,
+            journal_seq=record.seq,
+        )
     common = {
-        "run": record.run, "step": record.step, "iteration": record.iteration, "attempt": record.attempt,
-        "journal_seq": record.seq, "head": record.head, "wait": record.wait,
-    }  # fmt: skip
+        "run": record.run,
+        "step": record.step,
+        "iteration": record.iteration,
+        "attempt": record.attempt,
+        "journal_seq": record.seq,
+        "head": record.head,
+        "wait": record.wait,
+    }
     if isinstance(record, Pause):
         return StepEvent.model_validate(
             {**common, "type": "step.paused", "reason": record.reason, "cause": record.cause}

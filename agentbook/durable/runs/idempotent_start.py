@@ -41,7 +41,8 @@ async def start(
     check_any_run_id(snapshot.run)
     check_name(snapshot.what, snapshot.type)
     while True:
-        if (leftover := await _leftover_journal(connection, snapshot)) is None:
+        leftover = await _leftover_journal(connection, snapshot)
+        if leftover is None:
             # This create-only write reserves the id, so exactly one of several concurrent callers creates the run.
             created = await storage.create(connection, with_clocks_started(snapshot))
             if created is not None:
@@ -95,7 +96,8 @@ def refuse_purged(run: RunSnapshot) -> None:
             "another id."
         )
     if run.status == "purged":
-        free = datetime.fromisoformat((run.final and run.final.at) or run.created) + timedelta(hours=PURGED_HOURS)
+        purged_at = run.final.at if run.final else None
+        free = datetime.fromisoformat(purged_at or run.created) + timedelta(hours=PURGED_HOURS)
         raise RunEnded(
             f"Run {run.run} was purged, and its id is reserved until {free:%Y-%m-%d %H:%M} UTC. Use another id."
         )
@@ -106,22 +108,28 @@ _IDENTITY = ("kind", "name", "driver", "parent", "input", *(f"{mode} setting" fo
 
 
 def _identity(run: RunSnapshot) -> tuple[object, ...]:
-    fork = run.fork and run.fork.model_dump(exclude={"calls"})  # a running original makes further calls
+    fork = None
+    if run.fork is not None:
+        fork = run.fork.model_dump(exclude={"calls"})  # a running original makes further calls
     return run.what, run.type, run.driver, run.parent, digest(run.input), run.conversation, run.saga, fork, run.stepping
 
 
 def _describe(run: RunSnapshot) -> str:
-    child = f", a child of {run.parent}" if run.parent else f", from {run.origin.name}" if run.origin else ""
+    source = ""
+    if run.parent:
+        source = f", a child of {run.parent}"
+    elif run.origin:
+        source = f", from {run.origin.name}"
     if run.driver == "cell":
-        called = (
-            f"agent {run.shown_type}, called with Durable" if run.shown_type != CELL_TYPE else "a block of book.run"
-        )
-        return f"{called}({run.run!r}){child}"
-    modes = "".join(f", with {mode}" for mode, on in zip(_MODES, _identity(run)[-len(_MODES) :], strict=True) if on)
+        if run.shown_type == CELL_TYPE:
+            return f"a block of book.run({run.run!r}){source}"
+        return f"agent {run.shown_type}, called with Durable({run.run!r}){source}"
+    mode_values = _identity(run)[-len(_MODES) :]
+    modes = "".join(f", with {mode}" for mode, value in zip(_MODES, mode_values, strict=True) if value)
     if run.fork is not None:
         settings = run.fork.model_dump(exclude={"calls", "place"}, exclude_defaults=True)
         modes = modes.replace("fork", f"fork {_abbreviate(settings)}")
-    return f"{run.what} {run.type} driven by a {run.driver}{child}{modes}, input {_abbreviate(run.input)}"
+    return f"{run.what} {run.type} driven by a {run.driver}{source}{modes}, input {_abbreviate(run.input)}"
 
 
 _SHORT = 80
@@ -129,8 +137,10 @@ _SHORT = 80
 
 def _abbreviate(value: JsonValue) -> str:
     text = json.dumps(value, ensure_ascii=False)
+    if len(text) <= _SHORT:
+        return text
     # Add a digest, because two long inputs may differ only in the truncated part.
-    return text if len(text) <= _SHORT else f"{text[:_SHORT]}… ({digest(value)[:12]})"
+    return f"{text[:_SHORT]}… ({digest(value)[:12]})"
 
 
 async def refuse_leftover_journal(connection: Connection, snapshot: RunSnapshot) -> None:

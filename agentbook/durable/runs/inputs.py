@@ -154,10 +154,11 @@ class StoredInput(BaseModel):
         try:
             return cls.model_validate({**fields, "seq": seq}, strict=True)
         except ValidationError as error:
-            problems = "; ".join(
-                f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}" for problem in error.errors()
-            )
-            raise JournalError(f"Message {seq} is not an input: {problems}") from None
+            problems: list[str] = []
+            for problem in error.errors():
+                location = ".".join(map(str, problem["loc"]))
+                problems.append(f"{location}: {problem['msg']}")
+            raise JournalError(f"Message {seq} is not an input: {'; '.join(problems)}") from None
 
 
 async def submit(
@@ -202,21 +203,34 @@ async def submit(
     if mode == "answer":
         await check_asked(connection, snapshot, request_id.removeprefix(ANSWER))
     await _check_capacity(connection, run, EARLY if mode == EARLY else step)
+    stored_content = await spilled(connection, run, value, "an input")
+    if reason is not None:
+        reason = redactor.text(shortened(reason))
     new_input = StoredInput(
-        run=run, step=step, request_id=request_id, mode=cast("Mode", mode),
-        content=await spilled(connection, run, value, "an input"), by=by, at=timestamp(connection.clock.now()),
-        reason=None if reason is None else redactor.text(shortened(reason)), question=question,
-    )  # fmt: skip
+        run=run,
+        step=step,
+        request_id=request_id,
+        mode=cast("Mode", mode),
+        content=stored_content,
+        by=by,
+        at=timestamp(connection.clock.now()),
+        reason=reason,
+        question=question,
+    )
     stored, created = await create(connection, new_input)
+    if not created:
+        return stored, False
     # The run may have ended in the meantime, and the engine may have settled its inputs without seeing this one.
-    if created and (await place_of(connection, run, step))[0].ended:
-        return await settle_one(connection, stored), True
-    return stored, created
+    latest, _ = await place_of(connection, run, step)
+    if latest.ended:
+        stored = await settle_one(connection, stored)
+    return stored, True
 
 
 async def create(connection: Connection, new_input: StoredInput) -> tuple[StoredInput, bool]:
     """Store an input unless its id exists. Return the input with that id, and whether this call stored it."""
-    if (stored := await _write(connection, new_input, 0)) is not None:
+    stored = await _write(connection, new_input, 0)
+    if stored is not None:
         return stored, True
     original = await get(connection, new_input.run, new_input.step, new_input.request_id)
     assert original is not None, "a concurrent submission with this id won"
@@ -227,10 +241,13 @@ async def why_dropped(
     connection: Connection, original: StoredInput, mode: str, content: object, redactor: Redactor
 ) -> str:
     """Return a warning for a sender that reused the id of `original`, or "" if the message is identical."""
-    first, second = await content_of(connection, original), redactor.value(codec.encode(content, "content"))
+    first = await content_of(connection, original)
+    second = redactor.value(codec.encode(content, "content"))
     if (original.mode, codec.digest(first)) == (mode, codec.digest(second)):
         return ""
-    new, old = ("early answer" if kind == EARLY else kind for kind in (mode, original.mode))
+    nouns = {EARLY: "early answer"}
+    new = nouns.get(mode, mode)
+    old = nouns.get(original.mode, original.mode)
     return (
         f"The {new} {second!r:.100} was not sent: run {original.run} already has a message with the request id "
         f"{original.request_id!r} (the {old} {first!r:.100}). Send the new message with a new id."
@@ -318,16 +335,21 @@ async def move(connection: Connection, current: StoredInput, **changes: object) 
 async def close_question(connection: Connection, run: str, step: str, question: str) -> StoredInput | None:
     """Close a question that has timed out. If an answer arrived first, keep and return it."""
     closed = StoredInput(
-        run=run, step=step, request_id=f"{ANSWER}{question}", mode="answer", state="closed",
+        run=run,
+        step=step,
+        request_id=f"{ANSWER}{question}",
+        mode="answer",
+        state="closed",
         at=timestamp(connection.clock.now()),
-    )  # fmt: skip
+    )
     while True:
         current = await get(connection, run, step, closed.request_id)
         if current is not None and current.state == "closed":
             return None
         if current is not None and current.state not in ("withdrawn", "unanswered"):
             return current
-        if await _write(connection, closed, 0 if current is None else current.seq) is not None:
+        expect = 0 if current is None else current.seq
+        if await _write(connection, closed, expect) is not None:
             return None
 
 
@@ -351,8 +373,10 @@ async def content_of(connection: Connection, stored: StoredInput) -> JsonValue:
 def _check(request_id: str, mode: str, by: object) -> None:
     if mode not in get_args(Mode):
         raise ConfigError(f"Invalid mode {mode!r}: expected 'steer' or 'follow_up'.")
-    _check_text("request_id", "request id", request_id, LONGEST_ID if mode in MODES else LONGEST_ANSWER_ID)
-    if mode in MODES and (prefix := request_id[: request_id.find(":") + 1]) in (ANSWER, f"{EARLY}:"):
+    longest = LONGEST_ID if mode in MODES else LONGEST_ANSWER_ID
+    _check_text("request_id", "request id", request_id, longest)
+    prefix = request_id[: request_id.find(":") + 1]
+    if mode in MODES and prefix in (ANSWER, f"{EARLY}:"):
         # An input with this prefix would be read as the answer to a question.
         raise ConfigError(f"Invalid request id {request_id!r:.80}: the prefix {prefix!r} is reserved for answers.")
     if by is not None:
@@ -399,7 +423,9 @@ async def _check_capacity(connection: Connection, run: str, step: str) -> None:
 
 def _subject(connection: Connection, run: str, step: str, request_id: str) -> str:
     # Early answers have their own token, so that a question can look for them without reading all earlier answers.
-    return connection.names.input(run, EARLY if request_id.startswith(f"{EARLY}:") else step, request_id)
+    if request_id.startswith(f"{EARLY}:"):
+        step = EARLY
+    return connection.names.input(run, step, request_id)
 
 
 def _read(stored: Stored) -> StoredInput:
@@ -411,7 +437,9 @@ async def _write(connection: Connection, new_input: StoredInput, expect: int) ->
     what = f"input {new_input.request_id} of run {new_input.run}"
     ttl = SETTLED_TTL if new_input.state in SETTLED else None
     seq = await compare_and_swap(connection, INPUTS, subject, new_input.encode(), expect, what=what, ttl=ttl)
-    return None if seq is None else new_input.model_copy(update={"seq": seq})
+    if seq is None:
+        return None
+    return new_input.model_copy(update={"seq": seq})
 
 
 class Placement:
@@ -433,8 +461,10 @@ class Placement:
     @property
     def placed(self) -> list[str]:
         """The ids of the inputs added to the conversation by any attempt of this turn. The commit lists them."""
-        attempts = sorted(self._writer.fold.attempts.items())
-        return [record.request_id for _, attempt in attempts for record in attempt.placed]
+        request_ids: list[str] = []
+        for _, attempt in sorted(self._writer.fold.attempts.items()):
+            request_ids += [record.request_id for record in attempt.placed]
+        return request_ids
 
     async def place(
         self, mode: str, position: int, *more: str, first: Collection[str] = (), others: bool = True
@@ -450,7 +480,8 @@ class Placement:
         """
         if mode not in MODES:
             raise ConfigError(f"Invalid mode {mode!r}: expected one of {', '.join(MODES)}.")
-        fold, attempt = self._writer.fold, self._writer.place.attempt
+        fold = self._writer.fold
+        attempt = self._writer.place.attempt
         # Without the lock, one call would mistake another's claimed input for that of a dead holder.
         async with self._lock:
             # A cancelled call may have placed an input without returning it.
@@ -475,7 +506,8 @@ class Placement:
         """Record the queued inputs of `mode` for the step `name`, which then reads them from `Facts.placed`."""
         async with self._lock:
             await self._writer.decide_pending()
-            await self._new(await self._finish_recorded(), mode, position, name)
+            queue = await self._finish_recorded()
+            await self._new(queue, mode, position, name)
 
     def undelivered(self) -> list[InputPlaced]:
         """Return inputs that earlier attempts recorded but this attempt has not received, and mark them delivered."""
@@ -489,13 +521,16 @@ class Placement:
     ) -> list[InputPlaced]:
         new: list[InputPlaced] = []
         for current in queue:
-            if current.mode == mode and current.unread and (self._only is None or current.request_id in self._only):
-                placed = await self._place(current, position, before)
-                if placed is None:
-                    continue
-                new.append(placed)
-                if _needs_own_answer(placed):
-                    break
+            if current.mode != mode or not current.unread:
+                continue
+            if self._only is not None and current.request_id not in self._only:
+                continue
+            placed = await self._place(current, position, before)
+            if placed is None:
+                continue
+            new.append(placed)
+            if _needs_own_answer(placed):
+                break
         return new
 
     async def _finish_recorded(self) -> list[StoredInput]:
@@ -526,16 +561,16 @@ class Placement:
                     return None  # withdrawn, or settled because the run ended
             current = claimed
             failpoint("after_input_claim", self._writer.place.iteration, current.request_id)
-        record = await self._writer.append(
-            InputPlaced(
-                request_id=current.request_id,
-                mode=current.mode,
-                content=await content_of(self._connection, current),
-                by=current.by,
-                position=position,
-            ).model_copy(update={} if before is None else {"before": before}),
-            what=f"input {current.request_id}",
+        placed = InputPlaced(
+            request_id=current.request_id,
+            mode=current.mode,
+            content=await content_of(self._connection, current),
+            by=current.by,
+            position=position,
         )
+        if before is not None:
+            placed = placed.model_copy(update={"before": before})
+        record = await self._writer.append(placed, what=f"input {current.request_id}")
         failpoint("after_input_placed", record.iteration, record.request_id)
         await self._finish(current, record)
         return record
@@ -545,7 +580,10 @@ class Placement:
             await move(self._connection, current, state="placed", iteration=record.iteration, position=record.position)
 
     def _records(self) -> list[InputPlaced]:
-        return [record for attempt in self._writer.fold.attempts.values() for record in attempt.placed]
+        records: list[InputPlaced] = []
+        for attempt in self._writer.fold.attempts.values():
+            records += attempt.placed
+        return records
 
 
 def _needs_own_answer(record: InputPlaced) -> bool:
@@ -554,8 +592,11 @@ def _needs_own_answer(record: InputPlaced) -> bool:
 
 
 def placed_earlier(fold: Fold, attempt: int) -> list[InputPlaced]:
-    earlier = (past for number, past in sorted(fold.attempts.items()) if number < attempt)
-    return [record for past in earlier for record in past.placed if record.before is None]
+    records: list[InputPlaced] = []
+    for number, past in sorted(fold.attempts.items()):
+        if number < attempt:
+            records += [record for record in past.placed if record.before is None]
+    return records
 
 
 def recorded(fold: Fold, attempt: int, mode: str, position: int) -> list[InputPlaced]:
@@ -580,7 +621,9 @@ async def settle_committed(connection: Connection, run: RunSnapshot) -> None:
         while True:
             current = await get(connection, run.run, run.step_name, request_id)
             # A missing input was settled more than seven days ago and has expired.
-            if current is None or current.settled or await move(connection, current, state="done") is not None:
+            if current is None or current.settled:
+                break
+            if await move(connection, current, state="done") is not None:
                 break
 
 
@@ -608,16 +651,23 @@ async def queued(connection: Connection, run: str, step: str, modes: Collection[
 
 
 async def waking_input(connection: Connection, run: RunSnapshot) -> Arrival | None:
-    step, name = run.step, run.step_name
+    step = run.step
+    name = run.step_name
     if step.status != "waiting" or step.wait is None or not (step.wait.modes or step.wait.questions):
         return None
-    if not step.wait.modes and len(asked := step.wait.questions or ()) == 1:
+    asked = step.wait.questions or []
+    if not step.wait.modes and len(asked) == 1:
         # Avoid reading the answers to all earlier questions.
-        candidates = [await get(connection, run.run, name, f"{ANSWER}{id_}") for id_ in asked]
+        candidates = [await get(connection, run.run, name, f"{ANSWER}{asked[0]}")]
     else:
         candidates = await listed(connection, run.run, name)
-    arrivals = (Arrival(run.run, name, item.mode, item.request_id) for item in candidates if item and item.unread)
-    return next((arrival for arrival in arrivals if message_wakes(step, arrival)), None)
+    for candidate in candidates:
+        if candidate is None or not candidate.unread:
+            continue
+        arrival = Arrival(run.run, name, candidate.mode, candidate.request_id)
+        if message_wakes(step, arrival):
+            return arrival
+    return None
 
 
 async def effective_snapshot(connection: Connection, run: RunSnapshot) -> RunSnapshot:
@@ -682,8 +732,10 @@ async def check_asked(connection: Connection, run: RunSnapshot, question: str) -
         return
     asking = run_of(key)
     is_sub_agent = asking.startswith(f"{run.run}~")
-    where = (asking, AGENT_STEP, None) if is_sub_agent else (run.run, run.step_name, run.step.head)
-    fold = await look_at_fold(connection, *where)
+    if is_sub_agent:
+        fold = await look_at_fold(connection, asking, AGENT_STEP, None)
+    else:
+        fold = await look_at_fold(connection, run.run, run.step_name, run.step.head)
     if question not in fold.facts.questions:
         raise UsageError(
             f"Run {run.run} has not requested approval for {key!r}. See book.pending() or `agentbook pending`."

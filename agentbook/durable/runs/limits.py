@@ -53,10 +53,11 @@ def bounds_in(options: Mapping[str, object]) -> dict[str, float]:
     """Extract the limits from options. `math.inf` means no limit. Raises `ConfigError` for an invalid value."""
     bounds: dict[str, float] = {}
     for name in (*STEP_BOUNDS, *BUDGET_BOUNDS):
-        if (value := options.get(name)) is None:
+        value = options.get(name)
+        if value is None:
             continue
         try:
-            limit = bounds[name] = float(str(value))
+            limit = float(str(value))
         except ValueError:
             raise ConfigError(f"Invalid {name} {value!r:.40}: expected a positive number.") from None
         if not limit > 0:
@@ -67,4 +68,5 @@ def bounds_in(options: Mapping[str, object]) -> dict[str, float]:
             raise ConfigError(
                 f"Invalid {name} {value}: expected a number of seconds, at most ten years, or math.inf for no limit."
             )
+        bounds[name] = limit
     return bounds

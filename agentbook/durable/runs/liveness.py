@@ -107,8 +107,9 @@ async def missing_version(connection: Connection, run: RunSnapshot) -> str | Non
         return None
     if await find_worker(connection, run.type, run.version) is not None:
         return None
-    is_held = await ask_holder(connection, run.run, run.step_name) is not None
-    return None if is_held else f"for a worker with version {run.version} of {run.type}"
+    if await ask_holder(connection, run.run, run.step_name) is not None:
+        return None
+    return f"for a worker with version {run.version} of {run.type}"
 
 
 async def living_holder(connection: Connection, run: RunSnapshot, *, wait: bool = True) -> str | None:
@@ -124,8 +125,10 @@ async def living_holder(connection: Connection, run: RunSnapshot, *, wait: bool 
             answer = await connection.request(connection.names.book(run.book), b"", SILENCE)
         except TimeoutError:
             return "an unresponsive process"
-        if answer is not None or not may_return:
-            return None if answer is None else answer.decode()
+        if answer is not None:
+            return answer.decode()
+        if not may_return:
+            return None
         await asyncio.sleep(ASK_AGAIN)
 
 
@@ -173,8 +176,11 @@ async def _may_be_reconnecting(connection: Connection, run: RunSnapshot) -> bool
     if not (outages.recent or outages.newcomer):
         return False
     claim = await open_claim(connection, run)
-    life = connection.server_instance
-    return claim is not None and (outages.recent or claim.headers.get(SERVER, life) != life)
+    if claim is None:
+        return False
+    instance = connection.server_instance
+    has_restarted = claim.headers.get(SERVER, instance) != instance
+    return outages.recent or has_restarted
 
 
 async def _taker_died(connection: Connection, run: RunSnapshot) -> bool:
@@ -185,21 +191,26 @@ async def _taker_died(connection: Connection, run: RunSnapshot) -> bool:
     """
     kind = run.type
     task = connection.names.task(kind, run.run, run.step_name, run.step.dispatch)
-    if await connection.last(TASKS, task) is None or await ask_holder(connection, run.run, run.step_name) is not None:
+    if not await _is_task_without_holder(connection, run, task):
         return False
     await asyncio.sleep(_TAKEN_SECONDS)
     if not await connection.fetching(TASKS, f"w-{kind}"):
         return False
     # A worker is idle, so another worker has taken the task. Give that worker time to start replying.
     await asyncio.sleep(_TAKEN_SECONDS)
-    return (
-        await connection.last(TASKS, task) is not None and await ask_holder(connection, run.run, run.step_name) is None
-    )
+    return await _is_task_without_holder(connection, run, task)
+
+
+async def _is_task_without_holder(connection: Connection, run: RunSnapshot, task: str) -> bool:
+    if await connection.last(TASKS, task) is None:
+        return False
+    return await ask_holder(connection, run.run, run.step_name) is None
 
 
 async def open_claim(connection: Connection, run: RunSnapshot) -> Stored | None:
     """Return the newest claim if it belongs to the run's current dispatch and is still open."""
-    step, subject = run.step, connection.names.journal(run.run, run.step_name)
+    step = run.step
+    subject = connection.names.journal(run.run, run.step_name)
     stored = await connection.last(JOURNAL, subject)
     if stored is None:
         return None
@@ -211,9 +222,10 @@ async def open_claim(connection: Connection, run: RunSnapshot) -> Stored | None:
     # Any other record is the n-th under the newest claim. Unless other runs wrote in between, the claim is n sequences
     # earlier.
     before = await connection.next(JOURNAL, subject, stored.seq - tail.n)
-    claim = decode(before.data, before.seq) if before is not None else None
-    if isinstance(claim, Claim) and claim.claim == tail.claim:
-        return before if claim.dispatch == step.dispatch else None
+    if before is not None:
+        claim = decode(before.data, before.seq)
+        if isinstance(claim, Claim) and claim.claim == tail.claim:
+            return before if claim.dispatch == step.dispatch else None
     # A claim for the current dispatch follows the record whose event caused that dispatch, so read from there.
     after = step.accepted_seq or 0
     try:

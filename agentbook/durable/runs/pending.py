@@ -140,7 +140,9 @@ def _key_wait(run: str, key: BusyKey) -> Waiting:
 
 def asked_by(run: RunSnapshot) -> list[str]:
     step = run.step
-    return (step.wait.questions if step.status == "waiting" and step.wait is not None else None) or []
+    if step.status != "waiting" or step.wait is None:
+        return []
+    return step.wait.questions or []
 
 
 def waits_unannounced(run: RunSnapshot) -> bool:
@@ -149,11 +151,11 @@ def waits_unannounced(run: RunSnapshot) -> bool:
 
 
 async def questions_of(connection: Connection, run: RunSnapshot) -> list[str]:
-    return [
-        id_
-        for id_ in await _awaited_questions(connection, run)
-        if await _open_question(connection, run, id_) is not None
-    ]
+    open_ids: list[str] = []
+    for id_ in await _awaited_questions(connection, run):
+        if await _open_question(connection, run, id_) is not None:
+            open_ids.append(id_)
+    return open_ids
 
 
 async def waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator[Waiting]:
@@ -176,8 +178,8 @@ def _unreadable(run: str, name: str, since: str, error: JournalError) -> Waiting
 
 async def _waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator[Waiting]:
     if run.suspended:
-        code, command = f"book.get({run.run!r}).resume(), or .cancel()", _shell("resume", run.run)
-        command += f" (or {_shell('cancel', run.run)})"
+        code = f"book.get({run.run!r}).resume(), or .cancel()"
+        command = f"{_shell('resume', run.run)} (or {_shell('cancel', run.run)})"
         yield Waiting("suspended", run.run, run.run, run.type, run.created, code, command, cause=run.suspended)
         return
     for halt in await halts_of(connection, run) or ():
@@ -188,12 +190,21 @@ async def _waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator
         for child in await _agents_of_cell(connection, run):
             for halt in await halts_of(connection, child) or ():
                 yield _halt(run.run, halt)
-    if run.status == "halted" and (halt := await _halt_of(connection, run)) is not None:
-        yield await _with_unknown(connection, run, halt) if halt.kind == "error" else halt
+    if run.status == "halted":
+        item = await _halt_of(connection, run)
+        if item is not None:
+            if item.kind == "error":
+                item = await _with_unknown(connection, run, item)
+            yield item
+    until = run.step.wait.until if run.step.wait else None
     for id_ in await _awaited_questions(connection, run):
-        if (question := await _open_question(connection, run, id_)) is not None:
-            asked = _question(run.run, question, (run.step.wait and run.step.wait.until) or "")
-            yield await _with_unknown(connection, run, asked, question.repeats) if question.repeats else asked
+        question = await _open_question(connection, run, id_)
+        if question is None:
+            continue
+        item = _question(run.run, question, until or "")
+        if question.repeats:
+            item = await _with_unknown(connection, run, item, question.repeats)
+        yield item
 
 
 async def _with_unknown(
@@ -211,15 +222,27 @@ def _including(waiting: Waiting, unknown: tuple[Waiting, ...]) -> Waiting:
 
 
 async def _awaited_questions(connection: Connection, run: RunSnapshot) -> list[str]:
-    if run.driver == "cell" and not run.shown.ended:
-        # A cell's run waits in its process, so the snapshot does not list its questions.
-        facts = (await storage.fold_of(connection, run)).facts
-        own = [id_ for id_ in facts.questions if id_ not in facts.answers and id_ not in facts.closed]
-        if own:
-            tries = Tries(facts.records())
-            own = [id_ for id_ in own if not (key_of_approval(id_) and tries.is_unused(id_, facts.questions[id_].seq))]
-        return [*own, *(id_ for child in await _agents_of_cell(connection, run) for id_ in asked_by(child))]
-    return asked_by(run)
+    if run.driver != "cell" or run.shown.ended:
+        return asked_by(run)
+    # A cell's run waits in its process, so the snapshot does not list its questions.
+    fold = await storage.fold_of(connection, run)
+    awaited = _own_open_questions(fold.facts)
+    for child in await _agents_of_cell(connection, run):
+        awaited += asked_by(child)
+    return awaited
+
+
+def _own_open_questions(facts: Facts) -> list[str]:
+    unsettled = [id_ for id_ in facts.questions if id_ not in facts.answers and id_ not in facts.closed]
+    if not unsettled:
+        return []
+    tries = Tries(facts.records())
+    open_ids: list[str] = []
+    for id_ in unsettled:
+        if key_of_approval(id_) and tries.is_unused(id_, facts.questions[id_].seq):
+            continue
+        open_ids.append(id_)
+    return open_ids
 
 
 async def _agents_of_cell(connection: Connection, run: RunSnapshot) -> list[RunSnapshot]:
@@ -237,10 +260,11 @@ async def _unknown_steps(connection: Connection, run: RunSnapshot) -> list[Resum
         same_claim = fold.holder is not None and named.marker is not None and fold.holder.claim == named.marker.claim
         return alive and named.error is None and same_claim
 
-    unknown = [named for named in fold.facts.steps.values() if named.outcome_unknown and not named.interruption]
-    return [
-        unpaused_halt(Halted(named, named.why_unknown), book=fold.book) for named in unknown if not in_flight(named)
-    ]
+    halts: list[ResumeHalt] = []
+    for named in fold.facts.steps.values():
+        if named.outcome_unknown and not named.interruption and not in_flight(named):
+            halts.append(unpaused_halt(Halted(named, named.why_unknown), book=fold.book))
+    return halts
 
 
 def _halt(run: str, halt: ResumeHalt) -> Waiting:
@@ -280,39 +304,41 @@ def _how_to_continue(run: str) -> tuple[str, str]:
 
 
 async def _halt_of(connection: Connection, run: RunSnapshot) -> Waiting | None:
-    step, since = run.step, run.created
-    closed = (await storage.fold_of(connection, run)).closed_by
-    over, error, mismatch = step.over, None, None
-    if closed is not None:
-        since = closed.at
-    if isinstance(closed, Pause) and over is None and not step.lacks_code:
-        if closed.reason == "halt":
-            return None
-        over, error, mismatch = closed.over, closed.error, closed.mismatch
-    if over is not None:
-        bound = over.bound
-        return Waiting(
-            "budget" if bound in BUDGET_BOUNDS else "limit", run.run, bound, run.type, since,
-            f"book.get({run.run!r}).resume({bound}=…), or .fail() to fail the run",
-            f"{_shell('resume', run.run)} --{bound.replace('_', '-')} N (or {_shell('fail', run.run)})",
-            cause=step.halt or "",
-        )  # fmt: skip
-    return Waiting(
-        "error", run.run, run.step_name, run.type, since, *_how_to_continue(run.run),
-        cause=step.halt or "", error="" if error is None else describe_origin(error), mismatch=mismatch,
-    )  # fmt: skip
+    step = run.step
+    fold = await storage.fold_of(connection, run)
+    closed = fold.closed_by
+    since = run.created if closed is None else closed.at
+    if step.over is not None:
+        return _limit_halt(run, step.over.bound, since)
+    code, command = _how_to_continue(run.run)
+    item = Waiting("error", run.run, run.step_name, run.type, since, code, command, cause=step.halt or "")
+    if not isinstance(closed, Pause) or step.lacks_code:
+        return item
+    if closed.reason == "halt":
+        return None
+    if closed.over is not None:
+        return _limit_halt(run, closed.over.bound, since)
+    error = "" if closed.error is None else describe_origin(closed.error)
+    return replace(item, error=error, mismatch=closed.mismatch)
+
+
+def _limit_halt(run: RunSnapshot, bound: str, since: str) -> Waiting:
+    kind = "budget" if bound in BUDGET_BOUNDS else "limit"
+    code = f"book.get({run.run!r}).resume({bound}=…), or .fail() to fail the run"
+    option = bound.replace("_", "-")
+    command = f"{_shell('resume', run.run)} --{option} N (or {_shell('fail', run.run)})"
+    return Waiting(kind, run.run, bound, run.type, since, code, command, cause=run.step.halt or "")
 
 
 async def _open_question(connection: Connection, run: RunSnapshot, id_: str) -> Question | None:
     """Return an open question, or None if it is answered, even if the run has not read the answer yet."""
     facts = await facts_asking(connection, run, id_)
     root, _, below = run.run.partition("~")  # a sub-agent's answers are stored under its root
-    answer = await inputs.get(connection, root, below.partition("~")[0] or run.step_name, f"{inputs.ANSWER}{id_}")
-    if (
-        id_ in facts.answers
-        or id_ in facts.closed
-        or (answer is not None and answer.state not in ("withdrawn", "unanswered"))
-    ):
+    root_step = below.partition("~")[0] or run.step_name
+    answer = await inputs.get(connection, root, root_step, f"{inputs.ANSWER}{id_}")
+    if id_ in facts.answers or id_ in facts.closed:
+        return None
+    if answer is not None and answer.state not in ("withdrawn", "unanswered"):
         return None
     return facts.questions.get(id_)
 
@@ -329,9 +355,19 @@ def _question(run: str, question: Question, until: str) -> Waiting:
     if key is not None:
         code, command = _how_to_decide(run, key)
         return Waiting(
-            "approval", run, key, key, question.at, code, command, question.prompt, question.schema_, until=until,
-            input=codec.plain(question.input), parameters=question.parameters,
-        )  # fmt: skip
+            "approval",
+            run,
+            key,
+            key,
+            question.at,
+            code,
+            command,
+            question.prompt,
+            question.schema_,
+            until=until,
+            input=codec.plain(question.input),
+            parameters=question.parameters,
+        )
     code = f"book.get({run!r}).answer({question.id!r}, …)"
     command = f"{_shell('answer', run, question.id)} VALUE"
     name = question.id.rpartition("/")[2]

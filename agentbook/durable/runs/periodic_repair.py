@@ -72,7 +72,8 @@ class Reconciler:
 
         `now` is the server's time, and `old_enough` the highest snapshot sequence that may be purged (see `Ages`).
         """
-        connection, seen = self.connection, 0
+        connection = self.connection
+        seen = 0
         async for stored in connection.read(RUNS, connection.names.run("*"), start=self._after + 1):
             self._after = stored.seq
             try:
@@ -85,7 +86,8 @@ class Reconciler:
             if seen >= AT_ONCE:
                 return
         self._after = 0
-        if removed := await remove_values_without_run(connection, now, self._strays):
+        removed = await remove_values_without_run(connection, now, self._strays)
+        if removed:
             self.counts["swept"] += removed
 
     async def _reconcile(self, stored: Stored, now: datetime, old_enough: float = math.inf) -> None:
@@ -113,7 +115,8 @@ class Reconciler:
         return last is not None and last.headers.get("Nats-Msg-Id") == end_id(run.run)
 
     async def _reconcile_step(self, run: Versioned, age: float, now: datetime) -> None:
-        snapshot, step = run.snapshot, run.snapshot.step
+        snapshot = run.snapshot
+        step = snapshot.step
         if step.status == "running" and age > self.settled:
             task = self.connection.names.task(snapshot.type, snapshot.run, snapshot.step_name, step.dispatch)
             if await self._is_lost(snapshot, task) and await self._is_current(run):
@@ -140,7 +143,8 @@ class Reconciler:
         A killed server can forget that a message is unacknowledged. It then keeps the message but never redelivers it.
         """
         connection = self.connection
-        if (task := await connection.last(TASKS, subject)) is None:
+        task = await connection.last(TASKS, subject)
+        if task is None:
             return True
         if task.seq > await connection.ack_floor(TASKS, f"w-{run.type}"):
             return False

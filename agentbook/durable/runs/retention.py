@@ -84,20 +84,24 @@ class Ages:
         """Update the count, and return the highest snapshot sequence that is older than the retention."""
         connection = self._connection
         count = _Count(at=now)
-        if (stored := await connection.last(MEMO, self._subject)) is not None:
+        stored = await connection.last(MEMO, self._subject)
+        if stored is not None:
             with suppress(ValidationError):  # treat a damaged count as lost
                 count = _Count.model_validate_json(stored.data)
-        before, self._counted = self._counted, self._seen()
+        before = self._counted
+        self._counted = self._seen()
         most = self._counted - before + self._retention * _UNSEEN
-        seconds = count.seconds + max(0.0, min((now - count.at).total_seconds(), most))
+        elapsed = (now - count.at).total_seconds()
+        seconds = count.seconds + max(0.0, min(elapsed, most))
         old = [mark for mark in count.marks if seconds - mark[0] > self._retention]
         marks = old[-1:] + count.marks[len(old) :]
         if not marks or seconds - marks[-1][0] > self._retention / _MARKS:
-            marks.append((seconds, cast("dict[str, int]", (await connection.info(RUNS))["state"])["last_seq"]))
+            info = await connection.info(RUNS)
+            state = cast("dict[str, int]", info["state"])
+            marks.append((seconds, state["last_seq"]))
+        updated = _Count(at=now, seconds=seconds, marks=marks)
         try:
-            await connection.publish(
-                self._subject, _Count(at=now, seconds=seconds, marks=marks).model_dump_json().encode()
-            )
+            await connection.publish(self._subject, updated.model_dump_json().encode())
         except PublishError as error:
             log.info("Failed to save the book's age, retrying later: %s", error)
         return old[-1][1] if old else 0
@@ -129,19 +133,22 @@ async def purge(connection: Connection, run: str) -> None:
         RunNotFound: the run does not exist.
         UsageError: the run has not ended, or is a sub-agent, which is purged with its root.
     """
-    if (root := root_of(run)) != run and await storage.load(connection, root) is not None:
+    root = root_of(run)
+    if root != run and await storage.load(connection, root) is not None:
         raise UsageError(f"Cannot purge {run}: it is a sub-agent of run {root}. Purge {root} instead.")
     await _purge(connection, run)
 
 
-async def _purge(connection: Connection, run: str) -> None:
+async def _mark_purged(connection: Connection, run: str) -> str:
+    """Replace the run's snapshot with a tombstone, and return the ``{step}`` token of its journal."""
     deadline = time.monotonic() + connection.settings.append_deadline
     while True:
         current = await storage.load(connection, run)
         if current is None:
-            if (step := await _step_left(connection, run)) is None:
+            step = await _step_left(connection, run)
+            if step is None:
                 raise RunNotFound(f"there is no run {run!r}")
-            break
+            return step
         snapshot = await effective_snapshot(connection, current.snapshot)
         step = snapshot.step_name
         if not snapshot.ended and time.monotonic() < deadline and await storage.unaccepted_event(connection, snapshot):
@@ -150,14 +157,21 @@ async def _purge(connection: Connection, run: str) -> None:
         if not snapshot.ended:
             raise UsageError(f"Cannot purge run {run}: it is {snapshot.status}. Cancel it first.")
         if snapshot.status == "purged":
-            break
+            return step
         reserved = snapshot.parent is None and await made_unsafe_call(connection, snapshot)
         # A `%%turn` cell finds by their origin the runs whose unsafe calls it must not repeat.
-        origin = snapshot.origin if reserved and snapshot.origin and snapshot.origin.turn == "unnamed" else None
+        origin = None
+        if reserved and snapshot.origin and snapshot.origin.turn == "unnamed":
+            origin = snapshot.origin
         emptied = _tombstone(snapshot, now_of(connection)).model_copy(update={"reserved": reserved, "origin": origin})
-        if await storage.save(connection, emptied, current.seq, ttl=None if reserved else TOMBSTONE_TTL) is not None:
+        ttl = None if reserved else TOMBSTONE_TTL
+        if await storage.save(connection, emptied, current.seq, ttl=ttl) is not None:
             failpoint("after_save")
-            break
+            return step
+
+
+async def _purge(connection: Connection, run: str) -> None:
+    step = await _mark_purged(connection, run)
     for child in children_in(await read_journal(connection, run, step)):
         # Purge sub-agents before the records that refer to them.
         with suppress(RunNotFound):
@@ -221,9 +235,11 @@ async def _older_than(connection: Connection, age: timedelta) -> list[str]:
     now = await connection.read_clock()
     found: list[tuple[int, str]] = []
     for stored in await storage.newest(connection):
-        with storage.unless_unreadable(name := stored.subject.rpartition(".")[2]):
+        name = stored.subject.rpartition(".")[2]
+        with storage.unless_unreadable(name):
             run = await effective_snapshot(connection, storage.decode_snapshot(stored.data, name))
-            if is_expired(run, (now - datetime.fromisoformat(stored.time)).total_seconds(), age.total_seconds()):
+            elapsed = now - datetime.fromisoformat(stored.time)
+            if is_expired(run, elapsed.total_seconds(), age.total_seconds()):
                 found.append((stored.seq, name))
     return [name for _, name in sorted(found)]
 
@@ -289,8 +305,12 @@ async def purge_journal(connection: Connection, run: str, step: str, *, deadline
         if isinstance(tail, Purged):
             return
         # An empty journal needs a tombstone too: its first holder may be paused just before its claim.
-        iteration, attempt, upto = (0, 1, 0) if tail is None else (tail.iteration, tail.attempt, tail.seq)
-        place = Place(run, step, iteration, attempt)
+        if tail is None:
+            place = Place(run, step, iteration=0, attempt=1)
+            upto = 0
+        else:
+            place = Place(run, step, tail.iteration, tail.attempt)
+            upto = tail.seq
         writer = Writer(connection, place, new_claim_id(), Fold(upto=upto), deadline=deadline, redactor=Redactor())
         try:
             await writer.append_claim(Purged(), what="the tombstone", ttl=TOMBSTONE_TTL)

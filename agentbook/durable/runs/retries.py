@@ -76,7 +76,9 @@ class RetryPolicy:
                 # Cap the exponent: a float overflows at 2**1024, far above any `max_delay`.
                 pause = self.delay * 2.0 ** min(failed - 1, 64)
         pause = min(pause, self.max_delay)
-        return pause * (1 - self.jitter * _fraction(seed)) if self.jitter else pause
+        if self.jitter:
+            pause *= 1 - self.jitter * _fraction(seed)
+        return pause
 
 
 def _fraction(seed: str) -> float:

@@ -21,7 +21,7 @@ from agentbook.durable.runs.retries import RetryPolicy
 
 Status = Literal[
     "running", "waiting", "halted", "rolling_back", "completed", "failed", "cancelled", "aborted", "purged"
-]  # fmt: skip
+]
 MAIN_STEP = "main"
 """The ``{step}`` token in the NATS subjects and idempotency keys of every run that is not an agent."""
 
@@ -389,10 +389,16 @@ class RunSnapshot(_SnapshotPart):
     @property
     def shown_title(self) -> str:
         """The title to display: the run's title, or else an id chosen by the user, or else the start of the input."""
+        if self.title:
+            return self.title
         is_generated = is_generated_id(self.run) or CODE_LABEL in self.labels
         unnamed = is_generated or (self.origin is not None and self.origin.turn == "unnamed")
-        text = " ".join(self.input.split()) if unnamed and isinstance(self.input, str) else ""
-        return self.title or (text if len(text) <= _TITLE else f"{text[: _TITLE - 1].rstrip()}…") or self.run
+        if not unnamed or not isinstance(self.input, str):
+            return self.run
+        text = " ".join(self.input.split())
+        if len(text) > _TITLE:
+            return text[: _TITLE - 1].rstrip() + "…"
+        return text or self.run
 
     @property
     def cancelled(self) -> bool:
@@ -409,7 +415,8 @@ class RunSnapshot(_SnapshotPart):
 
     @property
     def digest(self) -> str | None:
-        return (self.step.code or self.code or "").partition("@")[0] or None
+        code = self.step.code or self.code or ""
+        return code.partition("@")[0] or None
 
     @property
     def pin(self) -> str | None:
@@ -418,7 +425,9 @@ class RunSnapshot(_SnapshotPart):
         return code if "@" in code else None
 
     def with_code(self, code: str | None) -> RunSnapshot:
-        return self if code == (self.step.code or self.code) else self.with_step(code=code)
+        if code == (self.step.code or self.code):
+            return self
+        return self.with_step(code=code)
 
     def with_step(self, **changes: object) -> RunSnapshot:
         """Return the run with fields of `step` replaced. The run's own status is not changed."""
@@ -426,4 +435,5 @@ class RunSnapshot(_SnapshotPart):
 
     def encode(self) -> bytes:
         # Omit defaults to keep the snapshot small. It is read and written on every turn.
-        return f'{{"v":{self.v},{self.model_dump_json(exclude_defaults=True, exclude={"v"})[1:]}'.encode()
+        fields = self.model_dump_json(exclude_defaults=True, exclude={"v"}).removeprefix("{")
+        return f'{{"v":{self.v},{fields}'.encode()

@@ -73,7 +73,9 @@ async def create(connection: Connection, snapshot: RunSnapshot) -> Versioned | N
 async def with_input(connection: Connection, run: RunSnapshot) -> RunSnapshot:
     """Return the snapshot with a large input loaded, or raise `JournalTruncated`. Never save the result."""
     value = await unspilled(connection, run.run, run.input)
-    return run if value is run.input else run.model_copy(update={"input": value})
+    if value is run.input:
+        return run
+    return run.model_copy(update={"input": value})
 
 
 async def input_of(connection: Connection, run: RunSnapshot) -> object:
@@ -83,24 +85,30 @@ async def input_of(connection: Connection, run: RunSnapshot) -> object:
 async def load(connection: Connection, run: str) -> Versioned | None:
     """Read a run's snapshot from the stream leader, or return None. Raises `FormatVersion` for another version."""
     stored = await connection.last(RUNS, connection.names.run(run))
-    return None if stored is None else Versioned(decode_snapshot(stored.data, run), stored.seq)
+    if stored is None:
+        return None
+    return Versioned(decode_snapshot(stored.data, run), stored.seq)
 
 
 async def require(connection: Connection, run: str) -> Versioned:
-    if (current := await load(connection, run)) is None:
+    current = await load(connection, run)
+    if current is None:
         raise RunNotFound(f"there is no run {run!r} in this book")
     return current
 
 
 async def change(connection: Connection, run: str, changed: Callable[[RunSnapshot], RunSnapshot]) -> Versioned | None:
     """Update a snapshot without dispatching or arming timers. Return None if the run is unchanged, ended or missing."""
-    while (current := await load(connection, run)) is not None and not current.snapshot.ended:
+    while True:
+        current = await load(connection, run)
+        if current is None or current.snapshot.ended:
+            return None
         updated = changed(current.snapshot)
         if updated == current.snapshot:
-            break
-        if (saved := await save(connection, updated, current.seq)) is not None:
+            return None
+        saved = await save(connection, updated, current.seq)
+        if saved is not None:
             return saved
-    return None
 
 
 async def fold_of(connection: Connection, run: RunSnapshot) -> Fold:
@@ -146,7 +154,8 @@ async def every(
     Unreadable runs are skipped; see `unless_unreadable`.
     """
     for stored in await newest(connection, after):
-        with unless_unreadable(run := stored.subject.rpartition(".")[2], unreadable):
+        run = stored.subject.rpartition(".")[2]
+        with unless_unreadable(run, unreadable):
             yield decode_snapshot(stored.data, run)
 
 
@@ -158,7 +167,8 @@ async def newest(connection: Connection, after: int = 0) -> list[Stored]:
     for pause in _REPLICA_DELAYS:
         async for stored in connection.read(RUNS, subject, start=reached + 1):
             # A run that is saved during the read appears again.
-            found[stored.subject], reached = stored, stored.seq
+            found[stored.subject] = stored
+            reached = stored.seq
         if last is None or reached >= last.seq:
             break
         # Any replica can serve a read. Wait for a lagging one, so that a run started just now is included.
@@ -192,15 +202,23 @@ async def save(
         ttl: its time to live; None means no expiry.
         quiet: spare those who wait for the run from decoding it. They see it only when they poll.
     """
-    subject, what = connection.names.run(snapshot.run), f"the snapshot of run {snapshot.run}"
+    subject = connection.names.run(snapshot.run)
+    what = f"the snapshot of run {snapshot.run}"
     seq = await compare_and_swap(connection, RUNS, subject, snapshot.encode(), expect, what=what, ttl=ttl, quiet=quiet)
     return None if seq is None else Versioned(snapshot, seq)
 
 
 async def compare_and_swap(
-    connection: Connection, stream: str, subject: str, data: bytes, expect: int, *, what: str, ttl: str | None = None,
+    connection: Connection,
+    stream: str,
+    subject: str,
+    data: bytes,
+    expect: int,
+    *,
+    what: str,
+    ttl: str | None = None,
     quiet: bool = False,
-) -> int | None:  # fmt: skip
+) -> int | None:
     """Write to a subject if its last sequence is `expect` (0: the subject is empty).
 
     If several writers have read the same state, the server accepts only one, so no update is lost or based on stale
@@ -213,7 +231,9 @@ async def compare_and_swap(
         JournalUnavailable: the outcome stayed undecided. Also raises the errors of `store`.
     """
     write = os.urandom(8).hex()
-    headers = {_WRITE: write, QUIET: "1"} if quiet else {_WRITE: write}
+    headers = {_WRITE: write}
+    if quiet:
+        headers[QUIET] = "1"
     for pause in _RETRY_SECONDS:
         try:
             ack = await store(connection, subject, data, what=what, expect=expect, ttl=ttl, headers=headers)
@@ -223,7 +243,8 @@ async def compare_and_swap(
             # A lost ack also ends up here (durable/journal/README.md, Append). If the tail is our write, we won.
             if stored is not None and stored.headers.get(_WRITE) == write:
                 return stored.seq
-            if (stored.seq if stored is not None else 0) != expect:
+            tail = 0 if stored is None else stored.seq
+            if tail != expect:
                 return None
         # With replication, a competing write can be proposed but not yet applied, so the winner is undecided.
         await asyncio.sleep(pause)
@@ -252,7 +273,9 @@ async def note_gateway_address(connection: Connection, url: str) -> None:
 
 async def gateway_address(connection: Connection) -> str:
     subject = connection.names.subject("access", await connection.book_id(), "address")
-    stored = await connection.last(ACCESS, subject) if await exists(connection, ACCESS) else None
+    if not await exists(connection, ACCESS):
+        return ""
+    stored = await connection.last(ACCESS, subject)
     return stored.data.decode() if stored else ""
 
 
@@ -297,7 +320,8 @@ async def store(
 
 
 async def publish_event(connection: Connection, event: StepEvent, trace: str | None = None) -> None:
-    history, what = connection.names.history(event.run), f"the event {event.type} of run {event.run}"
+    history = connection.names.history(event.run)
+    what = f"the event {event.type} of run {event.run}"
     await store(connection, history, event.encode(), what=what, msg_id=event.message_id, headers=tracing.headers(trace))
 
 
@@ -310,7 +334,9 @@ async def output_of(connection: Connection, run: RunSnapshot, read: Read = codec
     if step.accepted_seq is None:
         return read(step.output)
     stored = await connection.at(JOURNAL, step.accepted_seq)
-    record = await filled(connection, decode(stored.data, stored.seq)) if stored else None
+    record = None
+    if stored is not None:
+        record = await filled(connection, decode(stored.data, stored.seq))
     if not isinstance(record, Commit):
         raise JournalTruncated(f"The commit that ended run {run.run} (record {step.accepted_seq}) is missing.")
     return read(record.output)

@@ -42,10 +42,10 @@ async def suspend_in_copy(connection: Connection, copy: str, description: str) -
         return None
     count = 0
     for stored in found:
-        with storage.unless_unreadable(name := stored.subject.rpartition(".")[2]):
-            run = await in_a_copy(
-                connection, storage.decode_snapshot(stored.data, name), warning_of(description), book_id
-            )
+        name = stored.subject.rpartition(".")[2]
+        with storage.unless_unreadable(name):
+            original = storage.decode_snapshot(stored.data, name)
+            run = await in_a_copy(connection, original, warning_of(description), book_id)
             if run.suspended:
                 await storage.save(connection, run, stored.seq)  # a conflict means that another book did the same
                 count += 1

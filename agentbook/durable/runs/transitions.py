@@ -19,9 +19,16 @@ from agentbook.durable.runs.snapshots import Final, Purpose, RunSnapshot, Status
 from agentbook.durable.runs.wake_conditions import Arrival, Wake, later, message_wakes, timer_is_due
 
 Reason = Literal[
-    "unknown_step", "run_ended", "superseded", "other_iteration", "other_attempt", "no_identity",
-    "stale_timer", "not_waited_for", "suspended",
-]  # fmt: skip
+    "unknown_step",
+    "run_ended",
+    "superseded",
+    "other_iteration",
+    "other_attempt",
+    "no_identity",
+    "stale_timer",
+    "not_waited_for",
+    "suspended",
+]
 
 _ROLLBACK_BACKOFF = RetryPolicy(max_attempts=1, delay=1.0, max_delay=60.0)
 """Backoff for a rollback that keeps failing. It is retried indefinitely."""
@@ -78,10 +85,13 @@ def _event(run: RunSnapshot, event: StepEvent, at: str, legacy: bool) -> Decisio
     refusal = _refusal(run, event, legacy)
     if refusal is not None:
         return Dropped(refusal)
+    accepted_seq = step.accepted_seq if event.journal_seq is None else event.journal_seq
+    accepted_dispatch = step.accepted_dispatch if event.dispatch is None else event.dispatch
+    head = step.head if event.head is None else event.head
     accepted = run.with_step(
-        accepted_seq=step.accepted_seq if event.journal_seq is None else event.journal_seq,
-        accepted_dispatch=step.accepted_dispatch if event.dispatch is None else event.dispatch,
-        head=step.head if event.head is None else event.head,
+        accepted_seq=accepted_seq,
+        accepted_dispatch=accepted_dispatch,
+        head=head,
         turns=step.turns + event.advancing,
         placed=event.inputs or [],
         halt=None,
@@ -123,7 +133,9 @@ def _wake(run: RunSnapshot, wake: Wake, at: str) -> Decision:
     if not timer_is_due(run, wake):
         # A timer of this or the previous dispatch may have produced the current snapshot, and the engine that saved it
         # may have crashed before the effects.
-        return Again() if wake.dispatch >= run.step.dispatch - 1 else Dropped("stale_timer")
+        if wake.dispatch >= run.step.dispatch - 1:
+            return Again()
+        return Dropped("stale_timer")
     match wake.purpose:
         case "timeout":
             return Accepted(out_of_time(run, "timeout", at))
@@ -141,7 +153,9 @@ def _arrival(run: RunSnapshot, arrival: Arrival, at: str) -> Decision:
         return Dropped("run_ended")
     if not message_wakes(step, arrival):
         # As with a timer, this input may already have woken the run, and the effects may be missing.
-        return Again() if step.woken == "input" and step.status == "running" else Dropped("not_waited_for")
+        if step.woken == "input" and step.status == "running":
+            return Again()
+        return Dropped("not_waited_for")
     if arrival.mode != "answer":
         run = run.with_step(answered=step.iteration)
     if run.finished:
@@ -150,7 +164,8 @@ def _arrival(run: RunSnapshot, arrival: Arrival, at: str) -> Decision:
 
 
 def _paused(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
-    if (stop := run.step.stop) is not None:
+    stop = run.step.stop
+    if stop is not None:
         if stop.dispatch == run.step.dispatch:  # the holder may have paused before it saw the request
             return schedule_dispatch(run, at)
         if event.reason == "parked":  # the stop itself has failed, and must not fail again on a resume
@@ -163,9 +178,14 @@ def _paused(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
 def _failed(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
     error = event.error or ErrorInfo(type="Error", message="no error was recorded")
     return failed(
-        run, error, at, retriable=event.retriable is not False, reason=event.reason,
-        retry_after=event.retry_after, journal_seq=event.journal_seq,
-    )  # fmt: skip
+        run,
+        error,
+        at,
+        retriable=event.retriable is not False,
+        reason=event.reason,
+        retry_after=event.retry_after,
+        journal_seq=event.journal_seq,
+    )
 
 
 def _aborted(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
@@ -175,21 +195,25 @@ def _aborted(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
 
 
 def _elapsed_seconds(run: RunSnapshot, at: str) -> float:
-    return (datetime.fromisoformat(at) - datetime.fromisoformat(run.step.first_dispatch or at)).total_seconds()
+    started = datetime.fromisoformat(run.step.first_dispatch or at)
+    return (datetime.fromisoformat(at) - started).total_seconds()
 
 
 def overrun_of(run: RunSnapshot, bound: str, at: str) -> tuple[Overrun, str]:
-    step, limit = run.step, run.step.bounds[bound]
+    step = run.step
+    limit = step.bounds[bound]
     if bound == "max_iterations":
         reached = step.iteration - step.answered
-        message = f"{limit:.0f}, and it has taken {reached} turn{'s'[: reached != 1]} without a final answer"
+        turns = "turn" if reached == 1 else "turns"
+        message = f"{limit:.0f}, and it has taken {reached} {turns} without a final answer"
     elif bound == "max_duration":
         # Timers fire by the server's clock, which may be slightly ahead of ours.
         reached = max(limit, round(_elapsed_seconds(run, at), 3))
         message = f"{limit:.10g} s, and {reached:.1f} s have passed since it started, including waits"
     else:
         reached = limit
-        message = f"{limit:.10g} s, and {'it has run longer' if step.self_timed else 'its turn took longer'}"
+        excess = "it has run longer" if step.self_timed else "its turn took longer"
+        message = f"{limit:.10g} s, and {excess}"
     over = Overrun(run=run.run, bound=bound, limit=limit, reached=reached)
     if run.parent:
         return over, f"{bound} of agent {run.type} is {message}{DETAIL}in run {run.run}"
@@ -202,12 +226,15 @@ def _bound_reached(run: RunSnapshot, at: str, *, listens: bool = False) -> str |
     Args:
         listens: whether the run first waits for a message, which resets its turn count.
     """
-    step, loop = run.step, run.step.loop
+    step = run.step
+    loop = step.loop
     if loop is None or run.rolling_back or step.stop is not None:
         return None
     if loop.max_iterations is not None and not listens and step.iteration - step.answered >= loop.max_iterations:
         return "max_iterations"
-    return "max_duration" if loop.max_duration is not None and _elapsed_seconds(run, at) >= loop.max_duration else None
+    if loop.max_duration is not None and _elapsed_seconds(run, at) >= loop.max_duration:
+        return "max_duration"
+    return None
 
 
 def _halted_at(run: RunSnapshot, bound: str, at: str) -> RunSnapshot:
@@ -220,7 +247,9 @@ def out_of_time(run: RunSnapshot, bound: str, at: str) -> RunSnapshot:
     """Return the snapshot after a deadline has passed: retried if the attempt timed out and may retry, else halted."""
     if bound == "timeout" and run.step.has_retry:
         return failed(run, timeout_error(run.step), at, retriable=True, interrupted=True)
-    return _halted_at(_attempt_over(run) if run.step.status == "running" else run, bound, at)
+    if run.step.status == "running":
+        run = _attempt_over(run)
+    return _halted_at(run, bound, at)
 
 
 def timeout_error(step: StepSnapshot) -> ErrorInfo:
@@ -236,10 +265,13 @@ def _attempt_over(run: RunSnapshot) -> RunSnapshot:
 def with_bounds(run: RunSnapshot, bounds: Mapping[str, float], *, only_more: bool = False) -> RunSnapshot:
     before = run.step
     old = before.bounds
-    new = {name: max(bounds[name], old[name]) if only_more else bounds[name] for name in old if name in bounds}
+    new = {name: bounds[name] for name in old if name in bounds}
+    if only_more:
+        new = {name: max(limit, old[name]) for name, limit in new.items()}
     if old | new == old:
         return run
-    step, clock = before.bounded(new), None
+    step = before.bounded(new)
+    clock = None
     if before.times_out is not None and step.timeout is not None:
         until = later(before.times_out.until, step.timeout - old["timeout"])
         clock = before.times_out.model_copy(update={"until": until})
@@ -282,21 +314,20 @@ def _with_status(run: RunSnapshot, status: Status) -> RunSnapshot:
 
 
 def continued(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
-    iteration, loop = run.step.iteration + 1, run.step.loop
-    run = run.with_step(
-        iteration=iteration, attempt=1, woken=None, failure=None, times_out=None,
-        state=event.state if event.journal_seq is None else None,
-        answered=iteration if event.reason == "answered" else run.step.answered,
-        stop=None if event.reason == "answered" else run.step.stop,
-    )  # fmt: skip
+    iteration = run.step.iteration + 1
+    loop = run.step.loop
+    state = event.state if event.journal_seq is None else None
+    run = run.with_step(iteration=iteration, attempt=1, woken=None, failure=None, times_out=None, state=state)
+    if event.reason == "answered":
+        run = run.with_step(answered=iteration, stop=None)
     if run.rolling_back:
         return schedule_dispatch(run, at)
-    if event.wait is not None and run.conversation:
-        run = run.with_step(doubts=event.doubts or [])
-    if event.wait is not None and run.finishes:
-        # No clock runs while a conversation is finished. `max_duration` restarts at the next message.
-        run = run.model_copy(update={"finished_at": at}).with_step(first_dispatch=None)
     if event.wait is not None:
+        if run.conversation:
+            run = run.with_step(doubts=event.doubts or [])
+        if run.finishes:
+            # No clock runs while a conversation is finished. `max_duration` restarts at the next message.
+            run = run.model_copy(update={"finished_at": at}).with_step(first_dispatch=None)
         return waiting(run, event.wait, at)
     if loop is not None and loop.loop_delay is not None:
         return waiting(run, Wait(until=later(at, loop.loop_delay)), at, "delay")
@@ -336,12 +367,21 @@ def schedule_dispatch(
     """
     step = run.step
     run = run.with_step(
-        attempt=step.attempt + new_attempt, supersedes=supersedes, forced=forced,
-        wait=None, waits_for=None, woken=woken or step.woken, halt=None, over=None,
-    )  # fmt: skip
-    if (bound := _bound_reached(run, at)) is not None:
+        attempt=step.attempt + new_attempt,
+        supersedes=supersedes,
+        forced=forced,
+        wait=None,
+        waits_for=None,
+        woken=woken or step.woken,
+        halt=None,
+        over=None,
+    )
+    bound = _bound_reached(run, at)
+    if bound is not None:
         return _halted_at(run, bound, at)
-    clock = (None if new_attempt else step.times_out) or _clock(run, at, step.dispatch + 1)
+    clock = step.times_out
+    if new_attempt or clock is None:
+        clock = _clock(run, at, step.dispatch + 1)
     return _with_status(run.with_step(dispatch=step.dispatch + 1, times_out=clock), "running")
 
 
@@ -356,7 +396,9 @@ def waiting(run: RunSnapshot, wait: Wait | None, at: str, purpose: Purpose = "wa
     """Return the snapshot in the waiting status, or halted if a limit is reached. Deadlines keep running meanwhile."""
     waited = run.step.waited or (wait is not None and wait.until is not None)
     run = run.with_step(wait=wait, waits_for=purpose, woken=None, supersedes=False, waited=waited, halt=None, over=None)
-    if (bound := _bound_reached(run, at, listens=wait is not None and bool(wait.modes))) is not None:
+    listens = wait is not None and bool(wait.modes)
+    bound = _bound_reached(run, at, listens=listens)
+    if bound is not None:
         return _halted_at(run, bound, at)
     if run.step.times_out is None and purpose == "wait" and wait is not None:
         # The next attempt's timeout includes this wait, and is identified by the next dispatch.

@@ -54,8 +54,8 @@ def message_wakes(step: StepSnapshot, message: Arrival) -> bool:
 
     Any other message does not wake the run, and stays queued until a turn reads it.
     """
-    wait = step.wait if step.status == "waiting" and step.waits_for == "wait" else None
-    if wait is None:
+    wait = step.wait
+    if step.status != "waiting" or step.waits_for != "wait" or wait is None:
         return False
     if message.mode == "answer":
         return message.request_id.removeprefix("answer:") in (wait.questions or ())
@@ -80,13 +80,15 @@ def timer_is_due(run: RunSnapshot, timer: Wake) -> bool:
             left_to_holder = step.self_timed and step.status == "running"
             return not run.rolling_back and not left_to_holder and timer.until == lasts_until(step)
         case _:
-            wait = step.wait if step.status == "waiting" and step.waits_for == timer.purpose else None
-            return wait is not None and step.dispatch == timer.dispatch and wait.until == timer.until
+            if step.status != "waiting" or step.waits_for != timer.purpose or step.wait is None:
+                return False
+            return step.dispatch == timer.dispatch and step.wait.until == timer.until
 
 
 def timers_of(run: RunSnapshot, *, earlier: bool = False) -> Iterator[Wake]:
     """Yield the timers for a run's wait and limits. With `earlier`, include those armed by earlier dispatches."""
-    step, name = run.step, run.step_name
+    step = run.step
+    name = run.step_name
     if step.status == "waiting" and step.waits_for is not None and step.wait is not None and step.wait.until:
         yield Wake(run=run.run, step=name, purpose=step.waits_for, dispatch=step.dispatch, until=step.wait.until)
     if step.status not in ("running", "waiting"):
@@ -110,8 +112,14 @@ def time_limit(run: RunSnapshot, claimed: str) -> tuple[datetime, str] | None:
     step = run.step
     if not step.self_timed or run.rolling_back or step.stop is not None:
         return None
-    ends = {"timeout": later(claimed, step.timeout) if step.timeout else None, "max_duration": lasts_until(step)}
-    return min(((datetime.fromisoformat(end), bound) for bound, end in ends.items() if end), default=None)
+    deadlines: list[tuple[datetime, str]] = []
+    if step.timeout:
+        times_out = later(claimed, step.timeout)
+        deadlines.append((datetime.fromisoformat(times_out), "timeout"))
+    end = lasts_until(step)
+    if end:
+        deadlines.append((datetime.fromisoformat(end), "max_duration"))
+    return min(deadlines, default=None)
 
 
 def later(at: str, seconds: float) -> str:
@@ -141,7 +149,9 @@ def instant(
             raise ConfigError(f"{what} until {until} is longer than ten years")
         ends.append(until)
     end = min(ends, default=None)
-    return None if end is None or end <= now else timestamp(end)
+    if end is None or end <= now:
+        return None
+    return timestamp(end)
 
 
 def modes_of(until_input: bool | str | Collection[str]) -> list[str] | None:
