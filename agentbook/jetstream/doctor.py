@@ -129,24 +129,32 @@ def _disk(settings: Settings) -> Check:
     while not place.is_dir():
         place = place.parent
     free = shutil.disk_usage(place).free
-    verdict: Verdict = "fail" if free < MIN_FREE_BYTES else "warn" if free < _LOW_DISK_BYTES else "ok"
-    advice = "" if verdict == "ok" else "free some space; a full disk stops every run"
-    return Check("disk", verdict, f"{free / 1e9:.1f} GB free", advice)
+    found = f"{free / 1e9:.1f} GB free"
+    advice = "free some space; a full disk stops every run"
+    if free < MIN_FREE_BYTES:
+        return Check("disk", "fail", found, advice)
+    if free < _LOW_DISK_BYTES:
+        return Check("disk", "warn", found, advice)
+    return Check("disk", "ok", found)
 
 
 async def _embedded(settings: Settings, more: Examine | None) -> list[Check]:
-    if (running := embedded.examine(settings)) is None:
+    running = embedded.examine(settings)
+    if running is None:
         advice = "start your script, notebook or worker, or run `agentbook up` to check the runs as well"
         return [Check("supervisor", "warn", "not running, so no run can make progress", advice)]
     status, target = running
     used = len(status.leases)
-    checks = [Check("supervisor", "ok", f"process {status.supervisor_pid}, {used} lease{'s' * (used != 1)}")]
+    leases = "lease" if used == 1 else "leases"
+    checks = [Check("supervisor", "ok", f"process {status.supervisor_pid}, {used} {leases}")]
     if status.server_pid is None:
         return [*checks, Check("server", "fail", status.trouble or "restarting", f"see {status.dir / 'server.log'}")]
-    verdict: Verdict = "warn" if status.restarts else "ok"
-    advice = f"see {status.dir / 'server.log'} for the cause" if status.restarts else ""
     found = f"process {status.server_pid} at {status.url}, restarted {status.restarts} times"
-    checks += [Check("server", verdict, found, advice), _durability(settings)]
+    if status.restarts:
+        checks.append(Check("server", "warn", found, f"see {status.dir / 'server.log'} for the cause"))
+    else:
+        checks.append(Check("server", "ok", found))
+    checks.append(_durability(settings))
     return checks + await _server(target, settings, more, status.server_pid)
 
 
@@ -176,7 +184,9 @@ async def _server(target: Target, settings: Settings, more: Examine | None, pid:
         return [Check("connection", "fail", f"JetStream at {target.url} is not responding", advice)]
     except AgentbookError as error:
         check = _failed("connection", error)
-        return [check if pid is None else replace(check, advice=f"kill process {pid} by force; it will be restarted")]
+        if pid is not None:
+            check = replace(check, advice=f"kill process {pid} by force; it will be restarted")
+        return [check]
     try:
         version = str(connection.server_info.get("version", "unknown"))
         started = time.perf_counter()
@@ -191,7 +201,9 @@ async def _server(target: Target, settings: Settings, more: Examine | None, pid:
         streams, complete = await _streams(connection)
         checks += streams
         if complete and not target.embedded:  # The supervisor already monitors the embedded server.
-            checks += [await _permissions(connection), *await _write(connection), await _replicas(connection)]
+            checks.append(await _permissions(connection))
+            checks += await _write(connection)
+            checks.append(await _replicas(connection))
         if complete and more is not None and all(check.verdict != "fail" for check in checks):
             checks += await more(connection)
         return checks
@@ -207,7 +219,9 @@ async def _server(target: Target, settings: Settings, more: Examine | None, pid:
 async def _permissions(connection: Connection) -> Check:
     """Probe every kind of subject that a book uses, without storing anything."""
     names = connection.names
-    stored = [subject for config in layout(names).values() for subject in cast("list[str]", config["subjects"])]
+    stored: list[str] = []
+    for config in layout(names).values():
+        stored += cast("list[str]", config["subjects"])
     core = names.subject("agent", "holder", ">")
     api_subjects = (f"$JS.API.{name}.{names.stream(TASKS)}.>" for name in ("CONSUMER.MSG.NEXT", "DIRECT.GET"))
     probes = {re.sub(r"[*>]", _PROBE, name): name for name in (*stored, core, *api_subjects, "$JS.ACK.>")}
@@ -219,10 +233,14 @@ async def _permissions(connection: Connection) -> Check:
     await asyncio.gather(*map(publish, probes))
     for subject in (core, names.run("*")):
         await connection.subscribe(re.sub(r"[*>]", _PROBE, subject), lambda _: asyncio.sleep(0))
-    if not (denied := connection.outages.denied):
+    denied = connection.outages.denied
+    if not denied:
         return Check("permissions", "ok", "this user has all required permissions")
     patterns = {probe.lower(): subject for probe, subject in probes.items()}
-    missing = (f"{verb} {patterns.get(probe, probe)}" for verb, _, probe in (name.rpartition(" ") for name in denied))
+    missing: list[str] = []
+    for operation in denied:
+        verb, _, probe = operation.rpartition(" ")
+        missing.append(f"{verb} {patterns.get(probe, probe)}")
     return Check("permissions", "fail", f"this user may not {', '.join(missing)}", GRANT)
 
 
@@ -262,7 +280,8 @@ async def _streams(connection: Connection) -> tuple[list[Check], bool]:
             missing.append(stream)
             continue
         clock = clock or _clock(answer.get("ts"))
-        if differences := mismatches(cast("dict[str, object]", answer["config"]), config):
+        differences = mismatches(cast("dict[str, object]", answer["config"]), config)
+        if differences:
             bad.append(f"{stream} ({'; '.join(differences)})")
     if bad:
         check = Check(
@@ -272,7 +291,10 @@ async def _streams(connection: Connection) -> tuple[list[Check], bool]:
         check = Check("streams", "ok", f"{len(missing)} of {len(required)} will be created on first use")
     else:
         check = Check("streams", "ok", f"all {len(required)} exist and are configured correctly")
-    return [check, *([clock] if clock else [])], not (bad or missing)
+    checks = [check]
+    if clock is not None:
+        checks.append(clock)
+    return checks, not (bad or missing)
 
 
 async def _replicas(connection: Connection) -> Check:
@@ -288,13 +310,15 @@ async def _replicas(connection: Connection) -> Check:
             counts[stream] = cast("int", info["config"]["num_replicas"])
             if info["config"].get("compression", "none") != "none":
                 compressed.append(stream)
-            if stuck := await _leaderless(connection, stream):
+            stuck = await _leaderless(connection, stream)
+            if stuck:
                 advice = f"start every server; if one is lost for good, run `nats consumer rm {stream} {stuck[0]}`"
                 return Check("replicas", "fail", f"consumer {stuck[0]} has no leader, so runs can stall", advice)
             peers = cast("list[Json]", info["cluster"].get("replicas", []))
             offline |= {str(peer["name"]) for peer in peers if peer.get("offline")}
     fewest = min(counts.values(), default=0)
-    if few := " ".join(stream for stream, count in counts.items() if count < REPLICAS):
+    few = " ".join(stream for stream, count in counts.items() if count < REPLICAS)
+    if few:
         advice = f"with {REPLICAS} servers up, run `nats stream edit NAME --replicas {REPLICAS}` for each of: {few}"
         return Check("replicas", "warn", f"only {fewest}, so losing one server can stop every run", advice)
     if compressed:

@@ -176,7 +176,9 @@ class Connection:
     def server_instance(self) -> str:
         """An id that changes whenever a single server restarts. Empty for a cluster."""
         server = self._transport.info
-        return "" if "cluster" in server else str(server.get("server_id"))[-8:]
+        if "cluster" in server:
+            return ""
+        return str(server.get("server_id"))[-8:]
 
     @property
     def server_info(self) -> Mapping[str, object]:
@@ -237,10 +239,12 @@ class Connection:
         Raises:
             Undecided: The outcome is still unknown after `deadline` seconds (default: `append_deadline`).
         """
-        deadline = self.settings.append_deadline if deadline is None else deadline
+        if deadline is None:
+            deadline = self.settings.append_deadline
         publish = partial(self.publish, subject, data, expect=expect, msg_id=msg_id, ttl=ttl, headers=headers)
         last = Undecided("the connection is closed")
-        async for left in (tries := self.api.tries(deadline)):
+        tries = self.api.tries(deadline)
+        async for left in tries:
             try:
                 return await publish(timeout=min(5.0, left))
             except Undecided as undecided:
@@ -290,9 +294,13 @@ class Connection:
         return Delivery.decode(data, self._transport)
 
     async def subscribe(
-        self, subject: str, handler: Callable[[Message], Awaitable[None]], queue: str | None = None, *,
+        self,
+        subject: str,
+        handler: Callable[[Message], Awaitable[None]],
+        queue: str | None = None,
+        *,
         wait: bool = True,
-    ) -> Subscription:  # fmt: skip
+    ) -> Subscription:
         """Subscribe to a core subject. `handler` receives one message at a time.
 
         Args:
@@ -395,7 +403,9 @@ class Connection:
     async def ack_floor(self, stream: str, durable: str) -> int:
         """Return the sequence up to which a durable consumer has acked everything, or 0 if the consumer is missing."""
         info = await self._consumer(stream, durable)
-        return 0 if info is None else cast("dict[str, int]", info["ack_floor"])["stream_seq"]
+        if info is None:
+            return 0
+        return cast("dict[str, int]", info["ack_floor"])["stream_seq"]
 
     async def _consumer(self, stream: str, durable: str) -> Json | None:
         operation = f"CONSUMER.INFO.{self.names.stream(stream)}.{self.names.stream(durable)}"
@@ -403,7 +413,9 @@ class Connection:
 
     async def purge(self, stream: str, subject: str, *, keep: int = 0) -> int:
         """Remove all but the newest `keep` messages of a subject, and return the number removed."""
-        body: Json = {"filter": subject, **({"keep": keep} if keep else {})}
+        body: Json = {"filter": subject}
+        if keep:
+            body["keep"] = keep
         answer = await self.api.call(f"STREAM.PURGE.{self.names.stream(stream)}", body, timeout=30.0)
         return cast("int", answer["purged"])
 
@@ -417,7 +429,8 @@ class Connection:
         while True:
             body: Json = {"subjects_filter": subject, "offset": offset}
             answer = await self.api.call(f"STREAM.INFO.{self.names.stream(stream)}", body)
-            page = cast("dict[str, int] | None", cast("Json", answer["state"]).get("subjects")) or {}
+            state = cast("Json", answer["state"])
+            page = cast("dict[str, int] | None", state.get("subjects")) or {}
             found |= page
             offset += len(page)
             if not page or offset >= cast("int", answer.get("total", 0)):
@@ -504,7 +517,8 @@ async def check_server(info: Mapping[str, object], api: Api, url: str) -> None:
 
 async def _ping_jetstream(api: Api, *, elects: bool) -> None:
     """Wait for JetStream to respond. A cluster responds only after it has elected a leader."""
-    for _ in range(_ELECTION_SECONDS if elects else 0):
+    attempts = _ELECTION_SECONDS if elects else 0
+    for _ in range(attempts):
         try:
             await api.once("INFO", timeout=1.0)
         except NoResponders:
@@ -518,7 +532,8 @@ async def _ping_jetstream(api: Api, *, elects: bool) -> None:
 
 
 def check_version(version: str) -> None:
-    numbers = tuple(int(part) for part in version.split("-")[0].split(".")[:2] if part.isdigit())
+    release = version.partition("-")[0]
+    numbers = tuple(int(part) for part in release.split(".")[:2] if part.isdigit())
     if numbers < NEEDED:
         raise ServerError(
             f"nats-server {version} is too old: agentbook needs {NEEDED[0]}.{NEEDED[1]} or newer (message schedules). "
@@ -545,7 +560,9 @@ async def check_tls(target: Target, timeout: float) -> None:
             # The connection attempt that follows reports this error.
             continue
         verb, _, details = greeting.partition(b" ")
-        info = cast("dict[str, object]", json.loads(details)) if verb == b"INFO" else {}
+        if verb != b"INFO":
+            continue
+        info = cast("dict[str, object]", json.loads(details))
         if info and not info.get("tls_required"):
             raise ServerError(f"The server at {address} does not require TLS. Require TLS there, or use a nats:// URL.")
 
@@ -556,8 +573,10 @@ def connect_error(target: Target, causes: list[Exception], timeout: float) -> Se
         _describe_failure(target, address, cause, timeout)
         for address, cause in zip(target.servers, causes, strict=False)
     ]
-    found = any(reason == "server_error" for reason, _ in lines)
-    return ServerError("; ".join(text for _, text in lines), "server_error" if found else "server_not_found")
+    message = "; ".join(text for _, text in lines)
+    if any(reason == "server_error" for reason, _ in lines):
+        return ServerError(message, "server_error")
+    return ServerError(message, "server_not_found")
 
 
 def _describe_failure(target: Target, address: str, cause: Exception, timeout: float) -> tuple[str, str]:
@@ -570,8 +589,7 @@ def _describe_failure(target: Target, address: str, cause: Exception, timeout: f
     if isinstance(cause, ssl.SSLError):
         return "server_error", f"TLS with {address} failed: {getattr(cause, 'reason', None) or text}"
     if "authorization" in text.lower() or "authentication" in text.lower():
-        anonymous = "this token" if target.token else "connections without credentials"
-        login = f"user {target.user!r}" if target.user else anonymous
+        login = _describe_login(target)
         return "server_error", f"the server at {address} rejects {login}: check nats://user:password@host:port"
     if isinstance(cause, socket.gaierror):
         return "server_not_found", f"cannot resolve the host of {address}: check the host name"
@@ -596,9 +614,19 @@ def _describe_failure(target: Target, address: str, cause: Exception, timeout: f
     return "server_error", f"the server at {address} rejected the connection: {text or type(cause).__name__}"
 
 
+def _describe_login(target: Target) -> str:
+    if target.user:
+        return f"user {target.user!r}"
+    if target.token:
+        return "this token"
+    return "connections without credentials"
+
+
 def _short(cause: OSError) -> str:
     # asyncio's message lists every address of the host, which adds nothing.
-    return "connection refused" if "onnect call failed" in str(cause) else cause.strerror or str(cause)
+    if "onnect call failed" in str(cause):
+        return "connection refused"
+    return cause.strerror or str(cause)
 
 
 def parse(url: str) -> Target:
@@ -633,8 +661,10 @@ def parse(url: str) -> Target:
 
 def _split(text: str, url: str) -> SplitResult:
     """Parse one address of `url`."""
-    written, shown = text if "://" in text else f"nats://{text}", _without_login(url)
-    if not (problem := _address_problem(written)):
+    written = text if "://" in text else f"nats://{text}"
+    shown = _without_login(url)
+    problem = _address_problem(written)
+    if not problem:
         return urlsplit(written)
     if shown != url:
         problem += ". Percent-encode ',', '/', '?', '#', '@' and ':' in a password"
@@ -660,14 +690,18 @@ def _address_problem(address: str) -> str:
 
 def _address(part: SplitResult) -> str:
     host = part.hostname or ""
-    host = f"[{host}]" if ":" in host else host
+    if ":" in host:
+        host = f"[{host}]"
     path = part.path if part.path != "/" else ""
     return f"{part.scheme}://{host}:{part.port or _PORTS[part.scheme]}{path}"
 
 
 def _without_login(url: str) -> str:
     """Strip the credentials without parsing, because a password may contain any delimiter."""
-    scheme, mark, rest = url.partition("://")
     if "@" not in url:
         return url
-    return f"{scheme}{mark}{rest.rpartition('@')[2]}" if mark else url.rpartition("@")[2]
+    scheme, separator, rest = url.partition("://")
+    if not separator:
+        return url.rpartition("@")[2]
+    address = rest.rpartition("@")[2]
+    return f"{scheme}://{address}"

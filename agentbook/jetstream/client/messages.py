@@ -33,14 +33,17 @@ def encode_headers(headers: Mapping[str, str], status: str = "") -> bytes:
     lines = [*map(": ".join, headers.items())]
     if not "".join(lines).isprintable():
         lines = [line.translate(_NEWLINES) for line in lines]
-    return "\r\n".join([f"NATS/1.0 {status}" if status else "NATS/1.0", *lines, "\r\n"]).encode()
+    status_line = f"NATS/1.0 {status}" if status else "NATS/1.0"
+    return "\r\n".join([status_line, *lines, "\r\n"]).encode()
 
 
 def decode_headers(block: bytes) -> dict[str, str]:
     headers: dict[str, str] = {}
     first, *lines = block.decode("utf-8", "replace").split("\r\n")
-    if status := first[9:].strip():
-        headers["Status"], _, description = status.partition(" ")
+    status = first[9:].strip()
+    if status:
+        code, _, description = status.partition(" ")
+        headers["Status"] = code
         if description:
             headers["Description"] = description
     for line in lines:

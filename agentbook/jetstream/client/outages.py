@@ -66,7 +66,11 @@ class Outages:
         self._opened = time.monotonic()
         self._last_pong = math.inf  # until `watch` starts
         self._dropped = False
-        self._grace_ends = self._warned_at = self._ended = self._failed = self._denied_at = -math.inf
+        self._grace_ends = -math.inf
+        self._warned_at = -math.inf
+        self._ended = -math.inf
+        self._failed = -math.inf
+        self._denied_at = -math.inf
         self._stalled = -math.inf  # when a request last failed for a reason that a failover does not explain
         self._failure = ""
         self.denied: deque[str] = deque(maxlen=_MAX_DENIALS)
@@ -96,19 +100,25 @@ class Outages:
             if self._disconnected:
                 grace = max(_SHORTEST_GRACE, min(now - self._last_pong, self._ack_wait))
                 self._grace_ends = max(self._grace_ends, now + grace)
-                self.seen, self._ended, self._failed = True, now, -math.inf
-            self._last_pong, self._dropped = now, False
+                self.seen = True
+                self._ended = now
+                self._failed = -math.inf
+            self._last_pong = now
+            self._dropped = False
             self.clock.heartbeat()
 
     @property
     def trouble(self) -> str:
         """The reason why the server is unavailable, with advice. Empty if no problem is known."""
         now = time.monotonic()
-        if away := self._why_unreachable():
-            return away
+        unreachable = self._why_unreachable()
+        if unreachable:
+            return unreachable
         if self._is_denied:
             return f"this user may not {self.denied[-1]}: {GRANT}"
-        return self._failure if now < self._failed + _RETRY_SECONDS else ""
+        if now < self._failed + _RETRY_SECONDS:
+            return self._failure
+        return ""
 
     @property
     def clustered(self) -> bool:
@@ -135,7 +145,8 @@ class Outages:
         return self._why_unreachable() or f"the server cannot process requests ({error}): {advice}"
 
     def _why_unreachable(self) -> str:
-        transport, target = self._transport, self._transport.target
+        transport = self._transport
+        target = transport.target
         if transport.connected and time.monotonic() - self._last_pong < 2 * _OUTAGE_SECONDS:
             return ""
         if target.lease is not None:
@@ -164,7 +175,8 @@ class Outages:
             self._stalled = now
         if is_patient() and now - since >= _OUTAGE_SECONDS:
             self.clock.unanswered(now - since)
-            previous, self._warned_at = self._warned_at, now
+            previous = self._warned_at
+            self._warned_at = now
             if now - previous > _QUIET:
                 reason = self.explain(error).rstrip(".")
                 notify(log, f"Waiting for the server: {reason}. Leave this process running, and its runs will resume.")

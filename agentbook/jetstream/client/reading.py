@@ -81,14 +81,16 @@ async def one(
             info = await api.call(f"STREAM.INFO.{stream}", {"subjects_filter": which["last_by_subj"]})
             if not cast("Json", info["state"]).get("subjects"):
                 return None
-            if (stored := await _from_leader(api, stream, which)) is not None:
+            stored = await _from_leader(api, stream, which)
+            if stored is not None:
                 return stored
             await await_disk()
     return await _from_leader(api, stream, which)
 
 
 async def _from_leader(api: Api, stream: str, which: Json) -> Stored | None:
-    if (answer := await api.find(f"STREAM.MSG.GET.{stream}", which, missing=NO_MESSAGE)) is None:
+    answer = await api.find(f"STREAM.MSG.GET.{stream}", which, missing=NO_MESSAGE)
+    if answer is None:
         return None
     message = cast("Json", answer["message"])
     return Stored(
@@ -130,7 +132,8 @@ async def pages(
             return
         short += 1
         if short >= _SHORT_READS:
-            raise ShortRead(stream, subject, reached if reached >= start else 0, upto)
+            last_read = reached if reached >= start else 0
+            raise ShortRead(stream, subject, last_read, upto)
         await asyncio.sleep(0.01 * 2**short)
 
 
@@ -141,8 +144,10 @@ async def _page(
     page: list[Message] = []
     end = await requests.call(f"$JS.API.DIRECT.GET.{stream}", to_json(body), _PAGE_TIMEOUT, page=page)
     if end.status == "204":
-        return [_stored(message) for message in page], int(end.headers.get("Nats-Num-Pending", "0")) > 0
-    elif end.status == "404":
+        batch = [_stored(message) for message in page]
+        pending = int(end.headers.get("Nats-Num-Pending", "0"))
+        return batch, pending > 0
+    if end.status == "404":
         return [], False
     raise Undecided(_status_of(end))
 
@@ -157,7 +162,8 @@ def _metadata_offset(message: Message) -> int:
 
 
 def _stored(message: Message) -> Stored:
-    block, at = message.block, _metadata_offset(message)
+    block = message.block
+    at = _metadata_offset(message)
     place = _METADATA.match(block, at)
     if place is None:
         # Over a WebSocket, nats-py parses the headers: they are unordered, and the server's value wins for each name.
@@ -179,7 +185,8 @@ async def follow(api: Api, stream: str, subject: str, start: int) -> AsyncGenera
         ApiError: The stream does not exist.
         NotConnected: The connection was closed.
     """
-    transport, reached = api.transport, start - 1
+    transport = api.transport
+    reached = start - 1
     while True:
         await transport.up.wait()
         inbox = await Inbox(transport).open()
@@ -232,11 +239,12 @@ async def _deliveries(transport: Transport, inbox: Inbox) -> AsyncGenerator[Stor
             expected += 1
             yield Stored(numbers.stream_seq, message.subject, message.data, message.block)
         elif message.status == "100":
+            headers = message.headers
             if message.reply is not None:
                 await transport.publish(message.reply, b"")
-            elif (stalled := message.headers.get("Nats-Consumer-Stalled")) is not None:
-                await transport.publish(stalled, b"")
-            last = message.headers.get("Nats-Last-Consumer")
+            elif "Nats-Consumer-Stalled" in headers:
+                await transport.publish(headers["Nats-Consumer-Stalled"], b"")
+            last = headers.get("Nats-Last-Consumer")
             if last is not None and int(last) != expected - 1:
                 return
         else:
@@ -259,8 +267,11 @@ async def ensure_consumer(api: Api, stream: str, durable: str, filters: list[str
         "max_deliver": -1,
         # With the default, delivery stops while 1,000 messages are unacknowledged.
         "max_ack_pending": -1,
-        **({"filter_subject": filters[0]} if len(filters) == 1 else {"filter_subjects": filters}),
     }
+    if len(filters) == 1:
+        config["filter_subject"] = filters[0]
+    else:
+        config["filter_subjects"] = filters
     body: Json = {"stream_name": stream, "config": config, "action": "create"}
     try:
         answer = await api.call(f"CONSUMER.CREATE.{stream}.{durable}", body)
@@ -279,7 +290,8 @@ async def ensure_consumer(api: Api, stream: str, durable: str, filters: list[str
             log.warning("Consumer %s has the wrong subject filter; recreating it", durable)
             await _delete(api, stream, durable)
             answer = await api.call(f"CONSUMER.CREATE.{stream}.{durable}", body)
-    return cast("int", cast("Json", answer["config"])["ack_wait"]) / 1e9
+    actual = cast("Json", answer["config"])
+    return cast("int", actual["ack_wait"]) / 1e9
 
 
 @dataclass(frozen=True, slots=True)
@@ -307,9 +319,14 @@ class Delivery:
         fields = json.loads(data)
         try:
             return cls(
-                fields["subject"], fields["data"].encode(), fields["seq"], fields["delivered"], fields["headers"],
-                fields["reply"], transport,
-            )  # fmt: skip
+                fields["subject"],
+                fields["data"].encode(),
+                fields["seq"],
+                fields["delivered"],
+                fields["headers"],
+                fields["reply"],
+                transport,
+            )
         except (TypeError, KeyError, AttributeError) as error:
             raise ValueError(f"Malformed delivery: {error!r}") from None
 
@@ -317,7 +334,11 @@ class Delivery:
         await self._settle(b"+ACK")
 
     async def nak(self, delay: float = 0) -> None:
-        await self._settle(b"-NAK" if delay <= 0 else f'-NAK {{"delay": {round(delay * 1e9)}}}'.encode())
+        if delay <= 0:
+            await self._settle(b"-NAK")
+            return
+        nanoseconds = round(delay * 1e9)
+        await self._settle(f'-NAK {{"delay": {nanoseconds}}}'.encode())
 
     async def in_progress(self) -> None:
         await self._settle(b"+WPI")
@@ -354,16 +375,21 @@ class Puller:
         """
         loop = asyncio.get_running_loop()
         end = loop.time() + wait
-        while not self._closed and (left := end - loop.time()) > _MIN_FETCH_SECONDS:
+        while not self._closed:
+            left = end - loop.time()
+            if left <= _MIN_FETCH_SECONDS:
+                break
             try:
-                if found := await self._request(n, left):
+                found = await self._request(n, left)
+                if found:
                     return found
             except Undecided as undecided:
                 if self._transport.closed:
                     raise
                 await self._check(undecided)
             # The request ended early: another worker got the message, or the server is down.
-            if (left := end - loop.time()) > _MIN_FETCH_SECONDS:
+            left = end - loop.time()
+            if left > _MIN_FETCH_SECONDS:
                 if self._transport.up.is_set():
                     await asyncio.sleep(min(0.1, left))
                 else:

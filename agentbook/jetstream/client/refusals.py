@@ -1,8 +1,8 @@
 """The possible outcomes of a JetStream publish or API request.
 
 If two publishes expect the same last sequence, the server stores only one. The other fails with `WrongLastSequence`
-(code 10071, or 10164 while the first is still being applied). Journal fencing depends on this rule (durable/journal/README.md,
-Append).
+(code 10071, or 10164 while the first is still being applied). Journal fencing depends on this rule
+(durable/journal/README.md, Append).
 
 A publish is stored (`Ack`), definitely not stored (`PublishError`), or of unknown outcome (`Undecided`). Only an
 undecided publish may be retried. These exceptions are internal: callers translate them into public errors.

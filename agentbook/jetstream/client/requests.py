@@ -124,7 +124,8 @@ class Requests:
             Undecided: No reply arrived within `timeout` seconds, or the connection dropped.
         """
         token = str(next(self._tokens))
-        waiting = self._waiting[token] = _Waiting(subject, timeout, page)
+        waiting = _Waiting(subject, timeout, page)
+        self._waiting[token] = waiting
         self._schedule_check(waiting.due)
         try:
             if self._no_inbox is not None:
@@ -146,7 +147,8 @@ class Requests:
             self._timer = Context().run(asyncio.get_running_loop().call_at, due, self._fail_late)
 
     def _fail_late(self) -> None:
-        self._timer, now = None, asyncio.get_running_loop().time()
+        self._timer = None
+        now = asyncio.get_running_loop().time()
         for waiting in self._waiting.values():
             if waiting.due <= now:
                 waiting.expire(now)
@@ -162,9 +164,11 @@ class Requests:
         match = _DENIED.search(text)
         if match is None:
             return
-        verb, subject = match[1].lower(), match[2].lower()
+        verb = match[1].lower()
+        subject = match[2].lower()
         if not subject.startswith("$srv."):  # Service discovery is optional.
-            self._on_denied(f"{'publish' if verb == 'publish' else 'subscribe'} to {subject}")
+            action = "publish" if verb == "publish" else "subscribe"
+            self._on_denied(f"{action} to {subject}")
         if verb == "subscription":
             if subject.startswith(self._prefix.lower()):
                 self._no_inbox = PermissionDenied(f"this user may not subscribe to {self._prefix}*")
@@ -201,7 +205,8 @@ class Api:
             code, error, text = error_in(answer)
             # A server started without its store finds no streams. Only INFO requests expect a missing stream.
             unavailable = error in OUT_OF_SERVICE or (error == STREAM_NOT_FOUND and ".INFO." not in operation)
-            if (code == 503 and error not in NOT_ENABLED) or DISK_FAULT.search(text) or (unavailable and is_patient()):
+            is_temporary = code == 503 and error not in NOT_ENABLED
+            if is_temporary or DISK_FAULT.search(text) or (unavailable and is_patient()):
                 raise Undecided(text, error)
             raise ApiError(text, error)
         return answer
@@ -224,7 +229,8 @@ class Api:
 
         `attempt` receives the seconds remaining. Raises `JournalUnavailable` at the deadline.
         """
-        async for remaining in (tries := self.tries(self._deadline)):
+        tries = self.tries(self._deadline)
+        async for remaining in tries:
             try:
                 return await attempt(remaining)
             except Undecided as undecided:
@@ -266,16 +272,20 @@ class Tries:
             self._started = time.monotonic()
             return self._deadline
         transport = self._api.transport
-        if (left := self._left()) > 0 and not transport.closed:
-            if transport.up.is_set():
-                await asyncio.sleep(min(self._pause * random.uniform(0.7, 1.3), left))  # noqa: S311 - jitter, not a secret
-                self._pause = min(self._pause * 2, 1.0)
-            else:
-                await transport.wait_until_up(min(left, _RECONNECT_POLL_SECONDS))
-            self._api.outages.failing(self._started, self.error)
-            if (left := self._left()) > 0:
-                return left
-        raise StopAsyncIteration
+        left = self._left()
+        if left <= 0 or transport.closed:
+            raise StopAsyncIteration
+        if transport.up.is_set():
+            jitter = random.uniform(0.7, 1.3)  # noqa: S311 - not a secret
+            await asyncio.sleep(min(self._pause * jitter, left))
+            self._pause = min(self._pause * 2, 1.0)
+        else:
+            await transport.wait_until_up(min(left, _RECONNECT_POLL_SECONDS))
+        self._api.outages.failing(self._started, self.error)
+        left = self._left()
+        if left <= 0:
+            raise StopAsyncIteration
+        return left
 
     def _left(self) -> float:
         if is_patient():

@@ -29,7 +29,10 @@ async def download(connection: Connection, stream: str, file: IO[bytes]) -> Json
         request: Json = {"deliver_subject": inbox, "no_consumers": True, "chunk_size": _CHUNK}
         answer = await connection.api.once(f"STREAM.SNAPSHOT.{stream}", request, _CHUNK_TIMEOUT)
         count = 0
-        while (chunk := await asyncio.wait_for(chunks.get(), _CHUNK_TIMEOUT)).data:
+        while True:
+            chunk = await asyncio.wait_for(chunks.get(), _CHUNK_TIMEOUT)
+            if not chunk.data:
+                break
             count += 1
             if chunk.reply is not None and not chunk.reply.endswith(f".{count}"):
                 raise ServerError(f"A chunk of stream {stream} was lost in transit. Try again.")
@@ -51,8 +54,10 @@ async def upload(connection: Connection, config: Json, state: Json, file: IO[byt
         reply = await connection.request(str(answer["deliver_subject"]), chunk, _CHUNK_TIMEOUT)
         if reply is None or reply.startswith(b"-ERR"):
             raise ServerError(f"The server aborted the restore of stream {stream}. Check its log.")
-        if reply and "error" in (response := json_object(reply)):
-            raise ServerError(f"The server rejected stream {stream}: {error_in(response)[2]}")
+        response = json_object(reply) if reply else {}
+        if "error" in response:
+            _, _, description = error_in(response)
+            raise ServerError(f"The server rejected stream {stream}: {description}")
         if not chunk:  # an empty chunk ends the transfer
             break
     async with asyncio.timeout(_CHUNK_TIMEOUT):

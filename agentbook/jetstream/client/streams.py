@@ -14,6 +14,7 @@ import base64
 import hashlib
 import json
 import logging
+import math
 import secrets
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
@@ -235,8 +236,9 @@ def layout(book: Names) -> dict[str, Json]:
 
 def _properties(book: Names, base: str) -> Json:
     """Return a stream's required configuration. ACCESS is not in `layout`, because only a gateway needs it."""
-    access: Json = {"subjects": [book.subject("access", ">")], **_KEPT, **_NEWEST, "allow_direct": True}
-    return access | {"allow_msg_ttl": True} if base == ACCESS else layout(book)[base]
+    if base != ACCESS:
+        return layout(book)[base]
+    return {"subjects": [book.subject("access", ">")], **_KEPT, **_NEWEST, "allow_direct": True, "allow_msg_ttl": True}
 
 
 async def provision(connection: StreamClient) -> None:
@@ -306,8 +308,10 @@ def _notes_in(config: Json) -> dict[str, str]:
 
 async def note(connection: StreamClient, more: dict[str, str]) -> None:
     """Add to the book's metadata, and reapply the journal stream's required configuration."""
-    config = cast("Json", (await connection.info(JOURNAL))["config"])
-    config |= layout(connection.names)[JOURNAL] | {"metadata": _notes_in(config) | more}
+    info = await connection.info(JOURNAL)
+    config = cast("Json", info["config"])
+    config |= layout(connection.names)[JOURNAL]
+    config["metadata"] = _notes_in(config) | more
     await connection.api.call(f"STREAM.UPDATE.{config['name']}", config)
 
 
@@ -319,7 +323,8 @@ async def ensure(connection: StreamClient, base: str) -> None:
         raise ConfigError(
             "This book is only partly restored. Wait for `agentbook restore` to finish, or run the command again."
         )
-    if differences := mismatches(existing, _properties(connection.names, base)):
+    differences = mismatches(existing, _properties(connection.names, base))
+    if differences:
         raise ConfigError(
             f"Stream {connection.names.stream(base)} has an incompatible configuration: {'; '.join(differences)}. "
             "Change it with `nats stream edit`, or choose another namespace."
@@ -332,9 +337,11 @@ async def _create(connection: StreamClient, base: str) -> Json | None:
     Without the `replicas` setting, a stream gets as many replicas as the journal. The journal gets `REPLICAS`, or one
     if the server refuses that many.
     """
-    if replicas := connection.settings.replicas:
+    replicas = connection.settings.replicas
+    if replicas:
         return await _create_with(connection, base, replicas)
-    if journal := await _config(connection, JOURNAL):
+    journal = await _config(connection, JOURNAL)
+    if journal:
         return await _create_with(connection, base, cast("int", journal["num_replicas"]))
     try:
         return await _create_with(connection, base, REPLICAS)
@@ -349,7 +356,8 @@ async def _create_with(connection: StreamClient, base: str, replicas: int) -> Js
     """Retry "no peers" errors, because a starting cluster elects a leader before all servers have joined."""
     config = configuration(connection, base) | {"num_replicas": replicas}
     stream = connection.names.stream(base)
-    async for _ in (tries := connection.api.tries(connection.settings.append_deadline)):
+    tries = connection.api.tries(connection.settings.append_deadline)
+    async for _ in tries:
         try:
             await connection.api.call(f"STREAM.CREATE.{stream}", config, timeout=30.0)
         except ApiError as error:
@@ -412,13 +420,14 @@ class Blobs:
         """
         old = await self._read_metadata(name)
         identity = await self._put_chunks(data)
+        digest = base64.urlsafe_b64encode(hashlib.sha256(data).digest()).decode()
         description: Json = {
             "name": name,
             "bucket": self._bucket,
             "nuid": identity,
             "size": len(data),
-            "chunks": -(-len(data) // _CHUNK),
-            "digest": f"SHA-256={base64.urlsafe_b64encode(hashlib.sha256(data).digest()).decode()}",
+            "chunks": math.ceil(len(data) / _CHUNK),
+            "digest": f"SHA-256={digest}",
             "options": {"max_chunk_size": _CHUNK},
         }
         await self._connection.publish_decided(
@@ -430,7 +439,8 @@ class Blobs:
     async def _put_chunks(self, data: bytes) -> str:
         starts = range(0, len(data), _CHUNK)
         while True:
-            chunks = self._chunks_subject(identity := secrets.token_hex(11))
+            identity = secrets.token_hex(11)
+            chunks = self._chunks_subject(identity)
             for start in starts:
                 await self._connection.publish_decided(
                     chunks, data[start : start + _CHUNK], msg_id=f"{identity}.{start}"
@@ -462,8 +472,9 @@ class Blobs:
 
     async def stored(self) -> AsyncIterator[tuple[str, str]]:
         """Yield the name and timestamp (RFC 3339, UTC) of each object."""
-        async for metadata in self._connection.read(PAYLOADS, f"$O.{self._bucket}.M.>"):
-            yield str(cast("Json", json.loads(metadata.data)).get("name", "")), metadata.time
+        async for stored in self._connection.read(PAYLOADS, f"$O.{self._bucket}.M.>"):
+            metadata = cast("Json", json.loads(stored.data))
+            yield str(metadata.get("name", "")), stored.time
 
     def _chunks_subject(self, identity: object) -> str:
         return f"$O.{self._bucket}.C.{identity}"
@@ -473,5 +484,7 @@ class Blobs:
 
     async def _read_metadata(self, name: str) -> Json | None:
         found = await self._connection.last(PAYLOADS, self._metadata_subject(name))
-        metadata = cast("Json", json.loads(found.data)) if found is not None else None
-        return None if metadata is None or metadata.get("deleted") else metadata
+        if found is None:
+            return None
+        metadata = cast("Json", json.loads(found.data))
+        return None if metadata.get("deleted") else metadata

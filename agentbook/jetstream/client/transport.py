@@ -129,7 +129,7 @@ class Transport:
         if target.url.startswith("ws"):
             enable_websockets()
         self.target = target
-        self._leased = target.lease and target.lease.target
+        self._leased = target.lease.target if target.lease else None
         try:
             await self._client.connect(
                 target.servers,
@@ -150,7 +150,8 @@ class Transport:
                 closed_cb=self._closed,
             )
         except BaseException as error:
-            causes, self._connecting = self._connecting, None
+            causes = self._connecting
+            self._connecting = None
             await self.close(0.2)
             if isinstance(error, _GiveUp | errors.Error | OSError):
                 raise ConnectFailed(causes or [error]) from None
@@ -244,7 +245,9 @@ class Transport:
             log.debug("flush", exc_info=True)
         finally:
             self.on_drop.discard(dropped)
-        return pong.done() and not pong.cancelled() and pong.exception() is None and pong.result()
+        if not pong.done() or pong.cancelled() or pong.exception() is not None:
+            return False
+        return pong.result()
 
     async def close(self, timeout: float = 2.0) -> None:
         client = self._client
@@ -279,7 +282,8 @@ class Transport:
             return
         log.debug("nats: %s", error)
         self.login_refused = "authorization" in str(error).lower()
-        if (lease := self.target.lease) is not None and lease.target != self._leased and not self.closed:
+        lease = self.target.lease
+        if lease is not None and lease.target != self._leased and not self.closed:
             self.target = self._leased = lease.target  # The server has moved to another port.
             self._client.set_server_pool(self.target.servers)
         self._on_error(str(error))
@@ -305,7 +309,9 @@ class Transport:
 
 def _message(read) -> Message:
     headers = dict(read.headers or {})
-    status = " ".join(filter(None, (headers.pop("Status", ""), headers.pop("Description", ""))))
+    code = headers.pop("Status", "")
+    description = headers.pop("Description", "")
+    status = " ".join(filter(None, (code, description)))
     block = encode_headers(headers, status) if headers or status else b""
     return Message(read.subject, read.data, read.reply or None, block)
 
@@ -335,7 +341,10 @@ class Inbox:
         """Unsubscribe and return the unread messages. `drain` adds those still in transit, at one round trip."""
         self._transport.on_drop.discard(self._drop)
         if self._subscription is not None:
-            await (self._subscription.drain() if drain and self._transport.connected else self._subscription.close())
+            if drain and self._transport.connected:
+                await self._subscription.drain()
+            else:
+                await self._subscription.close()
         rest: list[Message] = []
         while not self._queue.empty():
             message = self._queue.get_nowait()
@@ -383,10 +392,13 @@ class DirectClient(Client):
             self._write(self._transport)
         else:
             # Callers have seen the disconnect and may have retried, so this data must never be sent.
-            self._pending, self._pending_data_size = [], 0
+            self._pending = []
+            self._pending_data_size = 0
 
     def _write(self, to: asyncio.WriteTransport | transport.Transport) -> None:
-        pending, self._pending, self._pending_data_size = self._pending, [], 0
+        pending = self._pending
+        self._pending = []
+        self._pending_data_size = 0
         if pending:
             to.write(b"".join(pending))
 
@@ -456,7 +468,9 @@ class Frames:
                 return
             data = b"".join(self._partial)
             self._partial = []
-        at, end, others = 0, len(data), []
+        at = 0
+        end = len(data)
+        others = []
         while at < end:
             line_end = data.find(_END, at)
             if line_end < 0:
@@ -469,7 +483,8 @@ class Frames:
                 if stop > end:
                     self._keep(data[at:], stop - end)
                     break
-                if (receiver := self._receivers.get(int(words[2]))) is not None:
+                receiver = self._receivers.get(int(words[2]))
+                if receiver is not None:
                     self._dispatch(receiver, words, data[line_end + 2 : stop - 2])
                     at = stop
                     continue
@@ -483,13 +498,17 @@ class Frames:
         self._missing = missing
 
     def _dispatch(self, receiver: Receiver, words: list[bytes], data: bytes) -> None:
-        sizes, block = 1, b""
+        # The words are: MSG or HMSG, subject, subscription id, [reply], [header size], total size.
+        size_fields = 1
+        block = b""
         if words[0] == b"HMSG":
-            size, sizes = int(words[-2]), 2
-            block, data = data[:size], data[size:]
+            size_fields = 2
+            header_size = int(words[-2])
+            block = data[:header_size]
+            data = data[header_size:]
         self._counts["in_msgs"] += 1
         self._counts["in_bytes"] += len(data)
-        reply = words[3].decode() if len(words) == 4 + sizes else None
+        reply = words[3].decode() if len(words) == 4 + size_fields else None
         try:
             receiver(Message(words[1].decode(), data, reply, block))
         except Exception:

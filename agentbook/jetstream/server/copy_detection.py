@@ -38,7 +38,9 @@ class _Identity(TypedDict):
 
 def copy_in(folder: Folder) -> Copy | None:
     identity = _read(folder)
-    return Copy(*identity["copy"]) if identity and identity["copy"] else None
+    if identity is None or not identity["copy"]:
+        return None
+    return Copy(*identity["copy"])
 
 
 def take(folder: Folder) -> int | None:
@@ -50,7 +52,8 @@ def take(folder: Folder) -> int | None:
     Raises:
         OSError: The folder is not writable.
     """
-    if (lock := system.lock(folder.path / "identity.lock")) is None:
+    lock = system.lock(folder.path / "identity.lock")
+    if lock is None:
         return None
     try:
         if folder.locked():
@@ -63,13 +66,16 @@ def take(folder: Folder) -> int | None:
 
 def _recognise(folder: Folder) -> None:
     """Record the folder's location. If it is a copy, mark it and discard the original's state file."""
-    last, copy = _read(folder), copy_in(folder)
+    last = _read(folder)
+    copy = copy_in(folder)
     draft = folder.path / f".{_FILE}.{secrets.token_hex(8)}"
     try:
         draft.touch(mode=0o600)
-        if last is not None and folder.store.exists() and (description := _copied(folder, last, draft)):
-            copy = Copy(secrets.token_hex(8), description)
-            folder.state_file.unlink(missing_ok=True)
+        if last is not None and folder.store.exists():
+            description = _copied(folder, last, draft)
+            if description:
+                copy = Copy(secrets.token_hex(8), description)
+                folder.state_file.unlink(missing_ok=True)
         identity = _Identity(
             path=str(folder.path.resolve()), host=socket.gethostname(), birth=system.birth(draft), copy=copy
         )
@@ -85,14 +91,17 @@ def _recognise(folder: Folder) -> None:
 
 def _copied(folder: Folder, last: _Identity, draft: Path) -> str | None:
     """Return a description of the folder if it is a copy, or None if it is the original, even a moved one."""
-    file, old = folder.path / _FILE, Folder(Path(last["path"]))
+    file = folder.path / _FILE
+    old = Folder(Path(last["path"]))
     same_file = last["birth"] is not None and last["birth"] == system.birth(file)
     made = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(file.stat().st_ctime))
     copy = f"a copy made on {made} of {old.path}"
     try:
         # If the new draft is visible at the old path, both paths are one folder, whatever links or mounts exist.
         if (old.path / draft.name).exists():
-            return None if same_file or last["birth"] is None else f"{copy}, which it replaced"
+            if same_file or last["birth"] is None:
+                return None
+            return f"{copy}, which it replaced"
         if same_file:  # Renamed, unless a file system snapshot has duplicated the file's identity.
             return copy if system.birth(old.store) == system.birth(folder.store) else None
         if last["host"] != socket.gethostname():  # The original may still exist on the other host.

@@ -35,9 +35,19 @@ _RETRY_SECONDS = 0.5
 
 # A supervisor outlives the book that started it, so it inherits only these variables and no API keys.
 _ENVIRONMENT = (
-    "PATH", "HOME", "USER", "LANG", "LC_ALL", "TMPDIR", "VIRTUAL_ENV", "LD_LIBRARY_PATH",
-    "SYSTEMROOT", "TEMP", "USERPROFILE", "APPDATA",
-)  # fmt: skip
+    "PATH",
+    "HOME",
+    "USER",
+    "LANG",
+    "LC_ALL",
+    "TMPDIR",
+    "VIRTUAL_ENV",
+    "LD_LIBRARY_PATH",
+    "SYSTEMROOT",
+    "TEMP",
+    "USERPROFILE",
+    "APPDATA",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +136,8 @@ class Lease:
             if start and not folder.locked():
                 folder.check()
                 _spawn(self._settings, folder)
-            if (found := _lease(self._settings, folder)) is not None:
+            found = _lease(self._settings, folder)
+            if found is not None:
                 held, answer = found
                 with contextlib.ExitStack() as refused:
                     refused.enter_context(held)
@@ -194,7 +205,11 @@ def examine(settings: Settings) -> tuple[Status, Target] | None:
     """
     folder = Folder(settings.dir)
     end = time.monotonic() + _STATUS_SECONDS
-    while (found := _request(folder, {"op": "status"}, _STATUS_SECONDS)) is None:
+    while True:
+        found = _request(folder, {"op": "status"}, _STATUS_SECONDS)
+        if found is not None:
+            sock, answer = found
+            return _to_status(folder, sock, answer), _target(answer)
         if not folder.locked():
             return None
         if time.monotonic() > end:
@@ -204,7 +219,6 @@ def examine(settings: Settings) -> tuple[Status, Target] | None:
                 "start a new one."
             )
         time.sleep(0.05)
-    return _to_status(folder, *found), _target(found[1])
 
 
 def down(settings: Settings, *, force: bool = False) -> bool:
@@ -218,11 +232,15 @@ def down(settings: Settings, *, force: bool = False) -> bool:
     end = time.monotonic() + _START_SECONDS
     ran = False
     # A supervisor that is starting or stopping holds the lock but does not respond.
-    while (found := _request(folder, {"op": "down", "force": force})) is None:
+    while True:
+        found = _request(folder, {"op": "down", "force": force})
+        if found is not None:
+            break
         if not (folder.locked() or system.locked(folder.store_lock_file)) or time.monotonic() > end:
             return ran
         ran = True
-        if (lock := folder.lock()) is not None:
+        lock = folder.lock()
+        if lock is not None:
             try:
                 os.close(end_orphan(folder))
             finally:
@@ -230,7 +248,8 @@ def down(settings: Settings, *, force: bool = False) -> bool:
         time.sleep(0.02)
     held, answer = found
     with held:
-        if users := answer.get("in_use"):
+        users = answer.get("in_use")
+        if users:
             names = ", ".join(str(pid) for pid in users)
             raise UsageError(
                 f"The server in {folder.path} is in use by process {names}. Close the book there, or run `agentbook "
@@ -254,9 +273,11 @@ def _lease(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer] |
         "grace": settings.server_grace,
     }
     found = _request(folder, request)
-    if found is None or "keeper" in found[1]:
-        return found
+    if found is None:
+        return None
     held, answer = found
+    if "keeper" in answer:
+        return held, answer
     held.close()
     raise ConfigError(
         f"The server in {folder.path} runs with durability {answer.get('durability')!r}, not {settings.durability!r}. "
@@ -269,7 +290,8 @@ def _hold(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer]:
     end = time.monotonic() + _START_SECONDS
     prepared = False
     while time.monotonic() < end:
-        if (found := _lease(settings, folder)) is not None:
+        found = _lease(settings, folder)
+        if found is not None:
             return found
         if not prepared:
             folder.prepare()
@@ -315,7 +337,8 @@ def _spawn(settings: Settings, folder: Folder) -> None:
         outcome = json.loads(started.stdout)
     except ValueError:
         output = started.stderr.decode("utf-8", "replace").strip().splitlines()
-        raise ServerError(f"The supervisor failed to start: {output[-1] if output else 'no output'}") from None
+        last_line = output[-1] if output else "no output"
+        raise ServerError(f"The supervisor failed to start: {last_line}") from None
     if "error" in outcome:
         raise ServerError(str(outcome["text"]), outcome["error"])
 
@@ -323,7 +346,10 @@ def _spawn(settings: Settings, folder: Folder) -> None:
 def _request(folder: Folder, request: Answer, timeout: float = _REPLY_SECONDS) -> tuple[socket.socket, Answer] | None:
     # Check the lock first: a killed supervisor's port may have been reused, and a fresh copy of a folder still names
     # the original's port.
-    if not folder.locked() or "lease_port" not in (state := folder.read_state()):
+    if not folder.locked():
+        return None
+    state = folder.read_state()
+    if "lease_port" not in state:
         return None
     sock = socket.socket()
     try:
@@ -331,7 +357,10 @@ def _request(folder: Folder, request: Answer, timeout: float = _REPLY_SECONDS) -
         sock.connect(("127.0.0.1", state["lease_port"]))
         sock.sendall(json.dumps({**request, "key": state["key"]}).encode() + b"\n")
         line = b""
-        while not line.endswith(b"\n") and (data := sock.recv(65536)):
+        while not line.endswith(b"\n"):
+            data = sock.recv(65536)
+            if not data:
+                break
             line += data
         answer = json.loads(line)
     except (OSError, ValueError):

@@ -10,8 +10,8 @@ SIGKILL.
 The server and supervisor exit `server_grace` seconds after the last lease is released, on `agentbook down` or SIGTERM,
 or when the folder disappears. Except after `down`, any remaining lease starts a new supervisor.
 
-``python -m agentbook.jetstream.server.supervisor FOLDER BINARY DURABILITY GRACE`` detaches and prints one line of JSON once
-the server is listening or has failed. It imports only the standard library, to start in about 0.1 s.
+``python -m agentbook.jetstream.server.supervisor FOLDER BINARY DURABILITY GRACE`` detaches and prints one line of JSON
+once the server is listening or has failed. It imports only the standard library, to start in about 0.1 s.
 """
 
 from __future__ import annotations
@@ -98,8 +98,9 @@ class Supervisor:
                         self._woken.recv(4096)
                 else:
                     self._read(self._clients[key.fd])
-            for unleased in [client for client in self._clients.values() if client.pid is None][:-_MAX_UNLEASED]:
-                self._drop(unleased)
+            unleased = [client for client in self._clients.values() if client.pid is None]
+            for client in unleased[:-_MAX_UNLEASED]:
+                self._drop(client)
             if self._server.lost_store():
                 self._server.kill()
             if not self._folder.owns(self._lock):
@@ -175,7 +176,8 @@ class Supervisor:
             if self._failures % _TRIES_ON_PORT == 0:
                 self._server.move()
         else:
-            self._pause, self._failures = 0.0, 0
+            self._pause = 0.0
+            self._failures = 0
             self._restarts += 1
             self._set_trouble("")
 
@@ -226,11 +228,11 @@ class Supervisor:
             self._drop(client)
 
     def _drop(self, client: _Client) -> None:
-        had = client.pid is not None
+        had_lease = client.pid is not None
         self._selector.unregister(client.socket)
         del self._clients[client.socket.fileno()]
         client.socket.close()
-        if had and not self._leases():
+        if had_lease and not self._leases():
             self._unused_since = time.monotonic()
 
     def _answer(self, client: _Client, request: dict[str, object]) -> None:
@@ -251,7 +253,8 @@ class Supervisor:
             if self._leases() and not request.get("force"):
                 self._send(client, {"in_use": self._leases()})
                 return
-            self._stopping = self._taken_down = True
+            self._stopping = True
+            self._taken_down = True
         self._send(client, self._status())
 
     def _status(self) -> dict[str, object]:
@@ -282,7 +285,8 @@ def main() -> None:
     folder = Folder(Path(path))
     with contextlib.ExitStack() as cleanup:
         try:
-            if (lock := copy_detection.take(folder)) is None:
+            lock = copy_detection.take(folder)
+            if lock is None:
                 _report({})  # another supervisor has the folder
                 return
             supervisor = Supervisor(folder, lock, binary, durability, float(grace))
@@ -291,7 +295,8 @@ def main() -> None:
             _report({})
             supervisor.run()
         except (ServerError, OSError) as error:
-            _report({"error": error.reason if isinstance(error, ServerError) else "server_error", "text": str(error)})
+            reason = error.reason if isinstance(error, ServerError) else "server_error"
+            _report({"error": reason, "text": str(error)})
 
 
 def _report(outcome: dict[str, object]) -> None:
