@@ -9,12 +9,12 @@ def snapshot(run):
 
 
 def timers(book):
-    return book.service.call(book.connection.count, TIMERS, book.connection.names.subject("timer", ">"))
+    return book.core.service.call(book.core.connection.count, TIMERS, book.core.connection.names.subject("timer", ">"))
 
 
 def tasks(book):
     """Count the tasks that are not acknowledged, which the server may deliver again."""
-    return book.service.call(book.connection.count, TASKS, book.connection.names.subject("task", ">"))
+    return book.core.service.call(book.core.connection.count, TASKS, book.core.connection.names.subject("task", ">"))
 
 
 def counting(journaled, until=3, **options):

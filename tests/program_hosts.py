@@ -25,11 +25,12 @@ from agentbook.agents.worker.who_executes_a_run import KnownCode
 from agentbook.base.errors import AgentbookError, OperationRejected, ResumeHalt, RunHalted, Signal
 from agentbook.base.ids import root_of
 from agentbook.base.settings import Settings
+from agentbook.book.base import Core
 from agentbook.book.cell_runs import Cells
+from agentbook.book.definitions import Definitions, first_snapshot
 from agentbook.book.run_blocks import InCells, enclosing_run
-from agentbook.book.starting import Starting, first_snapshot
+from agentbook.book.starting import Starting
 from agentbook.durable.calls.code_tasks import UserLoop
-from agentbook.durable.calls.provenance import ChangeWarnings
 from agentbook.durable.journal.records import decode, timestamp
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.resolutions import StatedOutcome
@@ -195,7 +196,7 @@ _CHILD = workflow("child")(programs.child_program)
 class _Book(Starting, InCells):
     """A book whose only loop is that of a `Process`, which also does the work of its engine and worker."""
 
-    unrecorded = start_fork = None
+    _start_fork = None
 
     def __init__(self, process):
         loop, context = process.loops.user_loop, contextvars.copy_context()
@@ -206,13 +207,18 @@ class _Book(Starting, InCells):
         def submit_service(work):
             return context.copy().run(submit, work)  # or its timers would count as those of the calling run
 
-        self.id, self.connection, self.redactor = process.loops.book, process.world, Redactor()
-        self.cells = Cells(process.loops, SETTINGS, "kernel")
-        self.user = SimpleNamespace(loop=loop, submit=submit, closing=False)
-        self.service = SimpleNamespace(submit=submit_service, closing=False)
-        self.engine = SimpleNamespace(keep=lambda stored: process.serve_child(stored.snapshot.run))
-        self.worker = SimpleNamespace(known=KnownCode(self.id), pull=process.world.send, room_for_others=nullcontext)
-        self._started, self._changes = {_CHILD: None}, ChangeWarnings()
+        self.core = Core(None, Redactor(), None)
+        self.core.id = process.loops.book
+        self.core.connection = process.world
+        self.core.cells = Cells(process.loops, SETTINGS, "kernel")
+        self.core.user = SimpleNamespace(loop=loop, submit=submit, closing=False)
+        self.core.service = SimpleNamespace(submit=submit_service, closing=False)
+        self.core.engine = SimpleNamespace(keep=lambda stored: process.serve_child(stored.snapshot.run))
+        self.core.worker = SimpleNamespace(
+            known=KnownCode(self.core.id), pull=process.world.send, room_for_others=nullcontext
+        )
+        self.core.definitions = Definitions(self.core)
+        self.core.definitions.started[_CHILD] = None
 
 
 class _Execution(Execution):
@@ -521,7 +527,7 @@ class InCell(Process):
                 return "halted"
             for subject in sorted(subjects):
                 try:
-                    await book.cells.resolve(RUN, subject, self.truth(subjects[subject]), min_age=None)
+                    await book.core.cells.resolve(RUN, subject, self.truth(subjects[subject]), min_age=None)
                 except OperationRejected as refusal:
                     if refusal.reason != "not_halted":  # a task that the cell left running has reconciled the step
                         raise

@@ -34,7 +34,7 @@ class UserWaits:
         """Return the result of `answer`, and ask the user meanwhile."""
         task = cast("asyncio.Task[Any]", asyncio.current_task())
         asking = ask_user(run.book, run.id, question, self._front_end)
-        prompt = self._front_end.context.copy().run(run.book.service.submit, asking)
+        prompt = self._front_end.context.copy().run(run.book.core.service.submit, asking)
         self._tasks.add(task)
         try:
             if self._is_interrupted:

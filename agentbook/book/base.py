@@ -1,7 +1,8 @@
-"""`BookBase`: the internal state of a `Book`, for the modules that implement its methods."""
+"""`Core`: the internal state of a `Book`, for the modules that implement its methods."""
 
 from __future__ import annotations
 
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
@@ -12,11 +13,12 @@ from agentbook import views
 from agentbook.agents.worker.forks import ForkChange
 from agentbook.agents.worker.worker import Worker
 from agentbook.base.errors import ConfigError, ValueNotJournalable
-from agentbook.base.ids import root_of
+from agentbook.base.ids import new_claim_id, root_of
 from agentbook.base.settings import Settings
 from agentbook.book.cell_runs import Cells
-from agentbook.book.loop_thread import LoopThread, closed
+from agentbook.book.loop_thread import LoopThread, closed, process_kind
 from agentbook.durable.calls.other_runs import Wait
+from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.engine import Engine
@@ -27,6 +29,7 @@ from agentbook.jetstream.client.messages import Message, Target
 from agentbook.jetstream.server.embedded import Lease
 
 if TYPE_CHECKING:
+    from agentbook.book.definitions import Definitions
     from agentbook.views.run_facts import RefusedWrite
 
 _RUNS = 1000
@@ -69,8 +72,8 @@ class FencedHolders:
             listener()
 
 
-class BookBase(ABC):
-    """The internal members of a `Book`. Tab completion on a book does not show them.
+class Core:
+    """The internal parts of a `Book`, which sets them as it opens. They are not part of the public API.
 
     Attributes:
         id: The id by which other processes check whether this book is alive.
@@ -78,48 +81,30 @@ class BookBase(ABC):
         service: The event loop of the engine, the worker and all reads. It runs no user code.
         user: The event loop of tools, models and handlers.
         connection: The service loop's connection.
-        last_run: The id of the run that a notebook cell last started, resumed or found again.
         run_of_cell: The id of the run that each notebook cell last started or found again, by `Origin.starter`.
     """
 
-    id: str
-    name: str
-    settings: Settings
-    target: Target
     service: LoopThread
     user: LoopThread
     connection: Connection
-    redactor: Redactor
-    refusals: FencedHolders
     engine: Engine
     worker: Worker
     cells: Cells
-    last_run: str | None = None
-    run_of_cell: dict[str, str]
-    _lease: Lease | None
+    definitions: Definitions
 
-    def __dir__(self) -> list[str]:
-        internal = {*vars(BookBase), *BookBase.__annotations__} - {"settings"}
-        return [name for name in super().__dir__() if name.startswith("_") or name not in internal]
+    def __init__(self, target: Target, redactor: Redactor, lease: Lease | None) -> None:
+        self.id = new_claim_id()
+        self.name = f"{process_kind()} {os.getpid()}"
+        self.target = target
+        self.redactor = redactor
+        self.lease = lease
+        self.refusals = FencedHolders()
+        self.run_of_cell: dict[str, str] = {}
+        self.last_writers: list[Writer] = []
 
     @property
     def embedded(self) -> bool:
-        return self._lease is not None
-
-    @abstractmethod
-    def wait_for_run(
-        self, run: str, wait: Wait, *, inputs: str = "", blocking: bool = False
-    ) -> Coroutine[Any, Any, object]:
-        """Return a coroutine that awaits another run or a batch, in a step of the calling run if there is one.
-
-        Args:
-            inputs: as for `recorded_wait`.
-            blocking: True if the caller blocks its thread while another loop runs the coroutine.
-        """
-
-    @property
-    @abstractmethod
-    def unrecorded(self) -> list[str]: ...
+        return self.lease is not None
 
     def check_open(self) -> None:
         if self.service.closing:
@@ -145,17 +130,37 @@ class BookBase(ABC):
         self.check_open()
         return self.redactor.text(text)
 
+    @property
+    def unrecorded(self) -> list[str]:
+        """The runs with call results that this process has but the server has not stored yet."""
+        return sorted(
+            {writer.place.run for writer in self.last_writers or self.writers() if writer.has_unsaved_outcomes}
+        )
+
+    def writers(self) -> list[Writer]:
+        if not hasattr(self, "cells"):
+            return []
+        cells = list(self.cells.held.values())
+        return self.worker.writers() + [writer for cell in cells for writer in cell.turn.writers()]
+
+
+class BookBase(ABC):
+    """What the modules that implement the methods of `Book` know of it."""
+
+    settings: Settings
+    core: Core
+    last_run: str | None = None
+
     @abstractmethod
-    def renew(
-        self, run_id: str, *, resumed: bool = False, begin: bool = False, force: bool = False, bulk: bool = False
-    ) -> None: ...
+    def _wait_for_run(
+        self, run: str, wait: Wait, *, inputs: str = "", blocking: bool = False
+    ) -> Coroutine[Any, Any, object]:
+        """Return a coroutine that awaits another run or a batch, in a step of the calling run if there is one.
+
+        Args:
+            inputs: as for `recorded_wait`.
+            blocking: True if the caller blocks its thread while another loop runs the coroutine.
+        """
+
     @abstractmethod
-    def start_fork(self, original: object, change: ForkChange, *, elsewhere: bool) -> tuple[str, bool]: ...
-    @abstractmethod
-    async def by_name(self, name: str) -> object: ...
-    @abstractmethod
-    def known_code(self, name: str) -> list[object]: ...
-    @abstractmethod
-    def renew_for_message(self, run_id: str, mode: str) -> None: ...
-    @abstractmethod
-    async def adopt_children(self, parent: RunSnapshot) -> None: ...
+    def _start_fork(self, original: object, change: ForkChange, *, elsewhere: bool) -> tuple[str, bool]: ...

@@ -70,10 +70,10 @@ show_block = _CellBlocks().add
 
 
 def _finish_card(run: Run) -> None:
-    run.book.check_open()
+    run.book.core.check_open()
     if "run" not in live_views:
         sys.modules["IPython.display"].display(run.chat)
-    elif run.id not in run.book.cells.held:
+    elif run.id not in run.book.core.cells.held:
         # Tools that execute notebooks drop the updates of a cell that has ended.
         futures.wait([live_views["settle"](run)], _SAVE_SECONDS)
 

@@ -197,14 +197,14 @@ async def resolve_keyed_call(
     assert intent.once is not None, "the call has a key"
     subject = call_key(intent)
     own_outcome = replace(outcome, intent=intent.seq)
-    state = await effect_ledger.read_key(book.connection, intent.once.token)
+    state = await effect_ledger.read_key(book.core.connection, intent.once.token)
     is_duplicate = intent.once.entry is not None
     if state is not None and state.status in UNDECIDED and _is_same_attempt(state, intent):
         await _resolve_owner(book, state, outcome, min_age, in_journal)
         if is_duplicate:
             with suppress(OperationRejected, RunEnded):  # its run may have continued already
                 await in_journal(run, subject, own_outcome, None)
-        await resume_duplicates_of(book.connection, state.root)
+        await resume_duplicates_of(book.core.connection, state.root)
         return
     if state is not None and _repeats_resolution(book, state, outcome):
         with suppress(OperationRejected, RunEnded):
@@ -229,13 +229,13 @@ def _is_same_attempt(state: KeyState, intent: Start) -> bool:
 def _repeats_resolution(book: BookBase, state: KeyState, outcome: StatedOutcome) -> bool:
     if outcome.outcome != "happened" or state.status not in ("done", "provisional"):
         return False
-    return isinstance(state.outcome, Resolution) and codec.same(state.result, book.redactor.value(outcome.value))
+    return isinstance(state.outcome, Resolution) and codec.same(state.result, book.core.redactor.value(outcome.value))
 
 
 async def _resolve_owner(
     book: BookBase, state: KeyState, outcome: StatedOutcome, min_age: float | None, in_journal: ResolveInJournal
 ) -> None:
-    owner = await storage.load(book.connection, state.root)
+    owner = await storage.load(book.core.connection, state.root)
     if owner is None or owner.snapshot.ended:
         await _resolve_in_ledger(book, state, outcome, min_age)
     elif state.intent is not None:
@@ -245,15 +245,15 @@ async def _resolve_owner(
 
 
 async def _resolve_in_ledger(book: BookBase, state: KeyState, outcome: StatedOutcome, min_age: float | None) -> None:
-    connection = book.connection
+    connection = book.core.connection
     subject = call_key(state.intent) if state.intent else f"of run {state.root}"
     check_age(subject, state.entry.at, min_age, connection.clock)
     resolution = Resolution(
         of=state.intent.seq if state.intent else 0,
         outcome=outcome.outcome,
-        value=book.redactor.value(outcome.value),
-        by=book.redactor.text(outcome.by),
-        evidence=outcome.evidence and book.redactor.text(outcome.evidence),
+        value=book.core.redactor.value(outcome.value),
+        by=book.core.redactor.text(outcome.by),
+        evidence=outcome.evidence and book.core.redactor.text(outcome.evidence),
         at=timestamp(connection.clock.now()),
     )
     is_current = await effect_ledger.read_key(connection, state.token) == state  # its run may have ended only just now

@@ -54,27 +54,27 @@ async def one_by_one(batches: AsyncGenerator[list[T], None]) -> AsyncGenerator[T
 
 
 async def records(book: BookBase, run: str, start: int) -> AsyncGenerator[list[Record], None]:
-    subscriber = Subscriber(book.connection, run, start, until=until_over)
+    subscriber = Subscriber(book.core.connection, run, start, until=until_over)
     try:
-        while batch := await book.service.acall(subscriber.next()):
+        while batch := await book.core.service.acall(subscriber.next()):
             await _take_turn()
             yield batch
     finally:
-        await asyncio.shield(book.service.acall(subscriber.close()))
+        await asyncio.shield(book.core.service.acall(subscriber.close()))
 
 
 async def events(
     book: BookBase, run: str, until: Until = until_over, read: Read = codec.shown
 ) -> AsyncGenerator[list[StreamEvent], None]:
     """Yield batches of a run's past and new events until `until` returns. `read` decodes the run's output."""
-    stream = _Stream(book.connection, run, until, read)
+    stream = _Stream(book.core.connection, run, until, read)
     try:
-        await book.service.acall(stream.open())
-        while batch := await book.service.acall(stream.next()):
+        await book.core.service.acall(stream.open())
+        while batch := await book.core.service.acall(stream.next()):
             await _take_turn()
             yield batch
     finally:
-        await asyncio.shield(book.service.acall(stream.close()))
+        await asyncio.shield(book.core.service.acall(stream.close()))
 
 
 async def _take_turn() -> None:

@@ -56,15 +56,15 @@ async def at_work(connection: Connection, run: RunSnapshot) -> RunFacts:
 
 
 def facts(book: BookBase, run: RunSnapshot, found: RunFacts) -> RunFacts:
-    stored, refused = views.run_facts.facts_of(run), book.refusals.of(run.run)
+    stored, refused = views.run_facts.facts_of(run), book.core.refusals.of(run.run)
     return replace(stored, no_holder=found.no_holder, silent=found.silent, refused=refused)
 
 
 async def facts_now(book: BookBase, run: RunSnapshot, records: Sequence[Record]) -> RunFacts:
     """Return the current `RunFacts`, including the liveness of the holder of `records`, which were just read."""
-    found = await at_work(book.connection, run)
+    found = await at_work(book.core.connection, run)
     # A holder that has written more in the meantime may just have finished its turn.
-    if found.no_holder and (last := await storage.last_record(book.connection, run.run, run.step_name)):
+    if found.no_holder and (last := await storage.last_record(book.core.connection, run.run, run.step_name)):
         found = replace(found, no_holder=bool(records) and last.seq == records[-1].seq)
     return facts(book, run, found)
 
@@ -80,18 +80,18 @@ async def asks_of(book: BookBase, run: RunSnapshot, *, shows_commands: bool = Fa
     """Return what a run needs from the user. With `shows_commands`, read its whole journal for their positions."""
     if run.ended:
         return []
-    waiting = [item async for item in waiting_in(book.connection, run)]
+    waiting = [item async for item in waiting_in(book.core.connection, run)]
     if shows_commands:
-        waiting = await with_positions(book.connection, waiting)
+        waiting = await with_positions(book.core.connection, waiting)
     unknown = {call.subject: call for item in waiting for call in item.unknown}
-    if (refused := book.cells.refused.get(run.run)) is not None:
+    if (refused := book.core.cells.refused.get(run.run)) is not None:
         if refused.mismatch is None:
             return [
-                *[await _ask(book.connection, run, item) for item in waiting],
+                *[await _ask(book.core.connection, run, item) for item in waiting],
                 views.chat_types.Ask("rerun", run.run, "Recorded. Run the cell again to continue."),
             ]
         waiting.append(refused)
-    return [await _ask(book.connection, run, item) for item in (*waiting, *unknown.values())]
+    return [await _ask(book.core.connection, run, item) for item in (*waiting, *unknown.values())]
 
 
 async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiting, refused: Mismatch) -> Ask:

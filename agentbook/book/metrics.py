@@ -208,14 +208,14 @@ def report_to_opentelemetry(book: BookBase) -> None:
     """Register the metrics with the global meter provider. If they cannot be read, nothing is reported."""
     from opentelemetry.metrics import Observation, get_meter
 
-    reader = MetricsReader(book.connection)
+    reader = MetricsReader(book.core.connection)
     reading: Reading = {}
 
     def observe(metric: Metric, _: object) -> list[Observation]:
         if metric not in reading:  # a collection asks for each metric once, and all share one reading
             reading.clear()
             try:
-                reading.update({} if book.service.closing else book.service.call(reader.read))
+                reading.update({} if book.core.service.closing else book.core.service.call(reader.read))
             except AgentbookError as error:
                 notify(log, str(error))
             reading.update({other: {} for other in METRICS if other not in reading})
@@ -223,7 +223,7 @@ def report_to_opentelemetry(book: BookBase) -> None:
         return [Observation(value, dict(zip(metric.labels, labels, strict=True))) for labels, value in values]
 
     # The SDK ignores a second instrument of the same name in one meter, and a process may open several books.
-    meter = get_meter("agentbook", attributes={"agentbook.book": book.id})
+    meter = get_meter("agentbook", attributes={"agentbook.book": book.core.id})
     for metric in METRICS:
         create = meter.create_observable_counter if metric.is_counter else meter.create_observable_gauge
         create(metric.name, [partial(observe, metric)], metric.unit, metric.description)

@@ -109,7 +109,7 @@ class NatsApi:
 
     def __init__(self, book: BookBase) -> None:
         self._book = book
-        self._connection = book.connection
+        self._connection = book.core.connection
         self._subscriptions: list[Subscription] = []
         self._answering: set[asyncio.Task[None]] = set()
 

@@ -58,11 +58,11 @@ async def _ask(book: BookBase, run: str, question: str, front_end: Terminal | Ke
 async def _once_open(book: BookBase, run: str, subject: str) -> Waiting:
     while True:
         await asyncio.sleep(_POLL_SECONDS)
-        snapshot = (await storage.require(book.connection, run)).snapshot
-        pending = [item async for item in waiting_in(book.connection, snapshot)]
+        snapshot = (await storage.require(book.core.connection, run)).snapshot
+        pending = [item async for item in waiting_in(book.core.connection, snapshot)]
         found = [item for item in pending if item.subject == subject and item.kind in ASKING]
         if found:
-            return (await with_positions(book.connection, found))[0]
+            return (await with_positions(book.core.connection, found))[0]
 
 
 async def _prompt(book: BookBase, item: Waiting, front_end: Terminal | KernelCell) -> None:

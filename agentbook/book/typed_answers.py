@@ -81,15 +81,15 @@ class Input:
 
     async def outcome(self, timeout: float | None = None) -> Input:
         """Wait up to `timeout` seconds until the input is done, withdrawn or unanswered, and return its state."""
-        return await asyncio.wrap_future(self._book.service.submit(self._settled(timeout)))
+        return await asyncio.wrap_future(self._book.core.service.submit(self._settled(timeout)))
 
     def wait(self, timeout: float | None = None) -> Input:
         """Wait like `outcome`, in synchronous code."""
-        return self._book.service.call(self._settled, timeout)
+        return self._book.core.service.call(self._settled, timeout)
 
     async def _settled(self, timeout: float | None) -> Input:
-        return await read(self._book, await inputs.outcome(self._book.connection, self._stored, timeout))
+        return await read(self._book, await inputs.outcome(self._book.core.connection, self._stored, timeout))
 
 
 async def read(book: BookBase, stored: StoredInput) -> Input:
-    return Input(book, stored, codec.shown(await inputs.content_of(book.connection, stored)))
+    return Input(book, stored, codec.shown(await inputs.content_of(book.core.connection, stored)))

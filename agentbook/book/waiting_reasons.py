@@ -38,8 +38,8 @@ async def outcome_with_reasons(
     be_patient()
     watching = asyncio.create_task(watch(book, run, known, is_fork=is_fork))
     try:
-        async with book.worker.room_for_others(within_run(book.id)):
-            return await outcome_of(book.connection, run, until_pause=until_pause, plain=plain)
+        async with book.core.worker.room_for_others(within_run(book.core.id)):
+            return await outcome_of(book.core.connection, run, until_pause=until_pause, plain=plain)
     finally:
         watching.cancel()
 
@@ -75,34 +75,34 @@ async def watch(book: BookBase, run: str, known: set[str], *, is_fork: bool = Fa
 
 async def waiting_reasons(book: BookBase, run: str, known: set[str]) -> dict[str, Reason]:
     """Return the reasons that are worth a notice in this process, by the key under which `known` holds them."""
-    versioned = await storage.load(book.connection, run)
+    versioned = await storage.load(book.core.connection, run)
     if versioned is None or versioned.snapshot.ended:
         return {}
     snapshot = versioned.snapshot
-    reasons = await why_stuck(book.connection, snapshot)
+    reasons = await why_stuck(book.core.connection, snapshot)
     # A long wait must not read the journal at every poll.
     if any(reason.item and reason.subject not in known for reason in reasons):
-        reasons = await why_stuck(book.connection, snapshot, positions=True)
+        reasons = await why_stuck(book.core.connection, snapshot, positions=True)
     return {reason.subject or reason.kind: reason for reason in reasons if _is_news(book, snapshot, reason)}
 
 
 def _is_news(book: BookBase, run: RunSnapshot, reason: Reason) -> bool:
-    has_code = run.type in book.worker.types
+    has_code = run.type in book.core.worker.types
     if reason.kind == "no_worker":
         return not has_code  # otherwise this process is busy with other runs
     if reason.kind == "held":
         # This process could have executed the run, but another claimed it first.
-        return has_code and run.book != book.id and reason.subject != book.name
+        return has_code and run.book != book.core.id and reason.subject != book.core.name
     return True
 
 
 def for_this_book(book: BookBase, command: str) -> str:
     """Prefix a command with the variables that it needs to find this book from another terminal in this folder."""
     defaults = Settings.from_environment()
-    names = ("dir", "durability", "namespace") if book.embedded else ("namespace",)
+    names = ("dir", "durability", "namespace") if book.core.embedded else ("namespace",)
     needed = {name: str(getattr(book.settings, name)) for name in names}
     needed = {name: value for name, value in needed.items() if value != str(getattr(defaults, name))}
-    if book.embedded != (url_from_environment() is None):
-        needed["url"] = "" if book.embedded else book.target.url
+    if book.core.embedded != (url_from_environment() is None):
+        needed["url"] = "" if book.core.embedded else book.core.target.url
     variables = "".join(system.shell_variable(f"AGENTBOOK_{name.upper()}", value) for name, value in needed.items())
     return command.replace("agentbook ", f"{variables}agentbook ")

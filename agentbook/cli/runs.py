@@ -95,10 +95,10 @@ def runs(
     elif not found and (status or label):
         say("No run matches. `agentbook runs` lists all of them.")
     elif not found:
-        place = f" in {book.settings.dir.absolute()}" if book.embedded else ""
+        place = f" in {book.settings.dir.absolute()}" if book.core.embedded else ""
         say(f"No runs yet{place}. Start one in a notebook or a script, or see `agentbook demo`.")
     else:
-        for line in table(found, console.width if console.is_terminal else None, book.connection.clock.now()):
+        for line in table(found, console.width if console.is_terminal else None, book.core.connection.clock.now()):
             say(line)
 
 
@@ -168,10 +168,10 @@ def _watch(handle: Run) -> None:
     try:
         say_lines(handle.wait())
     except JournalError:
-        if (ended := book.snapshot_of(run)) is None or not ended.finished:
+        if (ended := book.core.snapshot_of(run)) is None or not ended.finished:
             raise
         # The CLI cannot import the class of a typed result.
-        say_lines(book.service.call(storage.output_of, book.connection, ended, codec.shown))
+        say_lines(book.core.service.call(storage.output_of, book.core.connection, ended, codec.shown))
     except (Failure, RunHalted, RunCancelledError) as stopped:
         raise bad_news(stopped) from stopped
 
@@ -187,7 +187,7 @@ def resume(
 ) -> None:
     """Resume runs that no live process holds. Exit 1 if one of them is damaged, or fails to resume with --all."""
     if options.selects_all(all, one_run=bool(runs) or force):
-        report = book.service.call(operations.resume_all, book, options)
+        report = book.core.service.call(operations.resume_all, book, options)
         as_json(report) if json else say_lines(report)
         raise typer.Exit(BAD_NEWS if report.failed else 0)
     if not runs:
@@ -218,7 +218,7 @@ def fork(
     original = run if re.fullmatch(r"[\w~-]+", run) else load(run)
     name = (book.get(original) if isinstance(original, str) else original).info.type
     change = options.change(code and one_definition(code, name))
-    result = book.service.call(operations.fork, book, original, change, elsewhere=True)
+    result = book.core.service.call(operations.fork, book, original, change, elsewhere=True)
     say(result.text)
     if code is not None:
         _watch(Run(book, result.value[0], is_fork=True))  # a fork's handle reports held calls even without a terminal
@@ -251,7 +251,7 @@ def cancel(run: Run, reason: Why = None) -> None:
 def purge(book: Book, run: RunId, yes: Yes = False) -> None:
     """Delete an ended run permanently, with its records, values and events."""
     if yes or typer.confirm(f"Delete all data of run {run}?", abort=True):
-        say(book.service.call(operations.purge, book, run).text)
+        say(book.core.service.call(operations.purge, book, run).text)
 
 
 def resolve(run: Run, call: Call, *, options: TypedOutcome) -> None:
@@ -420,7 +420,7 @@ def pending(book: Book, json: AsJson = False) -> None:
     elif not found:
         say("nothing is waiting for you")
     for item in found if not json else ():
-        age = short_duration(book.connection.clock.now() - datetime.fromisoformat(item.since))
+        age = short_duration(book.core.connection.clock.now() - datetime.fromisoformat(item.since))
         say(f"{item.kind}  run {item.run}  {item.label}  {age} ago", "bold")
         say(f"    {item.prompt or item.cause}")
         if item.key:

@@ -67,10 +67,10 @@ def serve(
         limit = max_body or application.MAX_BODY
         app = application.app(book, public_urls=urls, allow_origins=allow_origin or (), max_body=limit)
         if not works:
-            book.service.call(book.worker.drain, 0)
+            book.core.service.call(book.core.worker.drain, 0)
         book.register(*agents.values())
         own, path = _own_token(book)
-        book.service.call(storage.note_gateway_address, book.connection, urls[0])
+        book.core.service.call(storage.note_gateway_address, book.core.connection, urls[0])
         worker.add_hooks(book)
         offered = f"{', '.join(sorted(agents)) or 'the book'}{'' if works else ' without a worker'}"
         # Any other output may be kept as a log.
@@ -106,13 +106,13 @@ def agents_in(sources: list[str]) -> dict[str, Runnable]:
 def _own_token(book: Book) -> tuple[str, Path]:
     """Return the owner's token and its file. A new token is issued only if the stored one is invalid."""
     folder = BookFolder(book.settings.dir)
-    folders_own = book.embedded and book.settings.namespace is None
-    path = folder.path / ("token" if folders_own else f"token-{book.service.call(book.connection.book_id)}")
+    folders_own = book.core.embedded and book.settings.namespace is None
+    path = folder.path / ("token" if folders_own else f"token-{book.core.service.call(book.core.connection.book_id)}")
     try:
         own = path.read_text("utf-8", "replace").strip() if path.exists() else ""
-        if book.service.call(tokens.verify, book.connection, own) is None:
+        if book.core.service.call(tokens.verify, book.core.connection, own) is None:
             folder.prepare()
-            own = book.service.call(tokens.issue, book.connection, Grant(name=current_user(), right="all"))
+            own = book.core.service.call(tokens.issue, book.core.connection, Grant(name=current_user(), right="all"))
             folder.write_private(path, own)
     except OSError as error:
         raise ServerError(f"Cannot store the token in {path}: {error.strerror}", "store_unavailable") from None
@@ -154,7 +154,7 @@ def token(
         raise ConfigError(f"Invalid --days {days:g}: expected more than 0 and at most {_MAX_DAYS:,}, or inf.")
     with opened(folder, url) as book:
         if name is not None:
-            now = book.service.call(book.connection.read_clock)
+            now = book.core.service.call(book.core.connection.read_clock)
             grant = Grant(
                 name=name, right=right or "read", run=run,
                 agents=tuple(value.strip() for value in ",".join(agents).split(",")) if agents else None,
@@ -162,8 +162,8 @@ def token(
             )  # fmt: skip
             _issue(book, grant, json)
         elif revoke is None:
-            _show(book.service.call(tokens.grants, book.connection), "valid", json)
-        elif revoked := book.service.call(tokens.revoke, book.connection, revoke):
+            _show(book.core.service.call(tokens.grants, book.core.connection), "valid", json)
+        elif revoked := book.core.service.call(tokens.revoke, book.core.connection, revoke):
             _show(revoked, "revoked", json)
         else:
             raise UsageError(f"{revoke!r} has no token. List the tokens with `agentbook token`.")
@@ -173,9 +173,11 @@ def _issue(book: Book, grant: Grant, json: bool) -> None:
     """Print a new link or worker token. Notes go to stderr, so that a shell can capture the token."""
     if not grant.is_customer and ((grant.right == "work") != bool(grant.agents) or (grant.agents and grant.run)):
         raise ConfigError("--for work and --agent require each other, and exclude --run: --for work --agent billing")
-    earlier = [other for other in book.service.call(tokens.grants, book.connection) if other.name == grant.name]
-    new = book.service.call(tokens.issue, book.connection, grant)
-    address = book.service.call(storage.gateway_address, book.connection) or f"http://{_HOST}:{_PORT}"
+    earlier = [
+        other for other in book.core.service.call(tokens.grants, book.core.connection) if other.name == grant.name
+    ]
+    new = book.core.service.call(tokens.issue, book.core.connection, grant)
+    address = book.core.service.call(storage.gateway_address, book.core.connection) or f"http://{_HOST}:{_PORT}"
     link = _link(address, new, grant.run)
     if json:
         as_json({**grant.model_dump(mode="json"), "token": new, "url": address, "link": link})

@@ -37,11 +37,11 @@ def up(folder: Folder = None, url: Url = None) -> None:
     With an external server, only create the streams.
     """
     with opened(folder, url, new=True) as book:
-        if not book.embedded:
-            say(f"up: the external server {book.target.url} has agentbook's streams")
+        if not book.core.embedded:
+            say(f"up: the external server {book.core.target.url} has agentbook's streams")
             return
         grace = book.settings.server_grace
-        say(f"up: {book.target.url}, durability {book.settings.durability}, in {book.settings.dir}")
+        say(f"up: {book.core.target.url}, durability {book.settings.durability}, in {book.settings.dir}")
     say(f"The server exits {grace:g} s after its last client disconnects (AGENTBOOK_SERVER_GRACE).")
 
 

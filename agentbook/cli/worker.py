@@ -107,7 +107,7 @@ def worker(
         add_hooks(book)
         on_failed_start.pop_all()
         report(
-            f"worker {os.getpid()} serves {', '.join(book.worker.types)} on {book.target.url} · "
+            f"worker {os.getpid()} serves {', '.join(book.core.worker.types)} on {book.core.target.url} · "
             f"engine {'on' if engine else 'off'} · concurrency {settings.concurrency} · stop it with Ctrl-C"
         )
         for reason in lacking:
@@ -178,41 +178,41 @@ def watch(book: Book, stops: Stops, broken: float, report: Callable[[str], None]
     reported = ""
     while not stops.times:
         time.sleep(_TICK_SECONDS)
-        if (trouble := book.connection.trouble) != reported:
+        if (trouble := book.core.connection.trouble) != reported:
             reported = trouble
             report(trouble or "connected again")
-        unavailable = any(isinstance(error, JournalUnavailable) for error in book.worker.errors.values())
-        if book.worker.broken_for > broken and not unavailable and not book.unrecorded:
-            errors = "; ".join(f"{kind}: {error}" for kind, error in book.worker.errors.items())
+        unavailable = any(isinstance(error, JournalUnavailable) for error in book.core.worker.errors.values())
+        if book.core.worker.broken_for > broken and not unavailable and not book.core.unrecorded:
+            errors = "; ".join(f"{kind}: {error}" for kind, error in book.core.worker.errors.items())
             return f"this worker could not pull tasks for {broken:g} s. {errors}"
     return None
 
 
 def finish_turns(book: Book, stops: Stops, seconds: float, report: Callable[[str], None]) -> None:
     """Let turns in flight finish, unless a second stop is requested."""
-    holding = book.worker.holding
+    holding = book.core.worker.holding
     if stops.times > 1 or seconds <= 0:
         return
     if holding:
         turns = plural(len(holding), "turn")
         report(f"stopping: waiting up to {seconds:g} s for {turns} in flight; stop again to release them now")
-    drained = book.service.submit(book.worker.drain(seconds))
+    drained = book.core.service.submit(book.core.worker.drain(seconds))
     end = time.monotonic() + seconds + 1
     while not drained.done() and time.monotonic() < end and stops.times < 2:
         time.sleep(_TICK_SECONDS)
-    if drained.done() and (left := book.worker.holding):
+    if drained.done() and (left := book.core.worker.holding):
         report(f"released: {', '.join(left)}")
 
 
 def close(book: Book, stops: Stops) -> None:
     """Close the book and wait for its results to be recorded, unless a second stop is requested."""
-    book.worker.grace = 0  # `finish_turns` was the grace period
+    book.core.worker.grace = 0  # `finish_turns` was the grace period
     book.close()
     if book in lingering and stops.times < 2:
         say("waiting for the server to store the remaining results; stop again to discard them")
     while book in lingering and stops.times < 2:
         time.sleep(_TICK_SECONDS)
-    if lingering.pop(book, None) and (runs := book.unrecorded):
+    if lingering.pop(book, None) and (runs := book.core.unrecorded):
         fail(
             f"The results of {', '.join(runs)} were not stored. Check `agentbook pending` for calls with unknown "
             "outcomes."

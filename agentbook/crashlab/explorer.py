@@ -250,7 +250,7 @@ class Explorer:
         """Wait until the fault triggers, or the run ends or needs the user. Return what is wrong, if anything."""
         deadline = time.monotonic() + self.timeout
         while True:
-            stopped = self.book.service.submit(_until_stopped(self.book.connection, run.id))
+            stopped = self.book.core.service.submit(_until_stopped(self.book.core.connection, run.id))
             try:
                 while not stopped.done():
                     if worker.wait_changed(_POLL_SECONDS) != "running":

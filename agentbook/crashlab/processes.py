@@ -267,7 +267,7 @@ def where(settings: Settings | None, url: str | None) -> tuple[Settings, str | N
 
 
 def joining(book: Book) -> tuple[Settings, str | None]:
-    return book.settings, None if book.embedded else _connection_string(book.target)
+    return book.settings, None if book.core.embedded else _connection_string(book.core.target)
 
 
 def _connection_string(target: Target) -> str:
@@ -343,7 +343,7 @@ class TwoHolders:
         self.first.wake()
         end = time.monotonic() + timeout
         while time.monotonic() < end:
-            for refused in self.run.book.refusals.of(self.run.id):
+            for refused in self.run.book.core.refusals.of(self.run.id):
                 if refused.claim in claims[:-1]:
                     return refused.what
             time.sleep(0.01)

@@ -124,7 +124,9 @@ class _Thread:
         state = self._state = await resources.state(self._book, self.run)
         if state.agent != self._agent:
             raise Refused(409, "run_conflict", f"Thread {self.run} belongs to {state.agent}, not to {self._agent}.")
-        stored = await self._book.service.acall(inputs.received(self._book.connection, self.run, state.step.name))
+        stored = await self._book.core.service.acall(
+            inputs.received(self._book.core.connection, self.run, state.step.name)
+        )
         self._received = {id_: codec.plain(content) for id_, content in stored.items()}
         if first := state.labels.get(_FIRST_MESSAGE_LABEL):
             self._received[first] = state.input
@@ -146,7 +148,7 @@ class _Thread:
         if is_new and self._state is None:
             await self._start(sent)
         if message.id in self._received:
-            content, recorded = self._book.redactor.value(codec.encode(sent.content)), self._received[message.id]
+            content, recorded = self._book.core.redactor.value(codec.encode(sent.content)), self._received[message.id]
             # A workflow's input was converted to its type, so it cannot be compared with the text.
             converted = self._state and not self._state.conversation and not isinstance(recorded, str)
             if codec.plain(content) != recorded and not converted:
@@ -210,8 +212,8 @@ class _Thread:
                     raise
 
     async def _has_answered(self, question: str) -> bool:
-        finding = inputs.find(self._book.connection, self.run, None, inputs.ANSWER + question)
-        return (found := await self._book.service.acall(finding)) is not None and found.by == self._caller.name
+        finding = inputs.find(self._book.core.connection, self.run, None, inputs.ANSWER + question)
+        return (found := await self._book.core.service.acall(finding)) is not None and found.by == self._caller.name
 
     async def events(self) -> AsyncGenerator[list[ui.BaseEvent], None]:
         ids: dict[str, Any] = {"thread_id": self._body.thread_id, "run_id": self._body.run_id}
@@ -224,7 +226,7 @@ class _Thread:
 
         async def settled(*_: object) -> None:
             nonlocal state
-            await until_done_or_asking(self._book.connection, self.run)
+            await until_done_or_asking(self._book.core.connection, self.run)
             state = await resources.state(self._book, self.run)
 
         while True:
@@ -236,7 +238,7 @@ class _Thread:
             if self._decidable(state) or not state.pending or _halts(state):
                 break
             yield [ui.StepStartedEvent(step_name="waiting")]
-            await self._book.service.acall(self._until_changed(state))
+            await self._book.core.service.acall(self._until_changed(state))
             yield [ui.StepFinishedEvent(step_name="waiting")]
         if asked := self._decidable(state):
             interrupts = [_interrupt(item, chat.call_ids.get(item.subject)) for item in asked]
@@ -251,9 +253,9 @@ class _Thread:
             yield [ui.RunFinishedEvent(**ids, result=state.output)]
 
     async def _until_changed(self, state: RunState) -> None:
-        current = await storage.require(self._book.connection, self.run)
+        current = await storage.require(self._book.core.connection, self.run)
         if current.seq == state.revision:
-            await until(self._book.connection, self.run, lambda now: now != current.snapshot)
+            await until(self._book.core.connection, self.run, lambda now: now != current.snapshot)
 
     def _notices(self) -> _Events:
         """Tell the client which parts of its request do not reach the agent."""

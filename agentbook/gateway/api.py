@@ -38,7 +38,7 @@ _ALREADY_ANSWERED = _FULL | refusals(
 )
 _CUSTOMER = "customer:"
 """The prefix of a chat token's name, so that a back end can neither impersonate nor revoke a member of staff."""
-_METRICS_READER = one_per_app(lambda book: metrics.MetricsReader(book.connection))
+_METRICS_READER = one_per_app(lambda book: metrics.MetricsReader(book.core.connection))
 _TEXT = {"schema": {"type": "string"}}
 
 
@@ -93,7 +93,7 @@ async def list_runs(
 async def resume_all_runs(body: ResumeFilters, book: TheBook, caller: MayRun) -> operations.ResumeReport:
     """Resume every stopped run that matches the filters. No unknown outcome, approval or question is settled."""
     require(caller, "run", "*")
-    return await book.service.acall(operations.resume_all(book, body, remote=True))
+    return await book.core.service.acall(operations.resume_all(book, body, remote=True))
 
 
 @router.get("/runs/{run}", tags=["runs"])
@@ -154,7 +154,7 @@ async def fork_run(run: RunId, body: bodies.ForkRequest, response: Response, boo
 @router.delete("/runs/{run}", tags=["runs"], status_code=204, responses=refusals({409: "It has not ended."}))
 async def delete_run(run: RunId, book: TheBook, _: MayRun) -> None:
     """Delete an ended run permanently. Its id stays reserved for at least 30 days."""
-    await book.service.acall(operations.purge(book, run))
+    await book.core.service.acall(operations.purge(book, run))
 
 
 @router.post(
@@ -187,7 +187,7 @@ async def get_input(
 )  # fmt: skip
 async def withdraw_input(run: RunId, step: Step, request_id: str, book: TheBook, _: MayTalk) -> None:
     """Withdraw an input that the run has not read."""
-    if not (result := await book.service.acall(operations.withdraw(book, run, request_id, step))).ok:
+    if not (result := await book.core.service.acall(operations.withdraw(book, run, request_id, step))).ok:
         raise Refused(409, "placed", result.text, "Send another input that corrects it.")
 
 
@@ -282,7 +282,7 @@ async def get_costs(run: ReadableRun) -> bodies.RunCosts:
 )  # fmt: skip
 async def export_run(run: ReadableRun) -> Response:
     """Download a run and its sub-agents as JSON Lines, for `agentbook.load`."""
-    tree = await run.book.service.acall(run._tree())  # pyright: ignore[reportPrivateUsage] - of one package
+    tree = await run.book.core.service.acall(run._tree())  # pyright: ignore[reportPrivateUsage] - of one package
     headers = {"Content-Disposition": f'attachment; filename="{run.id}.jsonl"'}
     return Response(await run_in_threadpool(exported, tree), headers=headers, media_type="application/octet-stream")
 
@@ -309,18 +309,20 @@ async def create_chat_token(body: bodies.ChatTokenRequest, book: TheBook, caller
     """Create a token with which a customer can chat in one AG-UI thread, and do nothing else."""
     require(caller, "run", body.thread)
     await resources.check_agent(book, body.agent, body.thread)
-    expires = book.connection.server_clock.now() + timedelta(seconds=body.expires_in)
+    expires = book.core.connection.server_clock.now() + timedelta(seconds=body.expires_in)
     expires = min(expires, caller.expires or expires)
     name = _CUSTOMER + body.customer
     grant = tokens.Grant(name=name, right="chat", run=body.thread, agents=(body.agent,), expires=expires)
-    return bodies.ChatToken(token=await book.service.acall(tokens.issue(book.connection, grant)), expires=expires)
+    return bodies.ChatToken(
+        token=await book.core.service.acall(tokens.issue(book.core.connection, grant)), expires=expires
+    )
 
 
 @router.delete("/chat-tokens/{customer}", tags=["gateway"], status_code=204)
 async def revoke_chat_tokens(customer: str, book: TheBook, caller: MayRun) -> None:
     """Revoke all chat tokens of a customer, and close their streams."""
     require(caller, "run", "*")
-    await book.service.acall(tokens.revoke(book.connection, _CUSTOMER + customer))
+    await book.core.service.acall(tokens.revoke(book.core.connection, _CUSTOMER + customer))
 
 
 @router.get("/metrics", tags=["gateway"], response_class=PlainTextResponse)
@@ -333,7 +335,7 @@ async def get_metrics(
 
     require(caller, "read", "*")
     families: list[CounterMetricFamily | GaugeMetricFamily] = []
-    for metric, values in (await book.service.acall(reader.read())).items():
+    for metric, values in (await book.core.service.acall(reader.read())).items():
         family = CounterMetricFamily if metric.is_counter else GaugeMetricFamily
         name, unit = metric.name.replace(".", "_"), "seconds" if metric.unit == "s" else metric.unit
         families.append(family(name, metric.description, labels=metric.labels, unit=unit))
@@ -350,6 +352,6 @@ async def get_metrics(
 )
 async def get_health(book: TheBook) -> bodies.Health:
     """Report whether the gateway can reach its book. A cluster's election is not a failure. No token is required."""
-    if not book.connection.healthy:
+    if not book.core.connection.healthy:
         raise Refused(503, "unavailable", "The book's server is unavailable.", "See `agentbook status` for the cause.")
     return bodies.Health(ok=True)

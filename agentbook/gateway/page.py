@@ -131,7 +131,7 @@ class Pages:
         if message.type in ("estimate", "sample"):
             return await sample(await handle(self._book, run), message.model_dump())
         if message.type == "compare":
-            fork = (await storage.require(self._book.connection, run)).snapshot.fork
+            fork = (await storage.require(self._book.core.connection, run)).snapshot.fork
             comparison = await compare_tries(await handle(self._book, run), fork and fork.of)
             return {**chat_display.done(message.id), "comparison": comparison._repr_html_()}  # pyright: ignore[reportPrivateUsage]
         if message.type in ("edit", "fork"):
@@ -204,7 +204,7 @@ def page_caller(book: TheBook, caller: MayRead) -> dict[str, object]:
     """Return the caller's name and permissions, and what the form can start. Sub-agents are left out."""
     may = sorted(filter(caller.may, set(_RIGHTS.values())))
     agents = book.agents() if caller.may("run") and caller.run is None else {}
-    registered = list(book.worker.known.registered.values())
+    registered = list(book.core.worker.known.registered.values())
     tools = (tool for agent in registered if isinstance(agent, BaseAgent) for tool in agent.tools)
     sub_agents = {tool.agent.name for tool in tools if isinstance(tool, SubAgent)}
     agents = {name: kind for name, kind in agents.items() if name not in sub_agents}
@@ -230,7 +230,7 @@ async def _page_events(book: Book, pages: Pages, watched: Watched) -> Chunks:
     def send(view: ViewName, message: Message) -> None:
         loop.call_soon_threadsafe(put, view, message)
 
-    showing = asyncio.wrap_future(book.service.submit(pages.show(watched, send)))
+    showing = asyncio.wrap_future(book.core.service.submit(pages.show(watched, send)))
     showing.add_done_callback(lambda _: changed.set())
     try:
         while not showing.done():
@@ -261,7 +261,7 @@ async def page_message(run: str, message: ViewMessage, book: TheBook, pages: The
         for field in ("text", "value", "changes"):
             check_values(str(getattr(message, field, "")).encode())
     try:
-        reply = await book.service.acall(pages.answer(run, message, caller.name))
+        reply = await book.core.service.acall(pages.answer(run, message, caller.name))
     except AgentbookError as error:
         raise _without_hint(error) from error
     return Response(json.dumps(reply), media_type="application/json")
@@ -282,7 +282,7 @@ async def page_calls(run: str, book: TheBook, _: MayRead) -> list[tuple[str, str
 @router.post("/page/messages")
 async def page_book_message(message: ViewMessage, book: TheBook, caller: MayRun) -> Response:
     require(caller, "run", "*")
-    reply = await book.service.acall(act_on_book(book, message.model_dump(exclude_unset=True), caller.name))
+    reply = await book.core.service.acall(act_on_book(book, message.model_dump(exclude_unset=True), caller.name))
     if reply is None:
         raise Refused(422, "invalid_request", f"Invalid message type {message.type!r:.40}.", "Reload the page.")
     return Response(json.dumps(reply), media_type="application/json")

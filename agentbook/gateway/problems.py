@@ -155,7 +155,9 @@ def answer_with_problems(app: FastAPI) -> None:
     """Install the exception handlers, and document their responses in OpenAPI."""
 
     async def handle(request: Request, error: Exception) -> JSONResponse:
-        if app.state.book.service.closing:  # after a 409, a worker would drop a task that another gateway can serve
+        if (
+            app.state.book.core.service.closing
+        ):  # after a 409, a worker would drop a task that another gateway can serve
             error = stopping()
         elif isinstance(error, HTTPException) and error.status_code == 413:  # raised by Starlette's body limit
             error = too_large(app.state.max_body)

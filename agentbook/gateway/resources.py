@@ -45,7 +45,7 @@ async def start(book: Book, request: bodies.StartRequest, *, typed: bool = False
         typed: A person or an assistant typed the input, so a string that a workflow rejects is read as JSON.
     """
     run_input = request.input
-    if isinstance(flow := book.worker.known.registered.get(request.agent), WorkflowFunction):
+    if isinstance(flow := book.core.worker.known.registered.get(request.agent), WorkflowFunction):
         try:
             run_input = await run_in_threadpool(flow.input_from_json, run_input)
         except InvalidInput:
@@ -62,9 +62,9 @@ async def start(book: Book, request: bodies.StartRequest, *, typed: bool = False
 
 async def check_agent(book: Book, agent: str, run: str) -> None:
     """Raise `NotFound` unless `run` is a run of `agent`, or this gateway could start one."""
-    existing = await book.service.acall(storage.load(book.connection, run))
+    existing = await book.core.service.acall(storage.load(book.core.connection, run))
     if existing is None or existing.snapshot.shown_type != agent:
-        await book.service.acall(book.by_name(agent))
+        await book.core.service.acall(book.core.definitions.by_name(agent))
 
 
 async def fork(book: Book, run: str, request: bodies.ForkRequest) -> bool:
@@ -80,13 +80,13 @@ def _budget(limits: bodies.BudgetLimits | None) -> Budget | None:
 
 async def handle(book: Book, run: str) -> Run:
     """Return a run's handle. Raise `RunNotFound` if the run is unknown or purged."""
-    await book.service.acall(_load(book.connection, run))
+    await book.core.service.acall(_load(book.core.connection, run))
     return Run(book, run)
 
 
 async def execute(book: Book, run: str, command: operations.Command[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     await handle(book, run)
-    return await book.service.acall(command(book, run, *args, **kwargs))
+    return await book.core.service.acall(command(book, run, *args, **kwargs))
 
 
 async def _load(connection: Connection, run: str) -> storage.Versioned:
@@ -98,7 +98,7 @@ async def _load(connection: Connection, run: str) -> storage.Versioned:
 
 async def state(book: Book, run: str, wait: float = 0.0) -> RunState:
     """Return a run once it has ended or needs a decision, or after `wait` seconds."""
-    return await book.service.acall(_state(book.connection, check_any_run_id(run), wait))
+    return await book.core.service.acall(_state(book.core.connection, check_any_run_id(run), wait))
 
 
 async def _state(connection: Connection, run: str, wait: float) -> RunState:
@@ -136,14 +136,14 @@ async def runs(
         later = after is None or f"{run.created}_{run.run}" < after
         return later and agent in (None, run.shown_type) and only in (None, run.run)
 
-    found = await book.service.acall(listed(book.connection, status, label, limit + 1, wanted))
+    found = await book.core.service.acall(listed(book.core.connection, status, label, limit + 1, wanted))
     page = [bodies.RunSummary(**_summary(info)) for info in found[:limit]]
     return RunPage(runs=page, next=f"{page[-1].created}_{page[-1].run_id}" if found[limit:] else None)
 
 
 async def pending(book: Book, only: str | None = None) -> list[Pending]:
     """Return the questions, approvals and halts that need a decision. If `only` is a run id, return only that run's."""
-    found = await book.service.acall(list_pending(book.connection))
+    found = await book.core.service.acall(list_pending(book.core.connection))
     return [_pending(item) for item in found if only in (None, item.run) and item.kind != "key"]
 
 
@@ -165,16 +165,16 @@ async def submit(book: Book, run: str, step: str | None, sent: bodies.InputReque
 
 async def input_state(book: Book, run: str, step: str | None, request_id: str, wait: float = 0.0) -> InputState:
     """Return an input once it is settled, or after `wait` seconds."""
-    found = await book.service.acall(inputs.find(book.connection, run, step, request_id))
+    found = await book.core.service.acall(inputs.find(book.core.connection, run, step, request_id))
     if found is None:
         raise NotFound(f"Run {run} has no input {request_id!r}: it was never sent, or settled over seven days ago.")
     if wait:
-        found = await book.service.acall(inputs.outcome(book.connection, found, wait))
+        found = await book.core.service.acall(inputs.outcome(book.core.connection, found, wait))
     return await _input_state(book, found)
 
 
 async def _input_state(book: Book, stored: inputs.StoredInput, *, differs: bool = False) -> InputState:
-    content = codec.plain(await book.service.acall(inputs.content_of(book.connection, stored)))
+    content = codec.plain(await book.core.service.acall(inputs.content_of(book.core.connection, stored)))
     fields = {"run_id": stored.run, "content": content, "state": "queued" if stored.unread else stored.state}
     return InputState.model_validate({**dict(stored), **fields, "differs": differs})
 
@@ -185,7 +185,7 @@ async def answered(book: Book, result: operations.Result[Input]) -> InputState:
 
 async def journal(book: Book, run: str, step: str, first: int, limit: int) -> JournalPage:
     """Return records from sequence `first` on. A page of large records has fewer than `limit`."""
-    return await book.service.acall(_journal(book.connection, run, step, first, limit))
+    return await book.core.service.acall(_journal(book.core.connection, run, step, first, limit))
 
 
 async def _journal(connection: Connection, run: str, step: str, first: int, limit: int) -> JournalPage:

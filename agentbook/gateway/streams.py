@@ -127,7 +127,7 @@ async def _records(book: Book, run: str, first: int) -> Chunks:
             ready: list[bytes] = []
             for record in batch:
                 if large := references(record):
-                    record = await book.service.acall(filled_to_show(book.connection, record))
+                    record = await book.core.service.acall(filled_to_show(book.core.connection, record))
                 ready.append(encode_event(record_json(record), str(record.seq)))
                 if large:
                     yield b"".join(ready)

@@ -35,12 +35,12 @@ class CellMessage:
         """Return the card of this message if the run already has it, or if the user must decide about an edit."""
         run = self.run
         book = run.book
-        snapshot = book.service.call(storage.require, book.connection, run.id).snapshot
+        snapshot = book.core.service.call(storage.require, book.core.connection, run.id).snapshot
         receipt = self.request.receipt(run.id)
         if snapshot.status == "purged":
             return RunCard(run, found="purged") if receipt else None
 
-        received = book.service.call(inputs.received, book.connection, run.id, snapshot.step_name)
+        received = book.core.service.call(inputs.received, book.core.connection, run.id, snapshot.step_name)
         message = receipt.result if receipt else self.request.id_for(run.id)
         if message in received and differs(book, self.content, received[message]):
             return self.offer(message, words.VARIABLE_CHANGED)
@@ -94,21 +94,21 @@ class CellMessage:
 
 def differs(book: Book, content: object, recorded: JsonValue) -> bool:
     """Return whether a message differs from a stored one, apart from secrets."""
-    return book.redactor.value(codec.encode(content, "content")) != book.redactor.value(recorded)
+    return book.core.redactor.value(codec.encode(content, "content")) != book.core.redactor.value(recorded)
 
 
 def continue_here(run: Run, *, even_if_halted: bool = False) -> None:
     """Continue an unfinished run that an earlier kernel has left. A live holder keeps its run."""
     book = run.book
-    snapshot = book.snapshot_of(run.id)
+    snapshot = book.core.snapshot_of(run.id)
     if snapshot is None or snapshot.shown.ended or snapshot.suspended or snapshot.driver != "worker":
         return
-    is_due = even_if_halted if snapshot.status == "halted" else run.id not in book.worker.known.runs
+    is_due = even_if_halted if snapshot.status == "halted" else run.id not in book.core.worker.known.runs
     if not is_due:
         return
-    book.renew(run.id, resumed=True, begin=True)
+    book.core.definitions.renew(run.id, resumed=True, begin=True)
     if snapshot.status != "waiting":
-        book.service.call(control.resume, book.connection, run.id)
+        book.core.service.call(control.resume, book.core.connection, run.id)
 
 
 def past_exchange(run: Run, message: str) -> list[Call] | None:

@@ -97,9 +97,9 @@ def tries_of(run: Run) -> list[str]:
 
 def _top_level_runs(book: Book) -> list[RunSnapshot]:
     async def load() -> list[RunSnapshot]:
-        return [run async for run in storage.every(book.connection) if run.status != "purged"]
+        return [run async for run in storage.every(book.core.connection) if run.status != "purged"]
 
-    runs = [run for run in book.service.call(load) if not (run.parent or run.started_by or run.in_batch)]
+    runs = [run for run in book.core.service.call(load) if not (run.parent or run.started_by or run.in_batch)]
     return sorted(runs, key=lambda run: run.created)
 
 
@@ -169,13 +169,13 @@ class CellRequest:
         if receipt is None or before is None or receipt.word != self._word:
             return named or last_run(self.book)
         self._starter = receipt.starter
-        newest = self.book.run_of_cell.get(receipt.starter or "")
+        newest = self.book.core.run_of_cell.get(receipt.starter or "")
         if named is not None and not (newest or "").startswith(fork_prefix(named.id)):
             # A variable such as `run` may hold another conversation by now.
             is_reused = named.id != self._word and self._starter_of(named.id) not in (None, receipt.starter)
             if not is_reused:
                 newest = named.id
-        current = self.book.snapshot_of(newest) if newest else None
+        current = self.book.core.snapshot_of(newest) if newest else None
         if current is None:
             return Run(self.book, before.run)
         went_to_fork = before.run.startswith(fork_prefix(current.run)) and before.created > current.created
@@ -188,11 +188,11 @@ class CellRequest:
         """Make a fork the newest try of a conversation, which its other cells then address."""
         self._starter = self._starter or self._starter_of(original)
         if self._starter is not None:
-            self.book.run_of_cell[self._starter] = fork
+            self.book.core.run_of_cell[self._starter] = fork
 
     def note_started(self, run: str) -> None:
         """Note that this magic has started a run or found it again, so that later cells follow its new tries."""
-        self.book.run_of_cell[text_token(f"{self._cell} {self._slot}")] = run
+        self.book.core.run_of_cell[text_token(f"{self._cell} {self._slot}")] = run
 
     def receipt(self, run: str) -> Receipt | None:
         """Return the newest receipt of this request for a run."""
@@ -215,7 +215,7 @@ class CellRequest:
 
     def record(self, run: str, result: str = "") -> None:
         """Store the receipt of this request for a run."""
-        snapshot = self.book.snapshot_of(run) if run else None
+        snapshot = self.book.core.snapshot_of(run) if run else None
         receipt = Receipt(
             request=self.id_for(run),
             slot=self._slot,
@@ -228,7 +228,7 @@ class CellRequest:
         )
         others = [stored for stored in self._load(run) if stored != receipt]
         data = _Receipts(receipts=[*others, receipt]).model_dump_json().encode()
-        self.book.service.call(self.book.connection.blobs.put, self._object_name(run), data)
+        self.book.core.service.call(self.book.core.connection.blobs.put, self._object_name(run), data)
         _addressed[self._sender, self._text] = receipt
 
     def _latest(self) -> Receipt | None:
@@ -242,14 +242,14 @@ class CellRequest:
         return next(reversed(same or edited), None)
 
     def _run_of(self, receipt: Receipt) -> RunSnapshot | None:
-        run = self.book.snapshot_of(receipt.run)
+        run = self.book.core.snapshot_of(receipt.run)
         return run if run and run.created == receipt.created else None
 
     def _starter_of(self, name: str) -> str | None:
-        for cell, run in self.book.run_of_cell.copy().items():
+        for cell, run in self.book.core.run_of_cell.copy().items():
             if run == name:
                 return cell
-        run = self.book.snapshot_of(name) if name else None
+        run = self.book.core.snapshot_of(name) if name else None
         if run and run.origin and run.origin.turn and run.fork is None:
             return run.origin.starter
         return None
@@ -259,7 +259,7 @@ class CellRequest:
         return [receipt for receipt in self._load(run) if whose(receipt.origin, self.origin) != "other"]
 
     def _load(self, run: str) -> list[Receipt]:
-        data = self.book.service.call(self.book.connection.blobs.get, self._object_name(run))
+        data = self.book.core.service.call(self.book.core.connection.blobs.get, self._object_name(run))
         return _Receipts.model_validate_json(data).receipts if data else []
 
     def _object_name(self, run: str) -> str:

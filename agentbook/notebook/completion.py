@@ -125,7 +125,7 @@ def _positional(words: list[str]) -> list[str]:
 
 
 def _runs() -> list[str]:
-    found = _lookup(lambda book: listed(book.connection, None, None, _MAX_RUNS)) or []
+    found = _lookup(lambda book: listed(book.core.connection, None, None, _MAX_RUNS)) or []
     return [info.id for info in found]
 
 
@@ -134,7 +134,7 @@ def _lookup(query: Callable[[Book], Coroutine[Any, Any, T]]) -> T | None:
         return None
     with suppress(AgentbookError, TimeoutError):
         book = agentbook.current()
-        future = book.service.submit(query(book))
+        future = book.core.service.submit(query(book))
         try:
             return future.result(_TIMEOUT_SECONDS)
         finally:

@@ -76,7 +76,7 @@ def _after_cell(result: ExecutionResult | None) -> None:
     """If a `StepMismatch` ended the cell, show the run's card, which offers the overrides."""
     refused = _refused_runs(result and result.error_in_exec)
     for open_book in book.open_books:
-        for run_id in refused.intersection(open_book.cells.refused):
+        for run_id in refused.intersection(open_book.core.cells.refused):
             RunCard(run.Run(open_book, run_id)).show()
 
 

@@ -49,7 +49,7 @@ class Laboratory:
         """
         self.end(run_id)
         # Otherwise this kernel might execute a turn itself, and the child would never reach the failpoint.
-        book.service.call(_release, book, run_id, agent.name)
+        book.core.service.call(_release, book, run_id, agent.name)
         previous_owner = _owner(book, run_id)
         child = holder(agent, engine=False, fault=fault, start=run_id, input=run_input, conversation=conversation)
         _await_owner(Run(book, run_id), child, previous_owner)
@@ -82,7 +82,7 @@ class Laboratory:
         report = _describe_outcome(run.id, child, child.fault)
         self._reported.add(run.id)
         if child.state == "running":  # the fault never triggered, so this kernel handles later inputs
-            run.book.renew(run.id, resumed=True, begin=True, force=True)
+            run.book.core.definitions.renew(run.id, resumed=True, begin=True, force=True)
         if child.state != "stalled":
             self.end(run.id)
         return report
@@ -112,12 +112,12 @@ laboratory = Laboratory()
 
 
 async def _release(book: Book, run: str, agent: str) -> None:
-    book.worker.known.release(run)
-    book.worker.known.registered.pop(agent, None)
+    book.core.worker.known.release(run)
+    book.core.worker.known.registered.pop(agent, None)
 
 
 def _owner(book: Book, run: str) -> str | None:
-    return None if (snapshot := book.snapshot_of(run)) is None else snapshot.book
+    return None if (snapshot := book.core.snapshot_of(run)) is None else snapshot.book
 
 
 def _describe_outcome(run: str, child: HolderProcess, fault: Fault) -> str:
@@ -154,7 +154,7 @@ def _await_owner(run: Run, child: HolderProcess, previous_owner: str | None) -> 
 
 def _wake_until_fenced(run: Run, child: HolderProcess) -> str | None:
     """Wake a child, and describe how the fence stopped it. Return None if the fence did not."""
-    refusals = run.book.refusals
+    refusals = run.book.core.refusals
     before = len(refusals.of(run.id))
     child.wake()
     deadline = time.monotonic() + _WOKEN_SECONDS

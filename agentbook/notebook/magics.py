@@ -328,7 +328,7 @@ class TurnMagics(AgentbookMagics):
 
 
 def _make_default(run: Run) -> None:
-    snapshot = run.book.snapshot_of(run.id)
+    snapshot = run.book.core.snapshot_of(run.id)
     if snapshot is not None and not snapshot.in_batch:
         run.book.last_run = run.id
 
@@ -338,7 +338,7 @@ def _looks_like_an_id(word: str) -> bool:
     if not re.fullmatch(r"[\w-]+", word):
         return False
     book = agentbook.current()
-    near = get_close_matches(word, book.service.call(storage.ids, book.connection), 1, 0.8)
+    near = get_close_matches(word, book.core.service.call(storage.ids, book.core.connection), 1, 0.8)
     return bool(near or re.fullmatch(r"[A-Za-z][\w-]*[\d_][\w-]*", word))
 
 
@@ -378,9 +378,9 @@ class RunMagics(AgentbookMagics):
             if run.status == "halted":
                 echo(f"This cell has already resumed run {run.id}. To resume it again, add --again.")
             return self._shown(run, args)
-        was_here = run.id in run.book.worker.known.runs
+        was_here = run.id in run.book.core.worker.known.runs
         result = execute(run, operations.resume, dict(options), force=args.force)
-        is_here = run.id in run.book.worker.known.runs
+        is_here = run.id in run.book.core.worker.known.runs
         request.record(run.id, "" if is_here or _is_abandoned(run) else _LEFT_ELSEWHERE)
         # The live holder may be this kernel, which takes a queued task as soon as it has adopted the run.
         is_adopted = result.value == "viewing" and not was_here and _belongs_here(run)
@@ -426,7 +426,7 @@ class RunMagics(AgentbookMagics):
         change = options.change(args.code and self._code_of(args.code))
         request, run = self.addressed("fork", f"{options.model_dump_json(exclude_defaults=True)} {args.code}", args.run)
         receipt = None if args.again else request.receipt(run.id)
-        if receipt is not None and run.book.snapshot_of(receipt.result) is not None:
+        if receipt is not None and run.book.core.snapshot_of(receipt.result) is not None:
             fork = Run(run.book, receipt.result, is_fork=True)
             continue_here(fork)
             echo(f"This cell has already forked run {run.id}. For another fork, add --again.")
@@ -469,24 +469,24 @@ class RunMagics(AgentbookMagics):
 
 
 def _belongs_here(run: Run) -> bool:
-    snapshot = run.book.snapshot_of(run.id)
-    return snapshot is not None and snapshot.book == run.book.id and snapshot.driver == "worker"
+    snapshot = run.book.core.snapshot_of(run.id)
+    return snapshot is not None and snapshot.book == run.book.core.id and snapshot.driver == "worker"
 
 
 def _is_abandoned(run: Run) -> bool:
     book = run.book
-    snapshot = book.snapshot_of(run.id)
-    return snapshot is not None and book.service.call(ask_owner, book.connection, snapshot) == "gone"
+    snapshot = book.core.snapshot_of(run.id)
+    return snapshot is not None and book.core.service.call(ask_owner, book.core.connection, snapshot) == "gone"
 
 
 def _report_missing_worker(run: Run) -> None:
     book, snapshot = run.book, run._snapshot()  # pyright: ignore[reportPrivateUsage] - of one package
-    if snapshot.status != "running" or snapshot.driver != "worker" or run.id in book.worker.known.runs:
+    if snapshot.status != "running" or snapshot.driver != "worker" or run.id in book.core.worker.known.runs:
         return
-    if book.service.call(ask_owner, book.connection, snapshot) != "gone":
+    if book.core.service.call(ask_owner, book.core.connection, snapshot) != "gone":
         if snapshot.origin is not None and whose(snapshot.origin, here()) == "other":
             echo(f"Run {run.id} stays with {snapshot.origin.name}, whose kernel is running.")
-    elif snapshot.type not in book.worker.known.registered:
+    elif snapshot.type not in book.core.worker.known.registered:
         echo(f"Waiting for a worker for {snapshot.type}. Run the cell that defines it, then %resume {run.id}")
 
 
@@ -560,7 +560,7 @@ class BookMagics(AgentbookMagics):
             return None
         laboratory.end_all()
         book.close()
-        if book.embedded:
+        if book.core.embedded:
             embedded.down(book.settings)
         echo("down: the book is closed and its runs are kept. The next use opens the default book.")
         return None

@@ -100,7 +100,9 @@ class TurnCell:
                 continue  # the run of an earlier cell
             has_text = run.origin and run.run.startswith(self._stem_for(run.type, run.origin))
             may_call = run.shown.status == "running" and run.type != self.agent.name and not self.agent.read_only
-            if not (has_text and (may_call or self.book.service.call(made_unsafe_call, self.book.connection, run))):
+            if not (
+                has_text and (may_call or self.book.core.service.call(made_unsafe_call, self.book.core.connection, run))
+            ):
                 continue
             if run.type != self.agent.name:
                 raise UsageError(
@@ -121,17 +123,17 @@ class TurnCell:
     def _give_up(self, name: str) -> None:
         """Cancel the run that a new one replaces. Only the user gives up a run that may still act, or already has."""
         book, advice = self.book, f"To start a new run, first cancel this one, in its card or with %cancel {name}"
-        current = book.service.call(storage.require, book.connection, name)
+        current = book.core.service.call(storage.require, book.core.connection, name)
         if self._is_over(run := current.snapshot):
             return
         if run.status != "halted":
             raise _Unfinished(f"Run {name} has not finished. {advice}")
-        if book.service.call(made_unsafe_call, book.connection, run):
+        if book.core.service.call(made_unsafe_call, book.core.connection, run):
             unsafe = counted(visible(call.name) for call in Run(book, name).calls() if call.replay == "unsafe")
             raise _Unfinished(
                 f"Run {name} has already called {unsafe or 'another run'}, and a new run may do that again. {advice}"
             )
-        book.service.call(operations.cancel, book, name, "replaced by a new run", revision=current.seq)
+        book.core.service.call(operations.cancel, book, name, "replaced by a new run", revision=current.seq)
 
     def new_run(self, agent: BaseAgent | None = None) -> Run:
         """Start a new run, which replaces this cell's run. `agent` is the agent's latest definition.
@@ -224,7 +226,7 @@ class TurnCell:
         return message.send(again=again)
 
     def _has_other_input(self, run: RunSnapshot) -> bool:
-        recorded = self.book.service.call(storage.with_input, self.book.connection, run).input
+        recorded = self.book.core.service.call(storage.with_input, self.book.core.connection, run).input
         return differs(self.book, self.content, recorded)
 
     def _check_own(self, run: RunSnapshot) -> None:
@@ -277,7 +279,7 @@ class TurnCell:
 
     def _with_forks(self, is_wanted: Callable[[str], bool]) -> list[RunSnapshot]:
         """Load the runs with the wanted ids and their forks, oldest first."""
-        connection = self.book.connection
+        connection = self.book.core.connection
 
         async def load() -> list[RunSnapshot]:
             names = await storage.ids(connection)
@@ -287,7 +289,7 @@ class TurnCell:
             return [current.snapshot for current in found if isinstance(current, storage.Versioned)]
 
         runs: dict[str, RunSnapshot] = {}
-        for run in sorted(self.book.service.call(load), key=lambda run: (run.created, run.run)):
+        for run in sorted(self.book.core.service.call(load), key=lambda run: (run.created, run.run)):
             if is_wanted(run.run) or (run.fork and run.fork.of in runs):
                 runs[run.run] = run
         return list(runs.values())
@@ -306,7 +308,7 @@ class TurnCell:
             return changes_between(parts, {}, {})
         settings = without_credentials(getattr(agent.model, "settings", None) or {})
         now = Request(model=agent.model_name, system=agent.instructions, tools=agent.specs(), settings=settings)
-        after = {label: self.book.redactor.text(text) for label, text in now.sections()}
+        after = {label: self.book.core.redactor.text(text) for label, text in now.sections()}
         # The provider received the schemas in its own dialect, which differs from every declaration.
         declared = recorded.model_copy(update={"tools": recorded.declared_tools})
         return changes_between(parts, dict(declared.sections()), after)
@@ -328,12 +330,14 @@ class TurnCell:
             if inject_fault and self.fault is not None:
                 fault, self.fault = self.fault, None
                 if origin.starter:
-                    self.book.run_of_cell[origin.starter] = name
+                    self.book.core.run_of_cell[origin.starter] = name
                 return laboratory.start(self.book, self.agent, run_input, name, fault, conversation=conversation)
             laboratory.settle(Run(self.book, name))
             # An inserted table or image would make a poor title.
             has_variables = origin.turn == "unnamed" and self.content != self.text
-            title = clipped(" ".join(self.book.redactor.text(self.text).split()), _TITLE) if has_variables else None
+            title = (
+                clipped(" ".join(self.book.core.redactor.text(self.text).split()), _TITLE) if has_variables else None
+            )
             return self.book.start(self.agent, run_input, run_id=name, conversation=conversation, title=title)
 
     @property
@@ -346,17 +350,19 @@ class TurnCell:
 
     def _ids(self) -> dict[int, str]:
         pattern = re.compile(rf"{self._stem}(?:-(\d+))?")
-        found = filter(None, map(pattern.fullmatch, self.book.service.call(storage.ids, self.book.connection)))
+        found = filter(
+            None, map(pattern.fullmatch, self.book.core.service.call(storage.ids, self.book.core.connection))
+        )
         return dict(sorted((int(match[1] or 1), match[0]) for match in found))
 
     def _load(self, name: str) -> RunSnapshot | None:
-        if (run := self.book.snapshot_of(name)) is not None:
+        if (run := self.book.core.snapshot_of(name)) is not None:
             self._made_by.setdefault(name, run.made_by)
         return run
 
     def _first_text(self, run: RunSnapshot) -> object:
-        run_input = self.book.service.call(storage.input_of, self.book.connection, run)
-        return self.book.redactor.value(run_input) if isinstance(run_input, str) else run_input
+        run_input = self.book.core.service.call(storage.input_of, self.book.core.connection, run)
+        return self.book.core.redactor.value(run_input) if isinstance(run_input, str) else run_input
 
     def _is_over(self, run: RunSnapshot) -> bool:
         return Run(self.book, run.run).info.ended is not None

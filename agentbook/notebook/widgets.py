@@ -82,10 +82,11 @@ class LiveWidget(anywidget.AnyWidget):
     ) -> None:
         css = stylesheet(*style) + "".join(map(module, dict.fromkeys(["shell.css", *beside, f"{name}.css"])))
         key = uuid.uuid4().hex  # also the model's id, by which `reconnect` in shell.js finds the model
-        super().__init__(_esm=module(f"{name}.js"), _css=css, run=handle.id, key=key, model_id=key)
+        shown_id = handle.core.id if isinstance(handle, Book) else handle.id
+        super().__init__(_esm=module(f"{name}.js"), _css=css, run=shown_id, key=key, model_id=key)
         self._handle = handle
         if not isinstance(handle, LoadedRun):
-            self._service = handle.service if isinstance(handle, Book) else handle.book.service
+            self._service = handle.core.service if isinstance(handle, Book) else handle.book.core.service
         self._cell = copy_context()
         self._saved: dict[str, object] = {}
         self._copies: dict[object, object] = {}
@@ -162,7 +163,7 @@ class CardWidget(LiveWidget):
         if isinstance(card, Book):
             return
         self._present(card, card.facts())
-        self._made = timestamp(card.run.book.connection.clock.now())
+        self._made = timestamp(card.run.book.core.connection.clock.now())
         self._service.submit(self._presenter.open()).add_done_callback(lambda done: self._failed({}, done))
 
     def __repr__(self) -> str:
@@ -308,7 +309,7 @@ class CardWidget(LiveWidget):
         if previous is not None:
             previous.close()
         if previous is None or card.run.id != self._card.run.id:
-            self._made = timestamp(card.run.book.connection.clock.now())
+            self._made = timestamp(card.run.book.core.connection.clock.now())
         self._present(card, facts)
         await read_now(self._views.timeline, self._views.chat)
         await self._presenter.open()
@@ -404,7 +405,7 @@ def _state_of(timeline: Timeline) -> object:
 
 
 def _submit(run: Run, work: Coroutine[Any, Any, None]) -> Future[None]:
-    shown = run.book.service.submit(work)
+    shown = run.book.core.service.submit(work)
     shown.add_done_callback(report)
     return shown
 
@@ -426,7 +427,7 @@ class RunTableWidget(LiveWidget):
 
     async def _open(self, message: Mapping[str, object]) -> None:
         run = str(message.get("run"))
-        if await storage.load(self._book.connection, run) is None:
+        if await storage.load(self._book.core.connection, run) is None:
             raise RunNotFound(f"Run {run!r} not found in this book.")
         if run not in self._opened:
             self._opened[run] = CardWidget(RunCard(Run(self._book, run)))

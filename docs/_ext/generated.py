@@ -23,19 +23,18 @@ import agentbook
 from agentbook import crashlab, gateway, hooks
 from agentbook.adapters import base as adapter_api
 from agentbook.book import Input, LoadedRun, RunInfo, RunResult
-from agentbook.book.base import BookBase
+from agentbook.book.proofs.verification import Proof
 from agentbook.book.run_blocks import CellRun
 from agentbook.cli.app import app as command_line
 from agentbook.crashlab import pytest_plugin
+from agentbook.crashlab.tutorial import fence
 from agentbook.durable.calls.saga import Saga
 from agentbook.durable.calls.tool_call_types import ToolOutcome
-from agentbook.views.history.model_requests import Request
 from agentbook.durable.journal.records import Envelope, Record
-from agentbook.notebook.magics import MAGICS
-from agentbook.book.proofs.verification import Proof
 from agentbook.durable.runs.pending import Waiting
-from agentbook.crashlab.tutorial import fence
+from agentbook.notebook.magics import MAGICS
 from agentbook.views.events import StreamEvent
+from agentbook.views.history.model_requests import Request
 
 SECTIONS = {
     "Books and runs": ("book", "history", "proofs"),
@@ -105,8 +104,6 @@ def autodoc(module: str, name: str, value: object) -> str:
     if members is not None:
         return f"{directive}\n   :members: {', '.join(members.split())}" if members else directive
     hidden = ["model_config", "model_post_init"]
-    if issubclass(value, BookBase):
-        hidden += [*vars(BookBase), *BookBase.__annotations__]
     options = (":members:", ":inherited-members: BaseModel", f":exclude-members: {', '.join(hidden)}")
     return "\n   ".join([directive, *options])
 

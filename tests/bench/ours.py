@@ -63,7 +63,7 @@ class Peer(peer.Peer):
 
     async def opens(self, run: str, more: int = 0) -> dict[str, object]:
         """Write more turns of a run, and open the next one as a process does that knows nothing of the run."""
-        connection = await connect(self._book.target, self._book.settings)
+        connection = await connect(self._book.core.target, self._book.settings)
         known = FoldCache()
         fold = await read_fold(connection, run, "main", None, known)
         head, begun = fold.head, 0 if fold.last_commit is None else fold.last_commit.iteration + 1

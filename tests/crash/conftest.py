@@ -36,7 +36,7 @@ def fleet_ledger(tmp_path, monkeypatch):
 def reader(new_book):
     """A book that starts and reads, and moves nothing."""
     book = new_book()
-    book.service.call(book.engine.stop)
+    book.core.service.call(book.core.engine.stop)
     return book
 
 

@@ -78,8 +78,8 @@ def measure(book, server: NatsServer, runs: int) -> Left:
     told = server.listening["monitoring"][0]
     with urllib.request.urlopen(f"{told}/varz") as answer:
         subscriptions = json.load(answer)["subscriptions"]
-    streams = [book.connection.names.stream(base) for base in layout(book.connection.names)]
-    found = [book.service.call(book.connection.api.call, f"STREAM.INFO.{stream}") for stream in streams]
+    streams = [book.core.connection.names.stream(base) for base in layout(book.core.connection.names)]
+    found = [book.core.service.call(book.core.connection.api.call, f"STREAM.INFO.{stream}") for stream in streams]
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return Left(
         runs=runs,

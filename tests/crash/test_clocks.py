@@ -140,7 +140,7 @@ def test_a_timeout_that_was_put_off_comes_all_the_same(place, jump):
     with own_server(place) as server, agentbook.open(server.target.url, settings=place.settings) as book:
         run = book.start(waits)
         set_clock(server.pid, jump)
-        book.service.call(book.connection.read_clock)
+        book.core.service.call(book.core.connection.read_clock)
         with pytest.raises(agentbook.LimitReached):
             run.wait(DEADLINE)
 
@@ -151,11 +151,11 @@ def test_a_book_that_is_opened_after_a_suspend_learns_of_it_from_a_late_timer(pl
     with own_server(place) as server:
         with agentbook.open(server.target.url, settings=place.settings) as book:
             book.start(naps, suspend / 2)
-            timers = book.connection.names.subject("timer", ">")
-            wait_until(lambda: book.service.call(book.connection.count, "SLEEP_TIMERS", timers))
+            timers = book.core.connection.names.subject("timer", ">")
+            wait_until(lambda: book.core.service.call(book.core.connection.count, "SLEEP_TIMERS", timers))
         set_clock(server.pid, suspend)
         with agentbook.open(server.target.url, settings=place.settings) as book:
-            book.service.call(book.engine.reconciler.look, book.connection.clock.now())
+            book.core.service.call(book.core.engine.reconciler.look, book.core.connection.clock.now())
             book.start(naps, 1).wait(DEADLINE)
 
 
@@ -164,10 +164,10 @@ def test_a_book_that_is_opened_after_a_suspend_learns_of_it_from_a_late_timer(pl
 def test_sleeps_end_in_time_after_a_suspend(place, suspend):
     with own_server(place) as server, agentbook.open(server.target.url, settings=place.settings) as book:
         runs = [book.start(naps, seconds) for seconds in (suspend / 2, suspend + 2, 2 * suspend)]
-        timers = book.connection.names.subject("timer", ">")
-        wait_until(lambda: book.service.call(book.connection.count, "SLEEP_TIMERS", timers) == 3)
+        timers = book.core.connection.names.subject("timer", ">")
+        wait_until(lambda: book.core.service.call(book.core.connection.count, "SLEEP_TIMERS", timers) == 3)
         set_clock(server.pid, suspend)
-        book.service.call(book.connection.read_clock)
+        book.core.service.call(book.core.connection.read_clock)
         runs.append(book.start(naps, 1))
         wait_until(lambda: [run.status for run in runs] == ["completed", "completed", "waiting", "completed"])
 
@@ -176,17 +176,19 @@ def test_sleeps_end_in_time_after_a_suspend(place, suspend):
 @cell
 def test_a_jump_of_the_servers_clock_purges_nothing_and_a_month_of_days_does(place, at_first, then):
     async def new_engine_looks(book):
-        now = await book.connection.read_clock()
-        await book.engine.reconciler.look(now, await Ages(book.connection, book.settings.retention).old_enough(now))
+        now = await book.core.connection.read_clock()
+        await book.core.engine.reconciler.look(
+            now, await Ages(book.core.connection, book.settings.retention).old_enough(now)
+        )
 
     with own_server(place) as server:
         set_clock(server.pid, at_first)
         with agentbook.open(server.target.url, settings=place.settings) as book:
             run = book.start(naps, 0)
             run.wait(DEADLINE)
-            book.service.call(new_engine_looks, book)
+            book.core.service.call(new_engine_looks, book)
             for day in range(32):
                 assert day > 28 or run.status == "completed"
                 set_clock(server.pid, then + day * 86400)
-                book.service.call(new_engine_looks, book)
+                book.core.service.call(new_engine_looks, book)
             assert run.status == "purged"

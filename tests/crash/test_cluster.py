@@ -47,21 +47,21 @@ def test_a_turn_goes_on_though_the_server_that_leads_its_journal_is_killed(clust
 
     agent = Agent("payer", model=ScriptedModel([ToolCall("pay"), "done"]), tools=[pay])
     with open_book(cluster.servers[0].target.url, settings=Settings(append_deadline=DEADLINE)) as book:
-        book.service.call(ensure, book.connection, ACCESS)
+        book.core.service.call(ensure, book.core.connection, ACCESS)
     with open_book(cluster.url(), settings=Settings(append_deadline=DEADLINE)) as book:
-        api, names = book.connection.api, book.connection.names
+        api, names = book.core.connection.api, book.core.connection.names
         bases = [*layout(names), ACCESS]
-        found = [book.service.call(api.call, f"STREAM.INFO.{names.stream(base)}") for base in bases]
+        found = [book.core.service.call(api.call, f"STREAM.INFO.{names.stream(base)}") for base in bases]
         assert {stream["config"]["num_replicas"] for stream in found} == {3}
         assert {stream["config"]["compression"] for stream in found} == {"none"}
         run = book.start(agent, "go", run_id="r")
         assert reached.wait(DEADLINE)
-        leader = book.service.call(book.connection.info, JOURNAL)["cluster"]["leader"]
+        leader = book.core.service.call(book.core.connection.info, JOURNAL)["cluster"]["leader"]
         server = cluster.servers[int(leader[1:])]
         server.kill()
         go_on.set()
         while not run.info.ended:
-            assert book.connection.healthy
+            assert book.core.connection.healthy
             time.sleep(0.1)
         assert run.wait() == "done"
         assert paid == ["paid"]

@@ -40,12 +40,12 @@ class Standing(NamedTuple):
 
 def standing(book, run):
     snapshot = run._snapshot()
-    task = book.connection.names.task(snapshot.type, run.id, snapshot.step_name, snapshot.step.dispatch)
+    task = book.core.connection.names.task(snapshot.type, run.id, snapshot.step_name, snapshot.step.dispatch)
     return Standing(
         snapshot.status,
         count(book, TIMERS, "timer", ">"),
         count(book, TIMERS, "wake", ">"),
-        book.service.call(book.connection.last, TASKS, task) is not None,
+        book.core.service.call(book.core.connection.last, TASKS, task) is not None,
         "run.completed" in events(book, run.id),
     )
 
@@ -110,9 +110,9 @@ def assert_nothing_twice(book, run, name, ledger):
 
 def at_rest(book):
     """Nothing of any run is on its way: no task, no timer, no event that an engine has still to settle."""
-    names = book.connection.names
+    names = book.core.connection.names
     asked = f"CONSUMER.INFO.{names.stream(HISTORY)}.{names.stream('engine')}"
-    engines = book.service.call(book.connection.api.call, asked)
+    engines = book.core.service.call(book.core.connection.api.call, asked)
     left = [count(book, TASKS, "task", ">"), count(book, TIMERS, "wake", ">"), count(book, TIMERS, "timer", ">")]
     return [*left, engines["num_pending"], engines["num_ack_pending"]] == [0] * 5
 

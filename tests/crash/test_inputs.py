@@ -10,13 +10,13 @@ from agents import fleet
 from deadlines import DEADLINE
 from processes import wait_until
 
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.durable.journal.records import InputPlaced
 from agentbook.durable.runs import inputs
 
 
 def start(book, name, run="r"):
-    book.service.call(book._start, first_snapshot(fleet.INPUTS[name], run, "go", book=book.id))
+    book.core.service.call(book._start, first_snapshot(fleet.INPUTS[name], run, "go", book=book.core.id))
     return book.get(run)
 
 
@@ -85,13 +85,13 @@ def test_a_thousand_inputs_of_twenty_clients_are_each_read_once_though_the_worke
                 await killed_twice.wait()
             request_id = f"c{number}-{at}"
             await inputs.submit(
-                reader.connection,
+                reader.core.connection,
                 "r",
                 None,
                 request_id=request_id,
                 mode="steer",
                 content=request_id,
-                redactor=reader.redactor,
+                redactor=reader.core.redactor,
             )
             sent.append(request_id)
             await asyncio.sleep(rng.random() * 0.1)
@@ -99,13 +99,13 @@ def test_a_thousand_inputs_of_twenty_clients_are_each_read_once_though_the_worke
     async def clients():
         await asyncio.gather(*(client(number) for number in range(20)))
 
-    sending = reader.service.submit(clients())
+    sending = reader.core.service.submit(clients())
     for share in (250, 600):
         wait_until(lambda share=share: len(sent) >= share)
         assert not sending.done(), "the kill fell after the last submission"
         workers[-1].kill()
         workers.append(member("worker"))
-    reader.service.loop.call_soon_threadsafe(killed_twice.set)
+    reader.core.service.loop.call_soon_threadsafe(killed_twice.set)
     sending.result(DEADLINE)
     # A slow machine may have begun no turn yet, and the step has as many queued inputs as it may have.
     wait_until(lambda: placed(run))

@@ -26,7 +26,7 @@ def test_two_holders_of_one_run_and_the_fence_refuses_what_the_first_one_writes(
     book.register(billing.agent)
     with crashlab.two_holders(billing.agent, "refund 42", at="inside_tool:refund", run_id="r", book=book) as pair:
         # This book has given the agent up, else it would take the run before the second process does.
-        assert (pair.first.state, book.worker.types) == ("stalled", [])
+        assert (pair.first.state, book.core.worker.types) == ("stalled", [])
         pair.take_over()
         assert pair.run.wait() == billing.UNSURE
         assert pair.wake() == "the result of refund"

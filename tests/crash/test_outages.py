@@ -102,7 +102,7 @@ async def cell(book):
 
 
 def ask(book, operation, body=None):
-    return book.service.call(book.connection.api.call, operation, body)
+    return book.core.service.call(book.core.connection.api.call, operation, body)
 
 
 @pytest.mark.rule("outages-are-waited-out")
@@ -119,7 +119,7 @@ async def test_results_outlast_an_outage_and_so_do_those_who_wait_for_them(own_s
         own_server.kill()
         bank.open.set()
         await until(lambda: "Waiting for the server" in caplog.text)
-        await until(lambda: len(book.unrecorded) == 5)
+        await until(lambda: len(book.core.unrecorded) == 5)
     own_server.start()
     assert await waiting == [1, LARGE, "paid", "r", "r", "paid"]
     assert set(bank.paid.values()) == {1}
@@ -133,18 +133,18 @@ async def test_results_wait_for_room(books, caplog):
     runs = [book.start(order, 1), book.start(order, LARGE)]
     cancelled = book.start(clerk, "go")
     await until(lambda: len(bank.paid) == 3)
-    streams = [ask(book, f"STREAM.INFO.{book.connection.names.stream(base)}") for base in (JOURNAL, PAYLOADS)]
+    streams = [ask(book, f"STREAM.INFO.{book.core.connection.names.stream(base)}") for base in (JOURNAL, PAYLOADS)]
     for each in streams:
         ask(book, f"STREAM.UPDATE.{each['config']['name']}", each["config"] | {"max_bytes": each["state"]["bytes"] + 9})
     with deadlines_expire():
         bank.open.set()
-        await until(lambda: cancelled.id in book.unrecorded)
+        await until(lambda: cancelled.id in book.core.unrecorded)
         cancelled.cancel()
         await until(lambda: "raise the stream's limit" in caplog.text)
     for each in streams:
         ask(book, f"STREAM.UPDATE.{each['config']['name']}", each["config"])
     assert await ends(*runs) == [1, LARGE]
-    await until(lambda: not book.worker.holding)
+    await until(lambda: not book.core.worker.holding)
     assert [record.output for record in cancelled.journal() if record.kind == "tool.result"] == ["r"]
 
 
@@ -160,10 +160,10 @@ async def test_who_is_back_first_leaves_the_others_their_runs(own_server, books,
         line.down = True
         line.disconnect()
         bank.open.set()
-        await until(lambda: first.connection.outages.recent)
+        await until(lambda: first.core.connection.outages.recent)
         os.kill(own_server.pid, signal.SIGCONT)
         attached = asyncio.create_task(asyncio.to_thread(first.attach, "r"))
-        await until(lambda: first.worker.holding or first.get("r").status != "running")
+        await until(lambda: first.core.worker.holding or first.get("r").status != "running")
         await asyncio.sleep(0.3)  # in which it must not claim
         line.down = False
         assert await ends(await attached) == [1]
@@ -179,7 +179,7 @@ async def test_a_task_that_comes_again_under_the_same_number_fences_nobody(books
     )
     run = book.start(two_rounds, "go")
     await until(lambda: bank.paid)
-    names = book.connection.names
+    names = book.core.connection.names
     ask(book, f"CONSUMER.DELETE.{names.stream(TASKS)}.{names.stream('w-two')}")
     await until(lambda: "skipped delivery 1" in caplog.text or run.status != "running")
     bank.open.set()
@@ -199,13 +199,13 @@ async def test_a_closed_book_stores_its_results_when_it_can(own_server, books, m
     with deadlines_expire():
         own_server.kill()
         bank.open.set()
-        await until(lambda: book.unrecorded == ["a", "b", "cell"])
+        await until(lambda: book.core.unrecorded == ["a", "b", "cell"])
         book.close()
         # The outage outlasts every time limit of the stop, which would otherwise also stop the engine.
-        await asyncio.sleep(book.worker.grace + 1.5)
+        await asyncio.sleep(book.core.worker.grace + 1.5)
         assert not book._engine_task.done()
     own_server.start()
-    await until(book.service.loop.is_closed)
+    await until(book.core.service.loop.is_closed)
     book = await books()
     assert await ends(*(book.start(*what, run_id=name) for name, what in work.items())) == [LARGE, "paid"]
     assert await ends(cell(book)) == ["r"]
@@ -217,7 +217,7 @@ async def test_deliveries_that_an_outage_has_used_up_make_no_dead_letter(own_ser
     settings = replace(own_server.settings, ack_wait=1)  # the kill may lose a delivery
     with agentbook.open(own_server.target.url, settings=settings, engine=False) as book:
         bank.open.set()
-        run, connection = book.start(order, 1), book.connection
+        run, connection = book.start(order, 1), book.core.connection
 
         async def used_up():
             await connection.ensure_consumer(HISTORY, DURABLE, filters=[connection.names.history(">")], ack_wait=1)
@@ -227,10 +227,10 @@ async def test_deliveries_that_an_outage_has_used_up_make_no_dead_letter(own_ser
 
         own_server.kill()
         own_server.start()
-        book.service.call(used_up)
-        book.service.submit(book.engine.run())
+        book.core.service.call(used_up)
+        book.core.service.submit(book.core.engine.run())
         await until(lambda: book.dead_letters() or run.status == "completed")
-        book.service.call(book.engine.stop)
+        book.core.service.call(book.core.engine.stop)
         assert not book.dead_letters()
 
 

@@ -10,7 +10,7 @@ from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import crashlab
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.crashlab import Fault
 from agentbook.durable.journal.records import Answer, Pause, Question, ToolIntent, ToolResult
 
@@ -23,7 +23,7 @@ def of(run, *kinds):
 
 
 def start(book, agent):
-    book.service.call(book._start, first_snapshot(agent, "r", "go", book=book.id))
+    book.core.service.call(book._start, first_snapshot(agent, "r", "go", book=book.core.id))
     return book.get("r")
 
 

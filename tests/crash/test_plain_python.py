@@ -15,7 +15,7 @@ from tiers import EXHAUSTIVE
 from agentbook import AgentbookError, crashlab
 from agentbook import open as open_book
 from agentbook.base.errors import OperationRejected
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.crashlab import Fault
 from agentbook.testing import audit
 
@@ -52,7 +52,7 @@ def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_ha
     programs = {f"r{number}": a_program(rng, *kinds[number % 2]) for number in range(RUNS)}
     with open_book(settings=settings) as book:
         for run, program in programs.items():
-            book.service.call(book._start, first_snapshot(made_up, run, program, book=book.id))
+            book.core.service.call(book._start, first_snapshot(made_up, run, program, book=book.core.id))
 
         struck = 0
 

@@ -90,7 +90,7 @@ def test_what_is_acknowledged_outlives_a_power_cut_if_the_server_syncs_always(di
     acknowledged, paid = [], []
     with agentbook.open(settings=settings(folder, durability)) as book:
         assert book.start(pays(paid), "go", run_id="r").wait() == "done"
-        writing = book.service.submit(write_until_it_stands_still(book.connection, acknowledged))
+        writing = book.core.service.submit(write_until_it_stands_still(book.core.connection, acknowledged))
         while len(acknowledged) < 200:
             assert not writing.done()
         server = embedded.status(book.settings).server_pid
@@ -106,10 +106,10 @@ def test_what_is_acknowledged_outlives_a_power_cut_if_the_server_syncs_always(di
             return [
                 seq
                 for subject, seq in known
-                if (stored := await book.connection.at(JOURNAL, seq)) is None or stored.subject != subject
+                if (stored := await book.core.connection.at(JOURNAL, seq)) is None or stored.subject != subject
             ]
 
-        lost = book.service.call(gone)
+        lost = book.core.service.call(gone)
         if durability == "process":
             # Its promise is smaller; and this is how the test would look if the other did not keep its own.
             assert lost, "nothing was lost: no power was cut"

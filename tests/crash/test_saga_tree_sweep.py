@@ -14,7 +14,7 @@ from tiers import EXHAUSTIVE
 from agentbook import SagaAborted, crashlab
 from agentbook.base.errors import RunHalted, RunNotFound
 from agentbook.base.ids import root_of
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.crashlab import Fault
 
 EVERY = 1 if EXHAUSTIVE else 6
@@ -28,7 +28,7 @@ UNDONE = ["d", "c", "b", "a"]
 
 
 def start(book, code, name):
-    book.service.call(book._start, first_snapshot(code, name, "go", book=book.id, saga=code is sagas.tree))
+    book.core.service.call(book._start, first_snapshot(code, name, "go", book=book.core.id, saga=code is sagas.tree))
     return book.get(name)
 
 

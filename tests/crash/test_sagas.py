@@ -8,7 +8,7 @@ from deadlines import DEADLINE
 
 from agentbook import SagaAborted, crashlab
 from agentbook.base.errors import RunCancelledError, RunHalted
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.crashlab import Fault
 from agentbook.durable.journal.records import SagaCompensated, SagaFailed
 
@@ -16,7 +16,7 @@ WHAT = {"flow": sagas.flow, "agent": sagas.agent}
 
 
 def start(book, name):
-    book.service.call(book._start, first_snapshot(WHAT[name], "r", "go", book=book.id, saga=name == "agent"))
+    book.core.service.call(book._start, first_snapshot(WHAT[name], "r", "go", book=book.core.id, saga=name == "agent"))
     return book.get("r")
 
 

@@ -84,7 +84,7 @@ def test_a_turn_whose_holder_died_before_it_told_of_its_commit_goes_on_at_once(n
 def dead(new_book, ledger):
     """A book without an engine, and in it run r, whose holder has died inside the unsafe call."""
     book = new_book(ack_wait=NEVER)
-    book.service.call(book.engine.stop)
+    book.core.service.call(book.core.engine.stop)
     fault = Fault("inside_tool", tool="refund")
     with crashlab.holder("agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi") as child:
         assert child.wait(DEADLINE) == -signal.SIGKILL
@@ -153,7 +153,7 @@ def test_a_commit_whose_holder_died_before_it_said_so_wins_its_race_with_the_tim
             released.wait(DEADLINE)
 
     book = new_book(ack_wait=NEVER)
-    book.service.call(book.engine.stop)
+    book.core.service.call(book.core.engine.stop)
     run = start(book, "hurried")
     fault = Fault("after_commit")
     with (
@@ -193,13 +193,16 @@ def test_nothing_of_a_purged_run_comes_back_by_a_holder_that_stood_still(new_boo
         book.purge("r")
 
         def left():
-            names = book.connection.names
+            names = book.core.connection.names
             subjects = {
                 JOURNAL: names.journal("r", "agent"),
                 HISTORY: names.history("r"),
                 TASKS: names.subject("task", ">"),
             }
-            return [book.service.call(book.connection.count, stream, subject) for stream, subject in subjects.items()]
+            return [
+                book.core.service.call(book.core.connection.count, stream, subject)
+                for stream, subject in subjects.items()
+            ]
 
         purged = left()
         assert purged == [1, 0, 0], "more than the tombstone is left"

@@ -13,7 +13,7 @@ from deadlines import DEADLINE, NEVER
 from tiers import EXHAUSTIVE
 
 from agentbook import crashlab
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.crashlab import Fault
 from agentbook.durable.journal.records import Claim, ToolIntent
 from agentbook.durable.runs import storage
@@ -99,14 +99,14 @@ def test_a_stalled_holder_that_wakes_starts_nothing_more_in_its_tree(new_book, f
 
 
 def start(book, name):
-    book.service.call(book._start, first_snapshot(trees.tree, name, "go", book=book.id))
+    book.core.service.call(book._start, first_snapshot(trees.tree, name, "go", book=book.core.id))
     return name
 
 
 def journals(book, run):
     """The journals of a tree, as far as they are there."""
     ids = [run, f"{run}~agent~0~1", f"{run}~agent~0~1~agent~0~1", f"{run}~agent~0~3"]
-    known = [each for each in ids if book.service.call(exists, book.connection, each)]
+    known = [each for each in ids if book.core.service.call(exists, book.core.connection, each)]
     return {each: book.get(each).journal() for each in known}
 
 

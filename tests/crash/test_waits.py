@@ -15,7 +15,7 @@ from tiers import times
 
 from agentbook import Budget, LimitReached, crashlab, handler
 from agentbook import open as open_book
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim, ModelResponse, Pause
 from agentbook.durable.runs.events import decode
 from agentbook.jetstream.client.streams import HISTORY, TASKS, TIMERS
@@ -23,20 +23,20 @@ from agentbook.jetstream.client.streams import HISTORY, TASKS, TIMERS
 
 def start(book, name, run="r", **more):
     what = {**fleet.KINDS, **fleet.WAITS, **fleet.TIMED}[name]
-    book.service.call(book._start, first_snapshot(what, run, "go", book=book.id, **more))
+    book.core.service.call(book._start, first_snapshot(what, run, "go", book=book.core.id, **more))
     return book.get(run)
 
 
 def count(book, stream, *tokens):
-    return book.service.call(book.connection.count, stream, book.connection.names.subject(*tokens))
+    return book.core.service.call(book.core.connection.count, stream, book.core.connection.names.subject(*tokens))
 
 
 def events(book, run):
     async def read():
-        names = book.connection.names
-        return [decode(stored.data).type async for stored in book.connection.read(HISTORY, names.history(run))]
+        names = book.core.connection.names
+        return [decode(stored.data).type async for stored in book.core.connection.read(HISTORY, names.history(run))]
 
-    return book.service.call(read)
+    return book.core.service.call(read)
 
 
 def claims(run, iteration):
@@ -175,13 +175,13 @@ def test_many_runs_wait_on_one_worker_while_it_serves_others(new_book):
 
         async def one(number):
             async with slots:
-                await book._start(first_snapshot(waits, f"w{number}", None, book=book.id))
+                await book._start(first_snapshot(waits, f"w{number}", None, book=book.core.id))
 
         await asyncio.gather(*(one(number) for number in range(waiting)))
 
-    book.service.call(begin)
+    book.core.service.call(begin)
     wait_until(lambda: count(book, TIMERS, "timer", ">") == waiting)
-    wait_until(lambda: book.worker.holding == [])
+    wait_until(lambda: book.core.worker.holding == [])
     wait_until(lambda: count(book, TASKS, "task", ">") == 0)
     assert book.start(quick).wait() == "served"
     assert len(book.runs(status="waiting", limit=3000)) == waiting

@@ -209,7 +209,7 @@ def test_a_stop_ends_the_answer_and_keeps_the_thread(gateway, chat):
 def test_a_stream_that_the_gateway_cuts_is_not_taken_for_success(gateway, chat):
     def revoke(event):
         if event["type"] == "RUN_STARTED":
-            gateway.book.service.call(tokens.revoke, gateway.book.connection, "leaver")
+            gateway.book.core.service.call(tokens.revoke, gateway.book.core.connection, "leaver")
 
     gateway.book.register(Agent("slow", model=ScriptedModel(["At last."], delay=600)))
     seen = chat("slow", "cut", token=gateway.issue("leaver", "run"), say="Hello", watch=revoke)
@@ -365,9 +365,9 @@ def test_every_message_is_read_once_or_reported_as_ignored(gateway, chat):
     assert request(say="b").shown[-3:] == ["assistant: Noted: a", "user: b", "assistant: Noted: a, b"]
     assert request(add=[user("c"), BUBBLE], say="d").shown[-1] == "assistant: Noted: a, b, c, d"
     # Settled inputs expire after seven days.
-    connection = gateway.book.connection
+    connection = gateway.book.core.connection
     expired = {"filter": connection.names.subject("input", "messages", ">")}
-    gateway.book.service.call(connection.api.call, f"STREAM.PURGE.{connection.names.stream(INPUTS)}", expired)
+    gateway.book.core.service.call(connection.api.call, f"STREAM.PURGE.{connection.names.stream(INPUTS)}", expired)
     assert request(say="e").shown[-1] == "assistant: Noted: a, b, c, d, e"
 
 

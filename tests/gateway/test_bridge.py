@@ -87,7 +87,7 @@ class Worker:
 
     def start(self, **more):
         # As a first poll does, which takes a tenth of a second.
-        self.book.service.call(note_remote_agent, self.book.connection, self.agent)
+        self.book.core.service.call(note_remote_agent, self.book.core.connection, self.agent)
         self.run = self.book.start(self.agent, "refund order 42", **more)
         return self.take()
 
@@ -674,8 +674,8 @@ def test_a_task_is_for_the_token_that_polled_it(gateway, alone):
 
 def test_missing_journal_stream_returns_503(settings):
     with served(settings) as gateway:
-        task, connection = Worker(gateway).start(), gateway.book.connection
-        gateway.book.service.call(connection.api.once, f"STREAM.DELETE.{connection.names.stream(JOURNAL)}")
+        task, connection = Worker(gateway).start(), gateway.book.core.connection
+        gateway.book.core.service.call(connection.api.once, f"STREAM.DELETE.{connection.names.stream(JOURNAL)}")
         with deadlines_expire():
             assert task.once("PUT", "calls/0/tools", [PAY]) == (503, "not_provisioned")
 

@@ -158,11 +158,11 @@ def test_the_prometheus_format_has_every_metric_of_the_documents(book):
 
 
 def test_a_reading_without_the_store_fails(book):
-    reader = MetricsReader(book.connection)
-    book.service.call(reader.read)
-    book.service.call(book.connection.close)
+    reader = MetricsReader(book.core.connection)
+    book.core.service.call(reader.read)
+    book.core.service.call(book.core.connection.close)
     with pytest.raises(JournalUnavailable):
-        book.service.call(reader.read)
+        book.core.service.call(reader.read)
 
 
 EXPORTING = """

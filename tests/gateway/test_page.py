@@ -90,7 +90,9 @@ def followers(run):
     async def tasks():
         return [task.get_name() for task in asyncio.all_tasks()]
 
-    return [name.split()[0] for name in run.book.service.call(tasks) if name in (f"view {run.id}", f"graph {run.id}")]
+    return [
+        name.split()[0] for name in run.book.core.service.call(tasks) if name in (f"view {run.id}", f"graph {run.id}")
+    ]
 
 
 def test_pages_share_one_follower_that_ends_with_the_last(gateway, monkeypatch):

@@ -56,8 +56,8 @@ def parsed(received):
 
 
 def consumers(book):
-    stream = book.connection.names.stream(JOURNAL)
-    return book.service.call(book.connection.api.call, f"STREAM.INFO.{stream}")["state"]["consumer_count"]
+    stream = book.core.connection.names.stream(JOURNAL)
+    return book.core.service.call(book.core.connection.api.call, f"STREAM.INFO.{stream}")["state"]["consumer_count"]
 
 
 @pytest.mark.parametrize("kind", PATHS)
@@ -89,7 +89,7 @@ def test_200_readers_and_a_live_view_share_one_consumer(gateway):
         readers = [opened(stack, gateway, path.format(run.id)) for path in [*PATHS.values()] * 100]
         begun = [reader.read(1) for reader in readers]
         chat = LiveChat(LiveRun(gateway.book, run.id))
-        gateway.book.service.call(chat.ready)
+        gateway.book.core.service.call(chat.ready)
         wait_until(lambda: consumers(gateway.book) == 1)
         run.answer("go", True)
         got = [parsed(first + reader.read()) for first, reader in zip(begun, readers, strict=True)]

@@ -91,7 +91,7 @@ def kernel_with_clock(tmp_path):
     """A kernel of the test's own, in which time passes only by ``clock.advance(timedelta(…))``."""
     kernel = Kernel(tmp_path).start()
     try:
-        cell = kernel.execute(WITH_CLOCK + SETUP + "assert book.connection.clock is clock")
+        cell = kernel.execute(WITH_CLOCK + SETUP + "assert book.core.connection.clock is clock")
         assert not cell.errors, cell.errors[0]
         yield kernel
     finally:

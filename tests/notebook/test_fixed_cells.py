@@ -27,7 +27,7 @@ AGAIN = {
     "the handle": "book.get('{run}').resume()\nawait book.get('{run}')",
     "the button": """
 from agentbook.book.live.chat_actions import act
-book.service.call(act, book.get("{run}"), {{"type": "resume"}})
+book.core.service.call(act, book.get("{run}"), {{"type": "resume"}})
 await book.get("{run}")""",
 }
 

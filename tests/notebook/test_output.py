@@ -105,12 +105,12 @@ def test_cell_prints_while_a_run_is_in_flight(talkers):
 
 def test_a_server_that_dies_and_comes_back_is_in_no_cell(kernel):
     kernel.execute("%%turn holder --run outage\noutage")
-    pid = int(kernel.value("book._lease.server_pid()"))
-    kernel.execute("dropped = threading.Event()\nbook.connection.api.transport.on_drop.add(dropped.set)")
+    pid = int(kernel.value("book.core.lease.server_pid()"))
+    kernel.execute("dropped = threading.Event()\nbook.core.connection.api.transport.on_drop.add(dropped.set)")
     mark = len(kernel.heard)
     os.kill(pid, signal.SIGKILL)
     kernel.execute("assert dropped.wait(DEADLINE)")
-    kernel.execute("while not book.connection.connected: await asyncio.sleep(0.01)")
+    kernel.execute("while not book.core.connection.connected: await asyncio.sleep(0.01)")
     kernel.open_gate("outage")
     assert kernel.value("await book.get('outage')") == "'done'"
     assert said_since(kernel, mark) == []

@@ -61,8 +61,8 @@ def test_each_cell_sends_its_message_once_until_again(kernel, cell, magic):
 def test_the_journal_prevents_a_repeat_when_the_request_id_and_the_receipt_are_gone(kernel, cell):
     cell(0, "%%turn talker --wait -o run\nhi")
     cell(1, "%followup --wait pay")
-    cell(2, "book.service.call(book.connection.purge, 'AGENT_INPUTS', f'input.{run.id}.>')")
-    cell(2, "book.service.call(book.connection.blobs.remove, '$cells/')")
+    cell(2, "book.core.service.call(book.core.connection.purge, 'AGENT_INPUTS', f'input.{run.id}.>')")
+    cell(2, "book.core.service.call(book.core.connection.blobs.remove, '$cells/')")
     assert kernel.value("run.inputs()") == "[]"
     assert cell(1, "%followup --wait pay").answer == heard(kernel) == "hi+pay"
 

@@ -145,7 +145,7 @@ def how_to_restart(root: RunSnapshot, ordinary: str = "") -> str:
         return f"call book.{method}() again with name={root.labels[BATCH_LABEL]!r} and keep_old=True"
     if root.fork is None or root.driver == "cell":
         return ordinary or how_to_resume(root.run)
-    if root.fork.of is None:  # a fork has started it, and no other process may change its code (`Book.renew`)
+    if root.fork.of is None:  # a fork has started it, and no other process may change its code (`Definitions.renew`)
         return (
             f"book.register() the new code and call {handle_code(root.run)}.resume() in its own process, or cancel it"
         )

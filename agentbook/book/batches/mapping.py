@@ -108,9 +108,9 @@ class Batches(InCells, Starting):
         """
         refuse_on_our_loops("book.map()")
         batch, index = _table_batch(what, inputs, name, times, limit, per_minute, budget, keep_old, append)
-        self.service.call(admit_run, name, read_only=is_read_only(what))
+        self.core.service.call(admit_run, name, read_only=is_read_only(what))
         with self._showing(batch, progress):
-            execution = self.service.submit(self._wait_for_rows(batch, budget, blocking=True))
+            execution = self.core.service.submit(self._wait_for_rows(batch, budget, blocking=True))
             try:
                 waited(execution)
             except KeyboardInterrupt:
@@ -170,7 +170,7 @@ class Batches(InCells, Starting):
             from agentbook.book.batches.evaluation import inputs_of, name_rows, report_on, warn_of_lost_metrics
         except ImportError as error:
             raise MissingExtra("book.evaluate()", "evals") from error
-        fork = fork_of_nothing(self.redactor, live, pretend)
+        fork = fork_of_nothing(self.core.redactor, live, pretend)
         batch = Batch(
             name, check_startable(what, budget=budget), inputs_of(dataset), times=times, limit=limit,
             per_minute=per_minute, keep_old=keep_old, append=append, fork=fork,
@@ -195,7 +195,7 @@ class Batches(InCells, Starting):
         """Display a batch's card in the current cell, and return the function that refreshes it."""
         from agentbook.book.batches.progress import display_static  # lazy: it loads the views
 
-        if "batch" in live_views and not self.service.closing:
+        if "batch" in live_views and not self.core.service.closing:
             return live_views["batch"](self, batch)
         return display_static(batch)
 
@@ -204,7 +204,7 @@ class Batches(InCells, Starting):
         """Check that a batch may start, and show its progress during the block."""
         from agentbook.book.batches.progress import bar, refreshing  # lazy: it loads the views
 
-        self.check_open()
+        self.core.check_open()
         refuse_in_fork("run a batch", "")
         # At Python's default threshold, a batch spends a tenth of its time in collections that find nothing.
         with system.collecting_garbage_rarely(), ExitStack() as displays:
@@ -223,7 +223,7 @@ class Batches(InCells, Starting):
 
         That record is an error: its replay leaves those rows alone, because the code may have done their work since.
         """
-        started = self._as_started(batch.what)
+        started = self.core.definitions.as_started(batch.what)
         context = copy_context()  # the rows belong to the caller, not to the step that waits for them
         is_executed = False
 
@@ -231,7 +231,7 @@ class Batches(InCells, Starting):
             nonlocal is_executed
             is_executed = True
             work = self._execute(batch, started, {"budget": budget, "fork": batch.fork})
-            await awaited(context.run(self.service.submit, work), _stopped(batch))
+            await awaited(context.run(self.core.service.submit, work), _stopped(batch))
 
         async def execute_and_check() -> None:
             await execute()
@@ -241,7 +241,7 @@ class Batches(InCells, Starting):
                 raise IncompleteRows(rows)
 
         inputs = codec.digest([row.run for row in batch.rows])
-        waiting = self.wait_for_run(batch.name, execute_and_check, inputs=inputs, blocking=blocking)
+        waiting = self._wait_for_run(batch.name, execute_and_check, inputs=inputs, blocking=blocking)
 
         async def finish() -> None:
             try:
@@ -257,11 +257,11 @@ class Batches(InCells, Starting):
     async def _execute(self, batch: Batch, started: Started, modes: dict[str, Any]) -> None:
         be_patient()
         leave_calling_code()
-        async with self.worker.room_for_others(within_run(self.id)):
+        async with self.core.worker.room_for_others(within_run(self.core.id)):
             rows: list[BatchRow] = await read_existing(self, batch)
             if not rows:
                 return
-            await asyncio.to_thread(prepare, batch.what, self.redactor)
+            await asyncio.to_thread(prepare, batch.what, self.core.redactor)
             pace = _Pace(batch.per_minute)
 
             async def execute(row: BatchRow) -> None:
@@ -272,7 +272,7 @@ class Batches(InCells, Starting):
                     # Shielded: a cancellation between its two writes would leave a run that no worker executes.
                     is_new = await asyncio.shield(self._start(first, started))
                 row.is_started = True
-                await read_result(self.connection, row, await _until_idle(self.connection, row.run, is_new))
+                await read_result(self.core.connection, row, await _until_idle(self.core.connection, row.run, is_new))
                 batch.count(row, earlier=False)
 
             # Failures are often quicker than answers, so a row that was still in flight may lift the stop.

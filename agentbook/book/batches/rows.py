@@ -61,7 +61,7 @@ async def for_each(items: Collection[T], limit: int, action: Callable[[T], Await
 
 async def read_existing(book: BookBase, batch: Batch) -> list[BatchRow]:
     """Check the existing rows against the agent, read those that have ended, and return the rows that are left."""
-    connection = book.connection
+    connection = book.core.connection
     # In this order, a row's later runs replace its earlier ones.
     owned = sorted(filter(batch.owns, await storage.ids(connection)), key=lambda run: (len(run), run))
     latest = {first_run_of_row(run): run for run in owned}
@@ -118,9 +118,9 @@ async def _check_code(book: BookBase, batch: Batch, runs: Collection[RunSnapshot
     """Return what has changed since each run started. Raises as `Batch.accept_change`."""
     changes = {run.run: batch.changes_since(run) for run in runs}
     outdated = [run for run in runs if changes[run.run]]
-    if outdated and not await _has_results(book.connection, runs):
+    if outdated and not await _has_results(book.core.connection, runs):
         for run in outdated:
-            await storage.change(book.connection, run.run, batch.relabeled)
+            await storage.change(book.core.connection, run.run, batch.relabeled)
         return {}
     for run in outdated:
         batch.accept_change(run.run, changes[run.run] or "")
@@ -161,8 +161,8 @@ async def _with_other_calls(
 
 async def _new_call(book: BookBase, agent: WrappedAgent, run: RunSnapshot) -> str | None:
     async def replay() -> str | None:
-        agent.prepare(book.redactor)
-        run_input = await storage.input_of(book.connection, run)
+        agent.prepare(book.core.redactor)
+        run_input = await storage.input_of(book.core.connection, run)
         async with replaying_ended(book, run):
             return await agent.first_new_call(run_input)
 

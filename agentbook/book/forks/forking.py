@@ -17,10 +17,11 @@ from agentbook.base import codec
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import check_run_id, new_run_id, root_of
 from agentbook.book import operations
+from agentbook.book.definitions import variables_named
 from agentbook.book.export import LoadedRun, load
 from agentbook.book.notebook_origin import here, whose
 from agentbook.book.run import Run
-from agentbook.book.starting import Starting, _variables, check_startable
+from agentbook.book.starting import Starting, check_startable
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.journal.payloads import store_value
 from agentbook.durable.runs import control, idempotent_start, storage
@@ -45,11 +46,11 @@ class Forking(Starting):
         """
         source = original.id if isinstance(original, Run) else original
         source = load(str(source)) if isinstance(source, PathLike) else source
-        run, is_new = self.service.call(operations.fork, self, source, ForkChange(run_id, **change)).value
+        run, is_new = self.core.service.call(operations.fork, self, source, ForkChange(run_id, **change)).value
         return Run(self, run, is_new=is_new, is_fork=True)
 
-    def start_fork(self, original: Any, change: ForkChange, *, elsewhere: bool) -> tuple[str, bool]:
-        self.check_open()
+    def _start_fork(self, original: Any, change: ForkChange, *, elsewhere: bool) -> tuple[str, bool]:
+        self.core.check_open()
         if isinstance(original, str):
             original = Run(self, original)._loaded()
         was: RunSnapshot = original.snapshot
@@ -63,25 +64,27 @@ class Forking(Starting):
         if what is None:
             first = self._first_without_code(was, run_id, change).model_copy(update={"budget": budget})
             first = first.model_copy(update={"labels": first.labels | labels, "origin": origin or first.origin})
-            return run_id, self.service.call(self._create, first, fork, frozen, None)
+            return run_id, self.core.service.call(self._create, first, fork, frozen, None)
         run_input = codec.Encoded(was.input) if change.input is NO_VALUE else change.input
         modes: dict[str, Any] = {"conversation": was.conversation, "saga": was.saga, "budget": budget}
         check_startable(what, **modes)
         with self._first(what, run_input, run_id, labels, None, {**modes, "fork": fork}) as snapshot:
             first = snapshot.model_copy(update={"origin": origin})
-            return run_id, self.service.call(self._create, first, fork, frozen, self._as_started(what))
+            return run_id, self.core.service.call(
+                self._create, first, fork, frozen, self.core.definitions.as_started(what)
+            )
 
     def _frozen(self, original: LoadedRun, change: ForkChange) -> tuple[Fork, bytes]:
         """Return the settings of a fork, and its serialized list of the original's calls."""
         histories = {run.id: History(run.filled()) for run in (original, *original.below.values())}
         calls = views.call_list.CallList(original.id, call_tree(histories[original.id], histories.get))
         point = None if change.at is None else calls.find(change.at)
-        fork = fork_of_nothing(self.redactor, change.live, change.pretend).model_copy(update={"of": original.id})
+        fork = fork_of_nothing(self.core.redactor, change.live, change.pretend).model_copy(update={"of": original.id})
         given, value = [] if change.value is NO_VALUE else [change.value], list[JsonValue]()
         if point is not None:
             originals.check_point(point)
             of_agent = point.run != original.id or original.snapshot.what == "agent"
-            value = [self.redactor.value(originals.stored_value(point, v, of_agent=of_agent)) for v in given]
+            value = [self.core.redactor.value(originals.stored_value(point, v, of_agent=of_agent)) for v in given]
             where = {"at": point.position, "place": originals.place_of_call(point), "change": codec.digest(value)}
             fork = fork.model_copy(update=where)
         fork = fork.model_copy(update={"instructions": self._instructions(original.snapshot, point, change)})
@@ -93,19 +96,23 @@ class Forking(Starting):
         edited = dict(was.fork.instructions) if was.fork and change.code is None else {}
         if change.instructions is not None:
             journal = originals.journal_of(point.run if point else was.run)
-            edited[journal] = self.redactor.text(str(change.instructions))
+            edited[journal] = self.core.redactor.text(str(change.instructions))
         return edited
 
     def _code_of_fork(self, was: RunSnapshot, change: ForkChange, elsewhere: bool) -> Runnable | None:
         """Return the code that was passed, or else this process's definition of the original's code."""
         if change.code is not None:
-            code = self.service.call(self.by_name, change.code) if isinstance(change.code, str) else change.code
+            code = (
+                self.core.service.call(self.core.definitions.by_name, change.code)
+                if isinstance(change.code, str)
+                else change.code
+            )
             if isinstance(what := check_startable(code), Handler) and was.what != "handler":
                 raise UsageError(f"Cannot fork run {was.run} with handler {what.name}, which may have no journal.")
             return what
-        registered = self.worker.known.registered.get(was.type)
-        defined = set(_variables(was.type).values()) or ({registered} if registered else set[Runnable]())
-        known = [what for what in (*defined, *self._started) if what.name == was.type]
+        registered = self.core.worker.known.registered.get(was.type)
+        defined = set(variables_named(was.type).values()) or ({registered} if registered else set[Runnable]())
+        known = [what for what in (*defined, *self.core.definitions.started) if what.name == was.type]
         same = [what for what in known if what.code == was.digest and not provenance_of(what).changes(was.made_by)]
         if len(defined) == 1 and was.fork is None:
             return defined.pop()  # it may have been edited since
@@ -117,12 +124,14 @@ class Forking(Starting):
 
     def _first_without_code(self, was: RunSnapshot, run_id: str, change: ForkChange) -> RunSnapshot:
         """Return the first snapshot of a fork that waits for its cell, or for a worker with the original's code."""
-        now = now_of(self.connection)
+        now = now_of(self.core.connection)
         if was.driver == "cell":
             return control.first_of_cell(
-                run_id, book=self.id, created=now, origin=here(), agent=was.labels.get("agent")
+                run_id, book=self.core.id, created=now, origin=here(), agent=was.labels.get("agent")
             )
-        run_input = was.input if change.input is NO_VALUE else self.redactor.value(codec.encode(change.input, "input"))
+        run_input = (
+            was.input if change.input is NO_VALUE else self.core.redactor.value(codec.encode(change.input, "input"))
+        )
         step = StepSnapshot(**{name: getattr(was.step, name) for name in ("retry", "timeout", "loop", "self_timed")})
         return RunSnapshot(
             run=run_id, what=was.what, type=was.type, code=was.pin or was.code, made_by=was.made_by, input=run_input,
@@ -131,15 +140,15 @@ class Forking(Starting):
 
     async def _create(self, first: RunSnapshot, fork: Fork, frozen: bytes, started: Any) -> bool:
         """Create the fork and return True, or attach to it. An existing fork keeps the calls that it has."""
-        existing = await storage.load(self.connection, first.run)
+        existing = await storage.load(self.core.connection, first.run)
         if existing is None:
-            blob = await store_value(self.connection, first.run, frozen, f"the calls of run {fork.of}")
+            blob = await store_value(self.core.connection, first.run, frozen, f"the calls of run {fork.of}")
             fork = fork.model_copy(update={"calls": {"$blob": blob}})
         first = first.model_copy(update={"fork": fork})
         if first.driver != "cell":
             return await self._start(first, started)
         if existing is None:
-            await control.acquire(self.connection, first)
+            await control.acquire(self.core.connection, first)
         else:
             idempotent_start.attachable(existing.snapshot, first)
         return existing is None

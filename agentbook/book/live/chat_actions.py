@@ -129,12 +129,14 @@ async def _answer(run: Run, question: str, message: Mapping[str, object]) -> obj
 
 
 async def _pending(run: Run, subject: str) -> list[Waiting]:
-    if (refused := run.book.cells.refused.get(run.id)) is not None and refused.subject == subject:
+    if (refused := run.book.core.cells.refused.get(run.id)) is not None and refused.subject == subject:
         return [refused]
-    if (current := await storage.load(run.book.connection, run.id)) is None:
+    if (current := await storage.load(run.book.core.connection, run.id)) is None:
         return []
     return [
-        waiting async for waiting in waiting_in(run.book.connection, current.snapshot) if waiting.subject == subject
+        waiting
+        async for waiting in waiting_in(run.book.core.connection, current.snapshot)
+        if waiting.subject == subject
     ]
 
 

@@ -108,7 +108,7 @@ class LiveRun:
         self._at_work = RunFacts()
         self._asking: asyncio.Task[RunFacts] | None = None
         self._records_when_asked = 0
-        book.refusals.listen(run, self._refused)
+        book.core.refusals.listen(run, self._refused)
 
     def show(self, view: LiveView) -> None:
         if view not in self._views:
@@ -167,7 +167,7 @@ class LiveRun:
         self._changed.set()
 
     def close(self) -> None:
-        self.book.refusals.forget(self.run, self._refused)
+        self.book.core.refusals.forget(self.run, self._refused)
         if self._following is not None:
             self._following.cancel()
 
@@ -183,7 +183,7 @@ class LiveRun:
             self._following.add_done_callback(report)
 
     async def _watch(self) -> None:
-        connection = self.book.connection
+        connection = self.book.core.connection
         # Each save of the snapshot or of an input is also a core message on its subject.
         handlers = {
             connection.names.run(self.run): self._saved,
@@ -221,7 +221,7 @@ class LiveRun:
 
     async def _catch_up(self) -> None:
         """Read the stored records in one pass. Rebuilding the views after each page would be too slow."""
-        connection = self.book.connection
+        connection = self.book.core.connection
         try:
             async with self._catching_up:
                 start = max(self.records, default=0) + 1
@@ -233,7 +233,7 @@ class LiveRun:
 
     async def _read(self) -> None:
         start = max(self.records, default=0) + 1
-        feed = Subscriber(self.book.connection, self.run, start, on_preview=self._on_preview, skip_unreadable=True)
+        feed = Subscriber(self.book.core.connection, self.run, start, on_preview=self._on_preview, skip_unreadable=True)
         try:
             while records := await feed.next():
                 await self._add(records)
@@ -325,7 +325,7 @@ class LiveRun:
         """Return the run's snapshot. Reload it only if it may have changed: most records do not change it."""
         now = time.monotonic()
         if self._snapshot is None or self._is_saved() or now > self._loaded + _POLL_SECONDS:
-            if (versioned := await storage.load(self.book.connection, self.run)) is None:
+            if (versioned := await storage.load(self.book.core.connection, self.run)) is None:
                 raise RunNotFound(f"Run {self.run!r} does not exist in this book.")
             self._snapshot, self._loaded = versioned.snapshot, now
         return self._snapshot
@@ -336,7 +336,7 @@ class LiveRun:
             return RunFacts()  # before the first record, no process can hold it
         if self._asking is None:
             self._records_when_asked = len(self.records)
-            self._asking = asyncio.create_task(at_work(self.book.connection, run), name=f"who works on {self.run}")
+            self._asking = asyncio.create_task(at_work(self.book.core.connection, run), name=f"who works on {self.run}")
         await asyncio.wait([self._asking], timeout=_ANSWER_SECONDS)
         if self._asking.done():
             self._at_work, self._asking = self._asking.result(), None
@@ -366,7 +366,7 @@ class LiveRun:
 
 
 def _trouble(book: BookBase) -> str:
-    trouble = book.connection.trouble
+    trouble = book.core.connection.trouble
     return trouble and visible(trouble, 600)
 
 
@@ -534,9 +534,9 @@ class LiveChat(LiveView):
         await self._load_pending(run)
         try:
             if self._input is None:
-                self._input = (await storage.with_input(self.live.book.connection, run)).input
+                self._input = (await storage.with_input(self.live.book.core.connection, run)).input
             while self._large:
-                self._transcript.fill(await filled_to_show(self.live.book.connection, self._large[0]))
+                self._transcript.fill(await filled_to_show(self.live.book.core.connection, self._large[0]))
                 self._large.popleft()
         except AgentbookError as error:
             log.debug("run %s: could not read a large value, will retry: %s", self.live.run, error)
@@ -546,7 +546,7 @@ class LiveChat(LiveView):
         if not self.live.inputs_changed and run == self._seen and now < self._polled + _POLL_SECONDS:
             return
         self.live.inputs_changed, self._polled = False, now
-        connection = self.live.book.connection
+        connection = self.live.book.core.connection
         try:
             # The run's other views wait for this. The first call reads the whole journal.
             async with asyncio.timeout(_POLL_SECONDS * (1 + len(self.live.records) / _LONG)):
@@ -648,7 +648,7 @@ class LiveRuns:
             changed()
 
     async def _read(self) -> None:
-        connection = self._book.connection
+        connection = self._book.core.connection
         subject = connection.names.run("*")
         while not self._ready.is_set():
             try:
@@ -730,7 +730,7 @@ class LiveRuns:
                 continue
             read = newest_answer if resting(snapshot) else storage.output_of
             try:
-                answer = cast("JsonValue", await read(self._book.connection, snapshot, lambda stored: stored))
+                answer = cast("JsonValue", await read(self._book.core.connection, snapshot, lambda stored: stored))
             except (AgentbookError, LookupError) as error:  # a conversation may have continued in the meantime
                 answer = f"(could not be read: {error})"
             if self._runs.get(run) is snapshot:
@@ -762,7 +762,7 @@ class LiveRuns:
 
     async def _count_run(self, run: str, stored: int) -> None:
         _, last, total = self._counted.get(run, (0, 0, None))
-        connection = self._book.connection
+        connection = self._book.core.connection
         async for entry in connection.read(JOURNAL, connection.names.journal(run, "*"), start=last + 1):
             last = entry.seq
             with storage.unless_unreadable(run):

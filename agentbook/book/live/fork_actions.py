@@ -94,7 +94,7 @@ def _form(editable: _Editable) -> Message:
 
 async def _editable(run: Run, point: Call | None, *, on_request: bool) -> _Editable:
     """Return what the user edits of a call, or of the run's input if `point` is None."""
-    connection = run.book.connection
+    connection = run.book.core.connection
     snapshot = (await storage.require(connection, run.id)).snapshot
     if snapshot.driver == "cell":
         raise UsageError(f"A cell executes this run. Call book.get({run.id!r}).fork(…), and run the cell with that id.")

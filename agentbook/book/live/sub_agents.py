@@ -60,7 +60,7 @@ class SubAgents:
         return agent.builder.build(replace(agent.facts, no_holder=no_holder))
 
     async def _read_one(self, run: str, agent: _SubAgent) -> None:
-        connection = self._book.connection
+        connection = self._book.core.connection
         versioned = await storage.load(connection, run)
         if versioned is None:
             return

@@ -138,20 +138,20 @@ class Bridge:
     """The gateway's access to the tasks of remote workers."""
 
     def __init__(self, book: Book) -> None:
-        self.tasks = RemoteTasks(book.worker, book.service.loop)
+        self.tasks = RemoteTasks(book.core.worker, book.core.service.loop)
         self._book = book
         self._key = b""
 
     async def signed(self, ticket: str, caller: Grant) -> str:
         """Return a task id that is valid only for this caller, at any gateway of the book."""
-        self._key = self._key or await self._book.service.acall(tokens.signing_key(self._book.connection))
+        self._key = self._key or await self._book.core.service.acall(tokens.signing_key(self._book.core.connection))
         return f"{ticket}.{hmac.digest(self._key, f'{ticket}.{caller.name}'.encode(), 'sha256')[:16].hex()}"
 
     async def answer(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the service loop, and translate its errors to the bridge's responses."""
         try:
             async with asyncio.timeout(_LONGEST):
-                return await self._book.service.acall(self._provisioned(work))
+                return await self._book.core.service.acall(self._provisioned(work))
         except TaskOver as over:
             raise Refused(410 if over.why in ("stale", "committed") else 409, over.why, str(over), _DROP) from None
         except (TimeoutError, ApiError, Undecided, JournalUnavailable) as error:
@@ -163,7 +163,7 @@ class Bridge:
         try:
             await asyncio.wait([working], timeout=_SLOW)
             for stream in (JOURNAL, RUNS, TASKS):
-                if not working.done() and not await exists(self._book.connection, stream):
+                if not working.done() and not await exists(self._book.core.connection, stream):
                     hint = "Send the same request again. The book's owner can diagnose this with `agentbook doctor`."
                     raise Refused(503, "not_provisioned", f"The book's stream {stream} is missing.", hint)
             return await working

@@ -123,7 +123,7 @@ class Adversary(threading.Thread):
             if self._calm.wait(0.1):
                 return
             with contextlib.suppress(*AWAY):
-                now = self._book.service.call(newest, self._book.connection)
+                now = self._book.core.service.call(newest, self._book.core.connection)
                 if now >= self._written + records:
                     self._written = now
                     return
@@ -153,11 +153,11 @@ class Adversary(threading.Thread):
                 time.sleep(0.2 + blow.share * 1.5 * self._weather.ack_wait)  # longer than the ack wait, or not
                 member.wake()
             case "duplicate":
-                self._book.service.call(duplicate, self._book.connection, blow.share)
+                self._book.core.service.call(duplicate, self._book.core.connection, blow.share)
             case "server":
                 self._strike_server(blow.share)
             case "leader":
-                self._book.service.call(step_down, self._book.connection, blow.share)
+                self._book.core.service.call(step_down, self._book.core.connection, blow.share)
         self._dealt[f"{blow.kind} {role}" if blow.kind in ("kill", "stall") else blow.kind] += 1
 
     def _bad_day(self, kind: str, dice: random.Random) -> None:
@@ -234,7 +234,7 @@ class Adversary(threading.Thread):
             end = time.monotonic() + 60
             while time.monotonic() < end:
                 with contextlib.suppress(JournalUnavailable, ServerError, ApiError):
-                    if self._book.service.call(whole, self._book.connection):
+                    if self._book.core.service.call(whole, self._book.core.connection):
                         return
                 time.sleep(0.2)
             self._dealt["not whole after a minute"] += 1

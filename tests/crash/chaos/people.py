@@ -18,7 +18,7 @@ from crash.chaos.weather import Report, Times
 from agentbook import RunCancelledError, SagaAborted
 from agentbook.base.errors import AgentbookError, RunEnded
 from agentbook.book import Run
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim, Record, StepAttempt, StepError, StepValue, ToolIntent, ToolResult
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting, waiting_in
@@ -108,8 +108,8 @@ class People:
         while len(self.casts) < self._weather.parallel and not self.all_begun:
             cast = cast_of(self._weather.seed, self._begun)
             what = stormy.KINDS[cast.kind]
-            snapshot = first_snapshot(what, cast.run, cast.run, book=self._book.id)
-            self._patiently(lambda snapshot=snapshot: self._book.service.call(self._book._start, snapshot))
+            snapshot = first_snapshot(what, cast.run, cast.run, book=self._book.core.id)
+            self._patiently(lambda snapshot=snapshot: self._book.core.service.call(self._book._start, snapshot))
             self._begun += 1
             cast.begun = time.monotonic()
             self.casts[cast.run] = cast
@@ -151,7 +151,7 @@ class People:
 
     def _answer(self, run: Run) -> None:
         """Say what the ledger says; that nothing happened, only once whoever may still be at it has had the time."""
-        for each in self._patiently(lambda: self._book.service.call(halts, self._book.connection, run.id)):
+        for each in self._patiently(lambda: self._book.core.service.call(halts, self._book.core.connection, run.id)):
             asked = self._asked.setdefault((run.id, each.subject, each.since), time.monotonic())
             certain = time.monotonic() > max(asked, self._times.bad_day) + 2 * self._weather.ack_wait + 4
             name = each.name.rpartition("/")[2]
@@ -236,7 +236,7 @@ class People:
         for run in map(self._book.get, self.kept):
             if not (report := run.check()) or run.status == "purged":
                 self._report.violated(f"{run.id}, at the end: {run.status}, {report}")
-        left = self._book.service.call(tombstones, self._book.connection)
+        left = self._book.core.service.call(tombstones, self._book.core.connection)
         for run in self.purged:
             if left.get(run, 0) > 1:
                 self._report.violated(f"{run}: {left[run]} records came back after its purge")

@@ -40,7 +40,7 @@ from agentbook import (
 from agentbook.base import system
 from agentbook.base.failpoints import FAILPOINTS, SAGA_FAILPOINTS
 from agentbook.base.settings import Settings
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.crashlab import fork_server
 from agentbook.views.history.crash_prediction import predict
 from agentbook.views.history.run_history import History
@@ -197,7 +197,7 @@ def test_after_a_kill_only_unrecorded_safe_work_is_repeated(place, name, fault):
         wait_until(attend)
 
     with place.book(engine=False) as reader:
-        reader.service.call(reader._start, first_snapshot(agent, "r", str(ledger), book=reader.id))
+        reader.core.service.call(reader._start, first_snapshot(agent, "r", str(ledger), book=reader.core.id))
         run = reader.get("r")
         steers = [] if name.replace("_", "-") in LOOPS else ["hurry"]
         for steer in steers:

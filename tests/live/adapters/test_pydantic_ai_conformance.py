@@ -41,7 +41,7 @@ class Engine:
         agent, prompt = self.asked[id_]
         if kept:
             async with (book := next(self.books)).run(run_id):
-                await asyncio.wrap_future(book.user.submit(copy(kept, book.cells.held[run_id])))
+                await asyncio.wrap_future(book.core.user.submit(copy(kept, book.core.cells.held[run_id])))
         async with next(self.books).run(run_id, takeover=True) as run:
             try:
                 output = (await agent.run(prompt)).output

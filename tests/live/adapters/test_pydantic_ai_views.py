@@ -101,7 +101,7 @@ async def test_the_card_of_a_halt_names_the_tool_resolves_it_and_says_how_to_go_
     (ask,) = run.chat.asks
     assert ask.title == "refund may or may not have happened."
     assert run.timeline.head.check == "check whether refund went through"
-    book.service.call(act, run, {"type": "resolve", "subject": ask.subject, "outcome": "happened", "text": "paid"})
+    book.core.service.call(act, run, {"type": "resolve", "subject": ask.subject, "outcome": "happened", "text": "paid"})
     assert run.chat.entries[-2].call == 'refund(42) → "paid"'
     assert run.chat.frame.state == "waiting · for its cell or script to run again"
 

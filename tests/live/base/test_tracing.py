@@ -115,12 +115,12 @@ def test_every_event_of_a_run_carries_its_trace(book, spans):
     run.wait()
 
     async def history():
-        subject = book.connection.names.history("r")
-        return [stored async for stored in book.connection.read(HISTORY, subject)]
+        subject = book.core.connection.names.history("r")
+        return [stored async for stored in book.core.connection.read(HISTORY, subject)]
 
-    wait_until(lambda: len(book.service.call(history)) == 2)
+    wait_until(lambda: len(book.core.service.call(history)) == 2)
     wait_until(lambda: named(spans(), "invoke_agent clerk"))
-    carried = {decode(stored.data).type: stored.headers[tracing.HEADER] for stored in book.service.call(history)}
+    carried = {decode(stored.data).type: stored.headers[tracing.HEADER] for stored in book.core.service.call(history)}
     spans_of = {name: named(spans(), name)[0].context for name in ("start clerk", "invoke_agent clerk")}
     assert carried == {
         "step.completed": traceparent(spans_of["invoke_agent clerk"]),
@@ -328,12 +328,14 @@ def test_resolving_a_halted_call_continues_the_runs_trace(book, spans):
     assert run.wait() == "it happened"
 
     async def history():
-        subject = book.connection.names.history("r")
-        return [stored async for stored in book.connection.read(HISTORY, subject)]
+        subject = book.core.connection.names.history("r")
+        return [stored async for stored in book.core.connection.read(HISTORY, subject)]
 
-    wait_until(lambda: len(book.service.call(history)) == 4)
+    wait_until(lambda: len(book.core.service.call(history)) == 4)
     wait_until(lambda: len(named(spans(), "process halting")) == 2)
-    carried = [(decode(stored.data).type, stored.headers.get(tracing.HEADER)) for stored in book.service.call(history)]
+    carried = [
+        (decode(stored.data).type, stored.headers.get(tracing.HEADER)) for stored in book.core.service.call(history)
+    ]
     assert [kind for kind, _ in carried] == ["step.paused", "step.resolved", "step.completed", "run.completed"]
     first, second = named(spans(), "process halting")
     (started,) = named(spans(), "start halting")

@@ -47,10 +47,10 @@ def test_a_thread_starts_a_run_and_waits(book):
 
 def test_an_agent_is_registered_twice_at_once_and_served_once(book):
     async def both():
-        await asyncio.gather(*(book.worker.register(greeter()) for _ in range(2)))
+        await asyncio.gather(*(book.core.worker.register(greeter()) for _ in range(2)))
         return [task.get_name() for task in asyncio.all_tasks() if task.get_name().startswith("pull ")]
 
-    assert book.service.submit(both()).result(DEADLINE) == ["pull greeter"]
+    assert book.core.service.submit(both()).result(DEADLINE) == ["pull greeter"]
     assert book.status()["types"] == ["greeter"]
     assert book.start(greeter(), "hi").wait() == HELLO
 
@@ -228,7 +228,7 @@ def public(kind):
 def test_the_table_of_calls_is_complete(book):
     calls = Calls(book, book.start(greeter(), "hi"))
     # These read only local state, and never block.
-    immediate = {"status", "redact", "settings", "key"}
+    immediate = {"status", "redact", "settings", "key", "core", "last_run"}
     awaited = {"amap", "astart", "evaluate", "run", "once"}
     assert public(book) - immediate - awaited == set(calls.book)
     assert public(Run) - {"stream"} == set(calls.run), "a stream is iterated by whoever awaits"
@@ -239,7 +239,7 @@ def test_a_synchronous_call_on_one_of_the_books_loops_raises_at_once_and_says_wh
     run = book.start(greeter(), "hi", run_id="r")
     run.wait()
     calls = Calls(book, run)
-    outcomes = getattr(book, loop).submit(calls.outcomes()).result(DEADLINE)
+    outcomes = getattr(book.core, loop).submit(calls.outcomes()).result(DEADLINE)
     assert {name for name, error in outcomes.items() if not isinstance(error, UsageError)} == set()
     assert {name for name, error in outcomes.items() if "await asyncio.to_thread(" not in str(error)} == set()
     assert [info.id for info in book.runs()] == ["r"]
@@ -441,9 +441,9 @@ def test_a_run_of_a_newer_version_is_left_out_of_the_list_and_keeps_no_other_fro
     book.start(Agent("quick", model=ScriptedModel(["done"])), "hi", run_id="mine").wait()
 
     async def newer():
-        await book.connection.publish(book.connection.names.run("newer"), b'{"v": 99, "shape": "other"}')
+        await book.core.connection.publish(book.core.connection.names.run("newer"), b'{"v": 99, "shape": "other"}')
 
-    book.service.call(newer)
+    book.core.service.call(newer)
     assert [info.id for info in book.runs()] == ["mine"]
     assert book.prune(0) == ["mine"]
     assert "run newer has format version 99" in caplog.text

@@ -213,10 +213,10 @@ def test_a_connection_lost_by_close_is_reported_as_a_closed_book(book):
         raise NotConnected("not connected (nats: connection closed)")
 
     with pytest.raises(NotConnected):
-        book.service.submit(subscribes()).result(DEADLINE)
-    book.service.closing = True
+        book.core.service.submit(subscribes()).result(DEADLINE)
+    book.core.service.closing = True
     with pytest.raises(UsageError, match="This book is closed"):
-        book.service.submit(subscribes()).result(DEADLINE)
+        book.core.service.submit(subscribes()).result(DEADLINE)
 
 
 FORKS = f"""

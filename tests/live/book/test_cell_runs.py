@@ -178,9 +178,9 @@ async def test_a_run_of_a_live_book_is_held_elsewhere(new_book, steps):
     first, second = new_book(), new_book()
     async with first.run("r") as run:
         await run.step("a", steps.does("a"))
-        with pytest.raises(HeldElsewhere, match=rf"r is held by {first.name}.*takeover=True") as caught:
+        with pytest.raises(HeldElsewhere, match=rf"r is held by {first.core.name}.*takeover=True") as caught:
             await enter(second, "r")
-    assert (caught.value.run, caught.value.holder) == ("r", first.name)
+    assert (caught.value.run, caught.value.holder) == ("r", first.core.name)
     assert len(claims(run.handle)) == 1
     assert "forced" not in str(run.handle.timeline)
 
@@ -195,7 +195,7 @@ async def test_a_takeover_fences_the_other_books_handle_and_ends_what_it_waits_f
         async with second.run("r", takeover=True) as new:
             assert await new.step("a", steps.does("a")) == "a"
             for ended in (sleeping, asking):
-                with pytest.raises(Fenced, match=second.name):
+                with pytest.raises(Fenced, match=second.core.name):
                     await asyncio.wait_for(ended, DEADLINE)
             with pytest.raises(Fenced):
                 await old.step("b", steps.does("b"))
@@ -427,7 +427,7 @@ async def test_a_halt_of_a_run_that_nobody_holds_is_resolved_by_any_book(new_boo
     await asyncio.to_thread(first.close)
     assert [each.subject for each in second.pending()] == [caught.value.subject]
     await asyncio.to_thread(second.get("r").resolve, caught.value.subject, did_not_happen=True)
-    assert (second.get("r").status, second.cells.held) == ("waiting", {})
+    assert (second.get("r").status, second.core.cells.held) == ("waiting", {})
     third = new_book()
     async with third.run("r") as run:
         assert await run.step("charge", steps.does("charge")) == "charge"
@@ -476,20 +476,20 @@ async def test_an_invalid_block_is_rejected_before_any_write(book):
 async def test_no_worker_advances_a_run_that_a_cell_released(book, steps):
     async with book.run("r") as run:
         await run.step("a", steps.does("a"))
-    await asyncio.wrap_future(book.user.submit(book.cells.release("r")))
+    await asyncio.wrap_future(book.core.user.submit(book.core.cells.release("r")))
 
     async def look():
         seen = []
-        reconciler = Reconciler(book.connection, seen.append, 3600, book.engine.counts)
+        reconciler = Reconciler(book.core.connection, seen.append, 3600, book.core.engine.counts)
         await reconciler.look(datetime(2100, 1, 1, tzinfo=UTC))
         return seen
 
-    assert await asyncio.wrap_future(book.service.submit(look())) == []
+    assert await asyncio.wrap_future(book.core.service.submit(look())) == []
     assert run.handle.resume() == "viewing"
     async with book.run("r") as run:
-        tasks = book.connection.names.subject("task", ">")
-        assert await asyncio.wrap_future(book.service.submit(book.connection.count(TASKS, tasks))) == 0
-    await asyncio.wrap_future(book.user.submit(book.cells.release("r")))
+        tasks = book.core.connection.names.subject("task", ">")
+        assert await asyncio.wrap_future(book.core.service.submit(book.core.connection.count(TASKS, tasks))) == 0
+    await asyncio.wrap_future(book.core.user.submit(book.core.cells.release("r")))
     assert run.handle.status == "waiting"
     assert kinds(run.handle)[3:] == ["pause", "claim", "pause"]
 
@@ -502,7 +502,7 @@ async def test_an_event_is_handled_once_and_its_redelivery_replays(new_book, ste
     assert steps.starts == ["refund"]
     (run,) = first.runs()
     assert (run.status, run.title) == ("completed", "evt:1")
-    assert first.cells.held == {}
+    assert first.core.cells.held == {}
     assert await first.once("evt-2", steps.does("other")) == "other"
     assert first.get("once-evt-2").status in ("running", "completed")
 
@@ -640,7 +640,7 @@ async def test_a_late_caller_learns_the_holder_and_waits(new_book, steps, caplog
     assert await asyncio.gather(early, late, return_exceptions=True) == ["pay", "pay"]
     assert steps.starts == ["pay"]
     (line,) = caplog.messages
-    assert all(part in line for part in (f"held by {first.name}", f"book.{how}('r', ", "takeover=True"))
+    assert all(part in line for part in (f"held by {first.core.name}", f"book.{how}('r', ", "takeover=True"))
 
 
 async def test_a_completed_run_replays_the_errors_that_its_code_handled(new_book, steps):

@@ -49,7 +49,7 @@ def test_a_tool_its_reconciler_its_halt_and_its_proof_see_the_approved_arguments
         seen.append({"order": order, "cents": cents})
         raise OutcomeUnknown("the line went dead")
 
-    book.redactor.add("sk-12345678", "KEY")
+    book.core.redactor.add("sk-12345678", "KEY")
     run = book.start(billing(refund))
     waiting = held(run)
     assert (waiting.input, waiting.parameters) == (ASKED, refund.schema)

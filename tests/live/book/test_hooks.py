@@ -46,7 +46,7 @@ def agent(wanted, name, **arguments):
 
 def consumer(book, name):
     """The server's information about a hook's consumer, or nothing before it exists."""
-    return book.service.call(book.connection._consumer, RUNS, f"hook-{name}") or {}
+    return book.core.service.call(book.core.connection._consumer, RUNS, f"hook-{name}") or {}
 
 
 def drained(book, name):

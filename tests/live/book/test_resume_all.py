@@ -125,9 +125,9 @@ def unaudited_book(settings):
 def test_the_cli_reports_damaged_runs_and_resumes_the_others(unaudited_book):
     book = unaudited_book
     damaged, whole = start_with_bug(book, damaged="billing", whole="billing")
-    names = book.connection.names
-    book.service.call(book.connection.publish, names.journal(damaged.id, "agent"), b'{"v": 99}')
-    book.service.call(book.connection.publish, names.run("garbled"), b"{")
+    names = book.core.connection.names
+    book.core.service.call(book.core.connection.publish, names.journal(damaged.id, "agent"), b'{"v": 99}')
+    book.core.service.call(book.core.connection.publish, names.run("garbled"), b"{")
 
     def cli(*words):
         variables = {"AGENTBOOK_NAMESPACE": book.settings.namespace, "AGENTBOOK_DURABILITY": "process"}

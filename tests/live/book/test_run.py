@@ -169,7 +169,7 @@ def test_run_lists_show_warnings_of_completed_runs(book):
     runs = book.runs()
     assert (runs[0].status, runs[0].warning) == ("completed", "check whether gives_up went through")
     assert book.get("r").timeline.head.check == runs[0].warning
-    for shown in ("\n".join(table(runs, None, book.connection.clock.now())), *runs._repr_mimebundle_().values()):
+    for shown in ("\n".join(table(runs, None, book.core.connection.clock.now())), *runs._repr_mimebundle_().values()):
         assert "check whether gives_up went through" in shown
 
 

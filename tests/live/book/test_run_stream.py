@@ -162,8 +162,8 @@ async def test_late_tokens_of_a_fenced_holder_are_dropped(book):
     async def hear(message):
         said.append(Preview.decode(message.data))
 
-    subject = book.connection.names.tokens("taken", "*")
-    book.service.submit(book.connection.subscribe(subject, hear)).result(DEADLINE)
+    subject = book.core.connection.names.tokens("taken", "*")
+    book.core.service.submit(book.core.connection.subscribe(subject, hear)).result(DEADLINE)
     run = book.start(Agent("speaker", model=model), "hi", run_id="taken")
     told = []
     async for event in run.stream():
@@ -173,7 +173,9 @@ async def test_late_tokens_of_a_fenced_holder_are_dropped(book):
         if event.kind == "token" and event.text == "holder 1 ":
             # The old holder keeps streaming before the new one starts.
             late = said[0].model_copy(update={"at": 9, "text": "late"})
-            book.service.submit(book.connection.send(subject.replace("*", "agent"), late.encode())).result(DEADLINE)
+            book.core.service.submit(book.core.connection.send(subject.replace("*", "agent"), late.encode())).result(
+                DEADLINE
+            )
             await asyncio.to_thread(wait_until, lambda: said[-1].text == "late")
             gates[1].opened.set()
     gates[0].opened.set()

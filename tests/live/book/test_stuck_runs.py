@@ -30,7 +30,7 @@ def reason_of(book, kind):
     found = {}
 
     def is_stuck():
-        for reason in book.service.call(why_stuck, book.connection, snapshot(book.get("r")), positions=True):
+        for reason in book.core.service.call(why_stuck, book.core.connection, snapshot(book.get("r")), positions=True):
             found[(reason.item or reason).kind] = reason
         return kind in found
 
@@ -68,7 +68,9 @@ def waits_for(mode):
 def suspended(book):
     run = start(asks, book)
     wait_until(lambda: run.status == "waiting")
-    book.service.call(storage.change, book.connection, "r", lambda run: run.model_copy(update={"suspended": "a copy"}))
+    book.core.service.call(
+        storage.change, book.core.connection, "r", lambda run: run.model_copy(update={"suspended": "a copy"})
+    )
 
 
 CASES = {

@@ -452,11 +452,11 @@ def test_an_answer_reads_only_what_is_new_of_a_long_journal(book):
         return [await run.ask(name, "?", int) for name in "ab"]
 
     run = asked(book.start(quiz))
-    look = (look_at_fold, book.connection, run.id, run.journal()[0].step, None)
-    fold = book.service.call(*look)
+    look = (look_at_fold, book.core.connection, run.id, run.journal()[0].step, None)
+    fold = book.core.service.call(*look)
     run.answer("a", 1)
     assert [each.name for each in asked(run).pending()] == ["b"]
-    assert book.service.call(*look) is fold
+    assert book.core.service.call(*look) is fold
 
 
 validated = []

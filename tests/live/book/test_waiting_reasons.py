@@ -28,7 +28,7 @@ from agentbook import (
     workflow,
 )
 from agentbook.book import waiting_reasons
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.durable.runs import liveness
 
 ENVIRONMENT = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
@@ -161,7 +161,7 @@ def test_a_call_with_a_timeout_is_not_reported_as_a_wait(book, told, waiting, po
 
 def test_a_run_without_a_worker_reports_which_one_is_needed(book, told, waiting):
     clerk = Agent("clerk", model=ScriptedModel(["done"]))
-    book.service.call(book._start, first_snapshot(clerk, "r", "hi", book=book.id))
+    book.core.service.call(book._start, first_snapshot(clerk, "r", "hi", book=book.core.id))
     waiting(book.get("r"))
     wait_until(told)
     (line,) = told()
@@ -177,7 +177,7 @@ def test_a_run_of_a_dead_process_reports_when_and_how_it_recovers(new_book, told
     with crashlab.holder(held.agent, settings=book.settings, start="r", input="hi") as child:
         wait_until(lambda: Ledger(tmp_path / "ledger").count("hold") == 1)
         child.kill()
-    wait_until(lambda: book.service.call(liveness.ask_holder, book.connection, "r", "agent") is None)
+    wait_until(lambda: book.core.service.call(liveness.ask_holder, book.core.connection, "r", "agent") is None)
     book.register(held.agent)
     waiting(book.get("r"))
     wait_until(told)
@@ -248,5 +248,5 @@ def test_starting_a_held_run_reports_the_holder_and_how_to_take_over(book, new_b
     waiting(late.start(slow, run_id="r"))
     wait_until(told)
     go.set()
-    assert f"is held by {book.name}" in told()[0]
+    assert f"is held by {book.core.name}" in told()[0]
     assert "book.attach('r', force=True)" in told()[0]

@@ -277,8 +277,8 @@ def test_journal_check_passes_a_clean_journal(book, cli):
 def test_journal_check_fails_a_broken_journal_and_shows_the_records(new_book, agentbook_settings):
     apart = new_book(namespace=f"{agentbook_settings.namespace}x")
     two_turns(apart)
-    subject = apart.connection.names.journal("r", "agent")
-    apart.service.call(apart.connection.purge, JOURNAL, subject, keep=2)
+    subject = apart.core.connection.names.journal("r", "agent")
+    apart.core.service.call(apart.core.connection.purge, JOURNAL, subject, keep=2)
     cli = Cli(apart.settings)
     text = cli("journal", "check", "r", code=1)
     assert "head present" in text
@@ -433,7 +433,9 @@ def test_reused_input_id_with_different_text_warns_in_one_line(book):
 def test_a_record_that_cannot_be_read_is_damage(new_book, agentbook_settings):
     apart = new_book(namespace=f"{agentbook_settings.namespace}y")
     two_turns(apart)
-    apart.service.call(apart.connection.publish, apart.connection.names.journal("r", "agent"), b"garbage")
+    apart.core.service.call(
+        apart.core.connection.publish, apart.core.connection.names.journal("r", "agent"), b"garbage"
+    )
     Cli(apart.settings)("journal", "check", "r", code=1)
 
 
@@ -454,9 +456,9 @@ def test_a_value_may_begin_with_a_dash_and_a_mistyped_option_is_no_value(book, c
 
 
 def test_server_commands_use_agentbook_url_unless_dir_is_given(book, tmp_path):
-    login = book.target.token or f"{book.target.user}:{book.target.password}"
-    there = Cli(Settings(dir=tmp_path / "none"), AGENTBOOK_URL=book.target.url.replace("//", f"//{login}@") + "\n")
-    assert there.json("status")["url"] == book.target.url
+    login = book.core.target.token or f"{book.core.target.user}:{book.core.target.password}"
+    there = Cli(Settings(dir=tmp_path / "none"), AGENTBOOK_URL=book.core.target.url.replace("//", f"//{login}@") + "\n")
+    assert there.json("status")["url"] == book.core.target.url
     assert "agentbook down --dir" in there("down", code=2)
     assert "No book found" in there("runs", "--dir", str(tmp_path), code=2)
 

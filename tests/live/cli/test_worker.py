@@ -17,7 +17,7 @@ from tiers import slow
 
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.book.code_loading import load_source
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim
 from agentbook.durable.runs.engine import Engine
 from agentbook.jetstream.client.streams import HISTORY, TASKS
@@ -86,7 +86,7 @@ def begin(book, folder, name, given):
         import agents_under_test as agents
     finally:
         sys.path.remove(str(folder))
-    book.service.call(book._start, first_snapshot(getattr(agents, name), "r", given, book=book.id))
+    book.core.service.call(book._start, first_snapshot(getattr(agents, name), "r", given, book=book.core.id))
     return book.get("r")
 
 
@@ -273,7 +273,7 @@ def test_worker_recreates_its_deleted_consumer(book, folder, start):
 
     book.register(agents.count)
     assert run.wait() == 2
-    connection = book.connection
+    connection = book.core.connection
     stream, durable = connection.names.stream(TASKS), connection.names.stream("w-count")
     seen = []
 
@@ -281,27 +281,27 @@ def test_worker_recreates_its_deleted_consumer(book, folder, start):
         ensure = connection.ensure_consumer
 
         async def broken(*arguments, **more):
-            seen.append(book.worker.healthy)
+            seen.append(book.core.worker.healthy)
             connection.ensure_consumer = ensure
             raise RuntimeError("not yet")
 
         connection.ensure_consumer = broken
         await connection.api.call(f"CONSUMER.DELETE.{stream}.{durable}")
 
-    book.service.call(deleted)
+    book.core.service.call(deleted)
     wait_until(lambda: seen)
-    wait_until(lambda: not book.worker.healthy or book.worker.broken_for == 0)
+    wait_until(lambda: not book.core.worker.healthy or book.core.worker.broken_for == 0)
     assert book.start(agents.count, 5, run_id="after").wait() == 6
-    wait_until(lambda: book.worker.healthy)
+    wait_until(lambda: book.core.worker.healthy)
 
 
 def test_worker_that_cannot_pull_exits_with_the_reason(new_book, folder):
     book = new_book()
     with a_worker(book, folder, "agents.py", "--no-engine", "--broken", "1") as worker:
         assert "serves" in worker.stdout.readline()
-        connection = book.connection
+        connection = book.core.connection
         stream = connection.names.stream(TASKS)
-        book.service.call(connection.api.call, f"STREAM.DELETE.{stream}")
+        book.core.service.call(connection.api.call, f"STREAM.DELETE.{stream}")
         text, _ = worker.communicate(timeout=DEADLINE)
         assert worker.returncode == 1
         assert "could not pull tasks for 1 s" in text
@@ -310,15 +310,15 @@ def test_worker_that_cannot_pull_exits_with_the_reason(new_book, folder):
 def test_dead_letter_is_listed_and_requeued(book, monkeypatch):
     monkeypatch.setattr("agentbook.durable.runs.engine.MAX_DELIVERED", 4)  # the backoff doubles with each delivery
     event = b'{"v":99,"type":"step.continue","run":"r","step":"agent","iteration":0,"attempt":1}'
-    history = book.connection.names.history("r")
-    book.service.call(book.connection.publish, history, event)
+    history = book.core.connection.names.history("r")
+    book.core.service.call(book.core.connection.publish, history, event)
     wait_until(book.dead_letters)
     letter = book.dead_letters()[0]
     assert (letter.run, letter.subject, letter.text) == ("r", history, event.decode())
     assert "99" in letter.error
-    before = book.service.call(book.connection.count, HISTORY, history)
+    before = book.core.service.call(book.core.connection.count, HISTORY, history)
     assert book.replay_dead_letter(letter.seq) == "r"
-    assert book.service.call(book.connection.count, HISTORY, history) == before + 1
+    assert book.core.service.call(book.core.connection.count, HISTORY, history) == before + 1
     with pytest.raises(UsageError, match=f"Dead letter {letter.seq}"):
         book.replay_dead_letter(letter.seq)
     wait_until(book.dead_letters)  # it is still unreadable

@@ -151,12 +151,12 @@ def test_stuck_runs_are_listed_with_their_reason(settings):
         listed = []
         wait_until(lambda: listed.append(book.pending()) or len(listed[-1]) >= 2)
         assert {(item.run, item.kind) for item in listed[-1]} == {(run.id, "question") for run in runs}, listed[-1]
-        book.service.call(book.worker.unregister, "asks")
+        book.core.service.call(book.core.worker.unregister, "asks")
         runs[1].answer("pay", True)
         wait_until(lambda: runs[1].status == "running")
         broken = book.start(divides, 0, run_id="broken")
         wait_until(lambda: broken.status == "halted")
-        book.service.call(book.connection.publish, book.connection.names.run("newer"), b'{"v": 99}')
+        book.core.service.call(book.core.connection.publish, book.core.connection.names.run("newer"), b'{"v": 99}')
         assert found() == {
             "1 halted (broken)",
             "1 waiting for the user (asking)",

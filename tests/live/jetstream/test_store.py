@@ -300,10 +300,10 @@ def away(place):
 )
 def test_open_book_reports_a_server_failure_and_recovers(tmp_path, bad_day, part, said, killed):
     with opened(place := tmp_path / "book") as book:
-        run, lease = asking(book), book.target.lease
+        run, lease = asking(book), book.core.target.lease
         with bad_day(place / part):
-            book.service.call(book.connection.send, book.connection.names.memo("r", "s"), b"1")
-            wait_until(lambda: said in lease.trouble and not book.connection.connected)
+            book.core.service.call(book.core.connection.send, book.core.connection.names.memo("r", "s"), b"1")
+            wait_until(lambda: said in lease.trouble and not book.core.connection.connected)
             with pytest.raises(TimeoutError, match=f"it is blocked because .*{said}"):
                 run.wait(0)
             if place.exists():
@@ -321,7 +321,7 @@ def test_open_book_reports_a_server_failure_and_recovers(tmp_path, bad_day, part
 
 def test_open_book_rejects_a_replaced_folder_and_follows_a_port_change(tmp_path):
     with opened(place := tmp_path / "book") as book:
-        run, lease = asking(book), book.target.lease
+        run, lease = asking(book), book.core.target.lease
         with away(place):
             wait_until(lambda: "is missing" in lease.trouble)
             with opened(place):
@@ -329,12 +329,12 @@ def test_open_book_rejects_a_replaced_folder_and_follows_a_port_change(tmp_path)
             shutil.rmtree(place)
             stranger = socket.socket()
             stranger.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            stranger.bind(("127.0.0.1", int(book.target.url.rpartition(":")[2])))
+            stranger.bind(("127.0.0.1", int(book.core.target.url.rpartition(":")[2])))
             stranger.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
         with stranger:
             run.answer("pay", True)
             assert run.wait() is True
-            assert lease.target.url != book.target.url
+            assert lease.target.url != book.core.target.url
 
 
 def test_corrupt_consumers_are_recreated(tmp_path):

@@ -20,9 +20,9 @@ def test_audit_names_the_run_whose_journal_repeats_a_record(settings):
         greeter = Agent("greeter", model=ScriptedModel(["hello"]))
         for run_id in ("sound", "damaged"):
             book.start(greeter, "hi", run_id=run_id).wait()
-        subject = book.connection.names.journal("damaged", "agent")
-        record = book.service.call(book.connection.last, JOURNAL, subject)
-        book.service.call(book.connection.publish, subject, record.data)
+        subject = book.core.connection.names.journal("damaged", "agent")
+        record = book.core.service.call(book.core.connection.last, JOURNAL, subject)
+        book.core.service.call(book.core.connection.publish, subject, record.data)
     with pytest.raises(AssertionError, match="run damaged") as failure:
         testing.audit(settings)
     assert "run sound" not in str(failure.value)

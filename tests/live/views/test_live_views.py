@@ -38,7 +38,7 @@ def test_a_view_that_is_opened_as_its_run_ends_shows_it(book):
 
     for turns in range(1, 25):
         run = book.start(ends, run_id="r" * turns)
-        shown = book.service.call(show_both, LiveRun(book, run.id))
+        shown = book.core.service.call(show_both, LiveRun(book, run.id))
         assert shown["chat"]["head"]["status"] == "completed"
 
 
@@ -50,7 +50,7 @@ def test_every_chat_shows_the_content_of_large_messages(book):
     run.follow_up({"photo": photo, "question": "How old?"})
     run.wait()
     live = LiveChat(LiveRun(book, run.id))
-    book.service.call(live.ready)
+    book.core.service.call(live.ready)
     for chat in (run.chat, run._loaded().chat, live.chat):
         said = [entry.text[:43] for entry in chat.entries]
         assert said == [
@@ -78,10 +78,10 @@ def test_the_live_timeline_follows_the_calls_of_a_sub_agent(book):
     )
     boss = Agent("boss", model=ScriptedModel([ToolCall("ask", {"input": "Hold."}), "done"]), tools=[clerk])
     view = LiveTimeline(LiveRun(book, book.start(boss, "Go.").id))
-    wait_until(lambda: book.service.call(origins).get("1.1/1.1") == "⋯ started")
+    wait_until(lambda: book.core.service.call(origins).get("1.1/1.1") == "⋯ started")
     gate.set()
     wait_until(lambda: view.timeline.head.status == "completed")
-    assert book.service.call(origins)["1.1/1.1"] == "● ran"
+    assert book.core.service.call(origins)["1.1/1.1"] == "● ran"
 
 
 def test_call_to_an_unknown_tool_is_shown_as_neither_safe_nor_unsafe(book):
@@ -121,10 +121,12 @@ def test_a_failed_liveness_probe_does_not_apply_once_the_journal_has_grown(book,
 
     take_over().close()
     records, headlines = book.get("r").journal(), []
-    probes = [book.service.call(facts_now, book, book.snapshot_of("r"), read) for read in (records, records[:-1])]
+    probes = [
+        book.core.service.call(facts_now, book, book.core.snapshot_of("r"), read) for read in (records, records[:-1])
+    ]
     assert [facts.no_holder for facts in probes] == [True, False]
 
-    book.service.call(Overtaken(LiveRun(book, "r")).ready)
+    book.core.service.call(Overtaken(LiveRun(book, "r")).ready)
     wait_until(lambda: headlines)
     assert headlines[0].startswith("running")
 
@@ -139,6 +141,6 @@ def test_record_that_the_history_cannot_read_is_shown_as_an_error(book):
             super().add_to(history, record.model_copy(update={"iteration": None}) if is_reply else record)
 
     view = LiveChat(Damaged(book, run.id))
-    book.service.call(view.ready)
+    book.core.service.call(view.ready)
     assert "a record could not be read" in view.chat.frame.state
     assert view.chat.frame.tone == "bad"

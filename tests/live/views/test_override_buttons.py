@@ -41,7 +41,7 @@ def halted(run):
 
 def click(run, ask, ruling):
     message = {"type": "resume"} if ruling == "resume" else {"type": "rule", "ruling": ruling}
-    run.book.service.call(act, run, {**message, "subject": ask.subject, "since": ask.since}, "ada")
+    run.book.core.service.call(act, run, {**message, "subject": ask.subject, "since": ask.since}, "ada")
 
 
 def offered(ask):

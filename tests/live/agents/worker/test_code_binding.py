@@ -14,7 +14,7 @@ from processes import wait_until
 
 import agentbook
 from agentbook import Agent, RunHalted, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.jetstream.client.streams import TASKS
 
 
@@ -82,7 +82,7 @@ def test_among_old_and_new_workers_a_run_finds_one_with_its_code(new_book):
     old.register(counter("one", turns=1))
     new.register(counter("two", turns=1))
     for run in "abcd":
-        starter.service.call(starter._start, first_snapshot(counter("one"), run, None, book=starter.id))
+        starter.core.service.call(starter._start, first_snapshot(counter("one"), run, None, book=starter.core.id))
     assert [starter.get(run).wait() for run in "abcd"] == [["one"]] * 4
 
 
@@ -140,10 +140,10 @@ def test_a_process_that_has_started_the_same_code_continues_a_run_that_it_answer
 
 def held_up(book, run):
     """Wait until a book has declined the run's task as often as it takes to halt a run without code."""
-    queue = book.connection.names.stream(TASKS), book.connection.names.stream("w-greeter")
+    queue = book.core.connection.names.stream(TASKS), book.core.connection.names.stream("w-greeter")
 
     def deliveries():
-        info = book.service.call(book.connection.api.call, "CONSUMER.INFO.{}.{}".format(*queue))
+        info = book.core.service.call(book.core.connection.api.call, "CONSUMER.INFO.{}.{}".format(*queue))
         return info["delivered"]["consumer_seq"] - info["delivered"]["stream_seq"]
 
     wait_until(lambda: deliveries() >= 5 or book.get(run).status != "running")
@@ -215,7 +215,7 @@ def test_agents_of_ended_runs_are_released(book):
 
 def test_agents_of_runs_that_ended_unnoticed_are_released(book, monkeypatch):
     monkeypatch.setattr("agentbook.agents.worker.who_executes_a_run._SWEEP_FROM", 2)
-    known = book.worker.known
+    known = book.core.worker.known
     known._sweep_at = 2
     waits = book.start(counter("one"), run_id="waits")
     for number in range(30):
@@ -261,7 +261,7 @@ def test_a_book_that_knows_the_same_code_takes_the_run_of_another(new_book):
     one, two = new_book(), new_book()
     two.register(counter("one", turns=1))
     # Started but not claimed: this book pulls no tasks of that name.
-    one.service.call(one._start, first_snapshot(counter("one", turns=1), "r", None, book=one.id))
+    one.core.service.call(one._start, first_snapshot(counter("one", turns=1), "r", None, book=one.core.id))
     assert two.get("r").wait() == ["one"]
 
 

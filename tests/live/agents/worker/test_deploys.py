@@ -49,7 +49,7 @@ def _no_effects():
 
 def written(book):
     streams = HISTORY, INPUTS, JOURNAL, MEMO, RUNS
-    return [book.service.call(book.connection.info, stream)["state"]["last_seq"] for stream in streams]
+    return [book.core.service.call(book.core.connection.info, stream)["state"]["last_seq"] for stream in streams]
 
 
 def outlook(book, code, run="r"):
@@ -57,7 +57,7 @@ def outlook(book, code, run="r"):
     known = KnownCode("")
     known.registered[code.name] = code
     before = written(book), list(effects)
-    found = book.user.call(predict, book._user_connection, known, book.redactor, snapshot(book.get(run)))
+    found = book.core.user.call(predict, book._user_connection, known, book.core.redactor, snapshot(book.get(run)))
     assert (written(book), effects) == before
     return found.outlook
 
@@ -94,7 +94,7 @@ def test_a_run_stays_with_its_code_while_a_worker_has_it_and_follows_a_deploy_an
     old.register(desk("old"))
     new.register(desk("new"))
     assert [say(run) for _ in range(4)] == ["old"] * 4
-    old.service.call(old.worker.drain, 0)
+    old.core.service.call(old.core.worker.drain, 0)
     assert say(run) == "new"
     new_book().register(desk("old"))
     assert [say(run) for _ in range(4)] == ["new"] * 4
@@ -118,7 +118,7 @@ def test_a_pinned_run_waits_for_its_version_and_says_so(new_book):
     new.start(second, "Refund me.", run_id="r", conversation=True)
     run.resume()
     wait_until(lambda: "version 1" in (run.book.runs()[0].waiting_for or ""))
-    assert any("version 1" in check.found for check in new.service.call(examine_runs, new.connection))
+    assert any("version 1" in check.found for check in new.core.service.call(examine_runs, new.core.connection))
     new_book().register(desk("fixed", "1"))
     assert run.wait() == "fixed"
 

@@ -322,7 +322,7 @@ def test_a_live_view_shows_the_holder_of_a_handler_as_alive(book):
     run = book.start(holds, run_id="r")
     assert held.wait(DEADLINE)
     view = LiveTimeline(LiveRun(book, "r"))
-    book.service.call(view.ready)
+    book.core.service.call(view.ready)
     assert (view.timeline.head.headline, view.timeline.head.tone) == ("running", "busy")
     gate.set()
     assert run.wait() is None

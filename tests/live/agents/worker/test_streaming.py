@@ -18,9 +18,9 @@ class Heard:
         self.pieces = []
         self._book = book
         self._news = threading.Condition()
-        book.service.submit(book.connection.subscribe(book.connection.names.tokens(run, "*"), self._hear)).result(
-            DEADLINE
-        )
+        book.core.service.submit(
+            book.core.connection.subscribe(book.core.connection.names.tokens(run, "*"), self._hear)
+        ).result(DEADLINE)
 
     async def _hear(self, message):
         with self._news:
@@ -92,7 +92,7 @@ def test_a_too_fast_stream_keeps_only_its_end(book):
 
 
 def test_a_secret_split_across_chunks_is_redacted(book):
-    book.redactor.add("sk-12345678", "KEY")
+    book.core.redactor.add("sk-12345678", "KEY")
     told, gate = threading.Event(), threading.Event()
 
     async def model(request):

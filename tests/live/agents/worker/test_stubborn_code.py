@@ -114,7 +114,9 @@ def test_a_holder_that_was_fenced_does_not_pass_for_a_live_one(new_book):
     newest = [record.claim for record in run.journal() if record.kind == "claim"][-1]
     end, alone = time.monotonic() + DEADLINE, 0
     while alone < 3:
-        answers = second.service.call(second.connection.survey, second.connection.names.holder("r", "agent"), 0.2)
+        answers = second.core.service.call(
+            second.core.connection.survey, second.core.connection.names.holder("r", "agent"), 0.2
+        )
         alone = alone + 1 if [Holder.model_validate_json(each).claim for each in answers] == [newest] else 0
         assert time.monotonic() < end, "the fenced holder still answers for the run"
     release.set()

@@ -357,9 +357,9 @@ def test_a_sub_agent_under_a_claimed_root_claims_nothing_and_asks_no_model(book,
         left -= reached.name == failpoint
         if left == 0:
             failpoints.set_hook(None)
-            fenced.extend(holder._delivery for holder in list(book.worker._executions))
+            fenced.extend(holder._delivery for holder in list(book.core.worker._executions))
             successor = JournalRequest(Place("r", "agent", 0, 1), dispatch=1, delivery=2, worker="a successor", code="")
-            book.service.submit(open_journal(book.connection, successor, Limits())).result(DEADLINE)
+            book.core.service.submit(open_journal(book.core.connection, successor, Limits())).result(DEADLINE)
 
     @tool(replay="safe")
     def work() -> str:
@@ -378,7 +378,7 @@ def test_a_sub_agent_under_a_claimed_root_claims_nothing_and_asks_no_model(book,
         run = book.start(boss(root, sub_agent("file", "Files it.", boss(model, work, name="clerk"))), "go", run_id="r")
         wait_until(lambda: fenced and book.status()["holding"] == [])
         for delivery in fenced:
-            book.service.call(delivery.nak)  # the successor does no work, so redeliver as the ack wait would
+            book.core.service.call(delivery.nak)  # the successor does no work, so redeliver as the ack wait would
         assert run.wait() == "boss done"
     finally:
         failpoints.set_hook(None)

@@ -13,7 +13,7 @@ from agentbook import Agent, RetryPolicy, ScriptedModel, SettableClock, ToolCall
 from agentbook import open as open_book
 from agentbook.agents.authoring import Handler
 from agentbook.base.errors import RunCancelledError, RunHalted
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.durable.runs import liveness
 from agentbook.durable.runs.idempotent_start import start
 from agentbook.durable.runs.timers import now_of
@@ -155,7 +155,7 @@ def test_a_run_with_a_missing_journal_halts_instead_of_restarting(new_book, agen
     book.close()
 
     book = new_book(namespace=f"{agentbook_settings.namespace}x")
-    book.service.call(book.connection.purge, JOURNAL, book.connection.names.journal("r", "agent"))
+    book.core.service.call(book.core.connection.purge, JOURNAL, book.core.connection.names.journal("r", "agent"))
     book.register(agent)
     run = book.get("r")
     with pytest.raises(RunHalted, match="Journal head missing"):
@@ -222,8 +222,8 @@ def test_a_redelivery_does_not_fence_a_live_holder(book, monkeypatch, caplog):
     caplog.set_level("INFO", "agentbook.agents.worker.task_delivery")
     run = book.start(Agent("sleeper", model=ScriptedModel([ToolCall("slow"), DONE]), tools=[slow]), "hi")
     assert started.wait(DEADLINE)
-    (holder,) = book.worker._executions
-    book.service.call(holder._delivery.nak)
+    (holder,) = book.core.worker._executions
+    book.core.service.call(holder._delivery.nak)
     wait_until(lambda: "skipped delivery" in caplog.text or kinds(run).count("claim") > 1)
     go.set()
     assert run.wait() == DONE
@@ -354,14 +354,14 @@ def test_a_handler_that_skips_a_recorded_call_halts(new_book, agentbook_settings
 
 def test_tasks_that_cannot_be_read_take_no_slot_and_stop_no_other(new_book):
     book = new_book(concurrency=2)
-    names = book.connection.names
+    names = book.core.connection.names
 
     async def send(run, data):
-        await book.connection.publish(names.task("quick", run, "agent", 1), data)
+        await book.core.connection.publish(names.task("quick", run, "agent", 1), data)
 
     newer = b'{"v": 99, "run": "r", "step": "agent", "dispatch": 1, "iteration": 0, "attempt": 1}'
     for number, data in enumerate([newer, b"no task"] * 3):
-        book.service.call(send, f"foreign{number}", data)
+        book.core.service.call(send, f"foreign{number}", data)
     agent = Agent("quick", model=ScriptedModel([DONE]))
     assert book.start(agent, "hi", run_id="r").wait() == DONE
     assert book.status()["worker"] == "healthy"
@@ -377,8 +377,8 @@ def test_an_attempt_that_timed_out_in_the_queue_does_not_start(agentbook_setting
         await ctx.complete("done")
 
     with open_book(settings=agentbook_settings, clock=clock) as book:
-        first = first_snapshot(late, "r", None, book=book.id, created=now_of(book.connection))
-        book.service.call(start, book.connection, first)
+        first = first_snapshot(late, "r", None, book=book.core.id, created=now_of(book.core.connection))
+        book.core.service.call(start, book.core.connection, first)
         run = book.get("r")
         clock.advance(timedelta(seconds=60))
         wait_until(lambda: run.status == "waiting")  # for the second attempt

@@ -51,10 +51,10 @@ def announced_turns(book, run):
     """Return the iterations whose end the engine was told of."""
 
     async def read():
-        history = book.connection.read(HISTORY, book.connection.names.history(run.id))
+        history = book.core.connection.read(HISTORY, book.core.connection.names.history(run.id))
         return [decode(stored.data) async for stored in history]
 
-    return [event.iteration for event in book.service.call(read) if event.type.startswith("step.")]
+    return [event.iteration for event in book.core.service.call(read) if event.type.startswith("step.")]
 
 
 async def redeliver(connection):
@@ -118,10 +118,10 @@ def test_a_copied_turn_sends_only_its_records_and_a_snapshot(new_book):
     with held_after_commit(0) as reached:
         fork = run.fork(at=-1, code=agent)
         assert reached.wait(DEADLINE)
-        book.service.call(book.connection.subscribe, ">", note)
+        book.core.service.call(book.core.connection.subscribe, ">", note)
     fork.wait()
 
-    names = book.connection.names
+    names = book.core.connection.names
     journal, snapshot = names.journal(fork.id, "agent"), names.run(fork.id)
     wait_until(lambda: subjects.count(snapshot) >= TURNS)
     written = journal, snapshot, names.memo(fork.id, "agent"), names.history(fork.id)
@@ -139,11 +139,11 @@ def test_a_waiter_decodes_no_snapshot_between_copied_turns(new_book):
         return turns[-1] == TURNS
 
     async def watch():
-        async with book.connection.notices(book.connection.names.run("fork"), has_ended) as ended:
+        async with book.core.connection.notices(book.core.connection.names.run("fork"), has_ended) as ended:
             await asyncio.to_thread(run.fork, "fork", at=-1, code=looker)
             await asyncio.wait_for(ended.wait(), DEADLINE)
 
-    book.service.call(watch)
+    book.core.service.call(watch)
     assert set(turns) == {0, TURNS}
 
 
@@ -159,7 +159,7 @@ def test_a_limit_that_is_set_between_copied_turns_halts_the_fork(book):
     with held_after_commit(1) as reached:
         fork = run.fork(at=-1, code=looker)
         assert reached.wait(DEADLINE)
-        book.service.call(control.allow, book.connection, fork.id, {"max_iterations": 4})
+        book.core.service.call(control.allow, book.core.connection, fork.id, {"max_iterations": 4})
     with pytest.raises(LimitReached):
         fork.wait()
     assert claims(fork)[-1].iteration == 3
@@ -173,7 +173,7 @@ def test_a_cancellation_between_copied_turns_starts_no_further_turn(book):
         fork.cancel()
     with pytest.raises(RunCancelledError):
         fork.wait()
-    assert book.service.call(book.worker.drain, DEADLINE)
+    assert book.core.service.call(book.core.worker.drain, DEADLINE)
     assert claims(fork)[-1].iteration == 1
 
 
@@ -191,18 +191,18 @@ def test_a_stop_between_copied_turns_ends_the_answer_in_the_next_turn(book):
 @pytest.mark.rule("a-fork-survives-crashes")
 def test_a_holder_that_was_overtaken_leaves_the_task_for_the_later_turns(book):
     async def overtake():
-        current = await storage.require(book.connection, "fork")
-        event = await storage.unaccepted_event(book.connection, current.snapshot)
-        following = continued_in_place(current.snapshot, event, now_of(book.connection))
-        assert await storage.save(book.connection, following, current.seq)
+        current = await storage.require(book.core.connection, "fork")
+        event = await storage.unaccepted_event(book.core.connection, current.snapshot)
+        following = continued_in_place(current.snapshot, event, now_of(book.core.connection))
+        assert await storage.save(book.core.connection, following, current.seq)
 
     run = finished(book)
     with held_after_commit(1) as reached:
         fork = run.fork("fork", at=-1, code=looker)
         assert reached.wait(DEADLINE)
-        book.service.call(overtake)
-    wait_until(lambda: not book.worker.holding)
-    book.service.call(redeliver, book.connection)
+        book.core.service.call(overtake)
+    wait_until(lambda: not book.core.worker.holding)
+    book.core.service.call(redeliver, book.core.connection)
     assert fork.wait() == "Done."
     assert next(claim for claim in claims(fork) if claim.iteration == 2).delivery > 1
 
@@ -212,10 +212,10 @@ def test_a_redelivery_resumes_a_killed_fork_in_a_later_turn_of_its_dispatch(fail
     with new_book(ack_wait=NEVER) as first:
         finished(first)
     book = new_book(ack_wait=NEVER)
-    book.service.call(operations.fork, book, "original", ForkChange("fork", at=-1), elsewhere=True)
+    book.core.service.call(operations.fork, book, "original", ForkChange("fork", at=-1), elsewhere=True)
     with crashlab.holder(looker, settings=book.settings, fault=f"{failpoint}@2") as child:
         child.wait()
-    book.service.call(redeliver, book.connection)
+    book.core.service.call(redeliver, book.core.connection)
     with crashlab.holder(looker, settings=book.settings):
         assert book.get("fork").wait() == "Done."
     assert [claim.iteration for claim in claims(book.get("fork"))] == list(range(TURNS))
@@ -227,12 +227,14 @@ def test_publishing_the_event_of_another_holder_leaves_the_task(new_book):
     with new_book() as first:
         finished(first)
     book = new_book()
-    book.service.call(book.engine.stop)
-    book.service.call(operations.fork, book, "original", ForkChange("fork", at=-1), elsewhere=True)
+    book.core.service.call(book.core.engine.stop)
+    book.core.service.call(operations.fork, book, "original", ForkChange("fork", at=-1), elsewhere=True)
     with crashlab.holder(looker, settings=book.settings, engine=False, fault="after_commit@0") as child:
         child.wait()
     book.register(looker)
-    book.service.call(redeliver, book.connection)
+    book.core.service.call(redeliver, book.core.connection)
     wait_until(lambda: announced_turns(book, book.get("fork")) == [0])
-    assert book.service.call(book.worker.drain, DEADLINE)
-    assert book.service.call(book.connection.last, TASKS, book.connection.names.task("looker", "fork", "agent", 1))
+    assert book.core.service.call(book.core.worker.drain, DEADLINE)
+    assert book.core.service.call(
+        book.core.connection.last, TASKS, book.core.connection.names.task("looker", "fork", "agent", 1)
+    )

@@ -37,7 +37,9 @@ def finished(book, code):
 
 
 def send(run, kind, position, **fields):
-    return run.book.service.call(edit_or_fork, run, {"type": kind, "position": position, "request": "one", **fields})
+    return run.book.core.service.call(
+        edit_or_fork, run, {"type": kind, "position": position, "request": "one", **fields}
+    )
 
 
 def edited(run, position, old, new, **fields):

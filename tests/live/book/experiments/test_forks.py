@@ -112,7 +112,9 @@ def test_a_killed_fork_resumes_without_an_effect_or_an_unknown_outcome(host, fai
     with new_book() as first:
         finished(first, ledger, code)
     book = new_book()
-    book.service.call(operations.fork, book, "original", ForkChange("fork", **CHEAPER, pretend=PRETEND), elsewhere=True)
+    book.core.service.call(
+        operations.fork, book, "original", ForkChange("fork", **CHEAPER, pretend=PRETEND), elsewhere=True
+    )
     fault = crashlab.Fault(failpoint, nth=nth)
     with crashlab.holder(code, settings=book.settings, fault=fault) as child:
         while child.wait_changed(0.05) == "running" and book.get("fork").status != "completed":

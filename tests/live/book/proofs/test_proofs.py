@@ -247,7 +247,7 @@ def test_a_run_is_sealed_as_it_ends_only_if_the_process_has_a_key(new_book, monk
     monkeypatch.setenv(keys.VARIABLE, KEY.encode())
     with new_book() as book:
         finished(book, run_id="with")  # and the book is closed at once
-        assert KEY.encode()[-44:] not in book.redactor.text(KEY.encode())
+        assert KEY.encode()[-44:] not in book.core.redactor.text(KEY.encode())
     monkeypatch.delenv(keys.VARIABLE)
     with new_book() as book:
         assert is_sealed(book.get("with"))
@@ -266,12 +266,15 @@ def test_an_invalid_key_does_not_stall_the_engine(tampered, monkeypatch, caplog)
     finished(tampered)
     wait_until(lambda: sum(record.name == seals.log.name for record in caplog.records) == 2)
     assert "hunter2" not in caplog.text
-    assert tampered.engine.error is None
+    assert tampered.core.engine.error is None
 
 
 def rewrite(run, change):
     """Store a changed copy of a run's journal, as somebody with access to the server could."""
-    connection, subject = run.book.connection, run.book.connection.names.journal(run.id, run.journal()[0].step)
+    connection, subject = (
+        run.book.core.connection,
+        run.book.core.connection.names.journal(run.id, run.journal()[0].step),
+    )
     records = [record.encode() for record in run.journal()]
     change(records)
 
@@ -280,7 +283,7 @@ def rewrite(run, change):
         for data in records:
             await connection.publish(subject, data)
 
-    run.book.service.call(store)
+    run.book.core.service.call(store)
 
 
 def seal_violations(run):
@@ -319,10 +322,12 @@ def test_check_names_the_record_that_was_changed_and_prove_refuses(tampered, cha
 
 
 def test_check_names_a_changed_record_of_a_sub_agent_and_a_changed_input(tampered):
-    run, connection = onboarded(tampered), tampered.connection
+    run, connection = onboarded(tampered), tampered.core.connection
     run.prove()
-    current = tampered.service.call(storage.require, connection, run.id)
-    tampered.service.call(storage.save, connection, current.snapshot.model_copy(update={"input": "eve"}), current.seq)
+    current = tampered.core.service.call(storage.require, connection, run.id)
+    tampered.core.service.call(
+        storage.save, connection, current.snapshot.model_copy(update={"input": "eve"}), current.seq
+    )
     child = tampered.get(run.calls().find("billing").child)
     removed = child.journal()[1]
     rewrite(child, lambda records: records.pop(1))
@@ -339,7 +344,7 @@ def test_no_change_to_the_sealed_part_of_an_open_journal_passes_for_growth():
 
 def test_a_seal_that_was_edited_replaced_or_removed_is_reported(tampered, monkeypatch):
     monkeypatch.setenv(keys.VARIABLE, KEY.encode())
-    run, blobs, call = finished(tampered), tampered.connection.blobs, tampered.service.call
+    run, blobs, call = finished(tampered), tampered.core.connection.blobs, tampered.core.service.call
     other = finished(tampered, run_id="other")
     assert is_sealed(run)
     assert is_sealed(other)

@@ -43,7 +43,7 @@ def test_no_front_end_shortens_an_approval_or_shows_a_secret(book, repeats):
         card["text/plain"],
         *map(html.unescape, pages),
         "\n".join(next_steps(run)),
-        "\n".join(reason.text for reason in book.service.call(waiting_reasons, book, run.id, set()).values()),
+        "\n".join(reason.text for reason in book.core.service.call(waiting_reasons, book, run.id, set()).values()),
     ]
     for text in shown:
         assert 'to="eve@example.org"' in text

@@ -83,7 +83,7 @@ def halt_of(run):
 
 def repair(book):
     """Make a pass of the periodic repair, for which all halts are old enough."""
-    book.service.call(replace(book.engine.reconciler, settled=-NEVER).look, datetime.now(UTC))
+    book.core.service.call(replace(book.core.engine.reconciler, settled=-NEVER).look, datetime.now(UTC))
 
 
 def states(book):
@@ -525,9 +525,9 @@ def test_a_purged_key_stays_taken_without_its_text_or_result(book):
     book.purge(run.id)
 
     async def stored():
-        return str([each async for each in book.connection.read(JOURNAL, ">")])
+        return str([each async for each in book.core.connection.read(JOURNAL, ">")])
 
-    text = book.service.call(stored)
+    text = book.core.service.call(stored)
     assert "pay:42" not in text
     assert "receipt" not in text
     assert states(book) == {None: "done"}
@@ -557,12 +557,12 @@ def test_the_audit_finds_a_second_effect(book, monkeypatch, forgery):
 def test_a_restored_book_knows_the_keys_of_its_backup(new_book, tmp_path):
     book, bank, file = new_book(), Bank(), tmp_path / "backup.zip"
     book.start(bank.agent(1), "Pay.").wait()
-    contents = book.service.call(backups.backup, book.connection, file, "here")
+    contents = book.core.service.call(backups.backup, book.core.connection, file, "here")
     book.start(bank.agent(2), "Pay.").wait()
     book.close()
 
     async def restore():
-        connection = await connect(book.target, book.settings)
+        connection = await connect(book.core.target, book.settings)
         await backups.restore(connection, file, contents, replace=True)
         await connection.close()
 

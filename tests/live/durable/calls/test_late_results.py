@@ -105,7 +105,7 @@ def test_a_result_after_cancel_is_recorded(book, host):
     run = book.start(host(bank), "go")
     assert bank.started.wait(DEADLINE)
     run.cancel()
-    wait_until(lambda: not book.worker.holding)
+    wait_until(lambda: not book.core.worker.holding)
     bank.release.set()
     wait_until(lambda: resolutions(run))
     assert (resolutions(run), run.status) == ([("late result", "receipt")], "cancelled")

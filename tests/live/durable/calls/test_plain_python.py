@@ -22,7 +22,7 @@ from agentbook import Agent, RetryPolicy, RunWaiting, ScriptedModel, ToolCall, h
 from agentbook.agents.worker import task_delivery
 from agentbook.base.errors import AgentbookError, OutcomeUnknown, Paused, RunCancelledError, RunHalted, SagaAborted
 from agentbook.base.settings import Settings
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim, Pause, Question, QuestionClosed, StepValue
 
 pytestmark = [pytest.mark.anyio]
@@ -581,7 +581,7 @@ def test_a_run_continues_in_place_in_its_host_although_another_worker_is_availab
     for book in books:
         book.register(naps)
     # The host must be gone: a live one would keep its run anyway.
-    books[0].service.call(books[0]._start, first_snapshot(naps, "r", None, book="gone"))
+    books[0].core.service.call(books[0]._start, first_snapshot(naps, "r", None, book="gone"))
     assert books[0].get("r").wait() == "awake"
     assert len(passes) == 1
 

@@ -218,7 +218,7 @@ def test_agents_of_a_workflow_share_their_unknown_calls_and_the_audit_sees_the_t
     assert finish(run) == ["done", "done"]
     unapproved = [
         whole._replace(records=[record for record in whole.records if not isinstance(record, Answer)])
-        for whole in book.service.call(run._tree)
+        for whole in book.core.service.call(run._tree)
     ]
     rules = [violation.rule for violation in loaded(unapproved).check().violations]
     assert rules.count("no repetition without an approval") == 1
@@ -388,7 +388,7 @@ def test_a_new_attempt_cannot_reword_a_call_that_had_an_effect_further_down(new_
     run = book.start(Agent("boss", model=model, tools=tools, timeout=60, max_concurrency=1), "Go.")
     with pytest.raises(RunHalted):
         run.wait()
-    book.user.loop.call_soon_threadsafe(hang.set)
+    book.core.user.loop.call_soon_threadsafe(hang.set)
     run.retry()
     assert "which took effect" in approval_of(run).prompt
     assert bank.refunds == [1]

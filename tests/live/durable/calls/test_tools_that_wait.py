@@ -273,7 +273,7 @@ def test_a_step_that_a_tool_did_not_await_is_still_part_of_its_call(book):
         with pytest.raises(UsageError, match="already returned"):
             await left[1].step("more", lambda: 1)
 
-    book.user.call(too_late)
+    book.core.user.call(too_late)
 
 
 def test_an_unbound_call_cannot_ask():

@@ -78,7 +78,7 @@ def test_secret_is_never_stored_regardless_of_its_source(book):
     cancelled = book.start(agent, "x", run_id="r3")
     cancelled.cancel(f"because of {SECRET}")
 
-    stored = book.service.call(everything, book.connection)
+    stored = book.core.service.call(everything, book.core.connection)
     assert sum(map(len, stored.values())) > 20
     leaks = {
         base
@@ -127,10 +127,10 @@ async def test_large_journal_is_fully_read_before_the_first_live_call(connection
 
 def consumers(book):
     async def count():
-        infos = [await book.connection.info(base) for base in (JOURNAL, TASKS, "AGENT_HISTORY", "AGENT_RUNS")]
+        infos = [await book.core.connection.info(base) for base in (JOURNAL, TASKS, "AGENT_HISTORY", "AGENT_RUNS")]
         return [info["state"]["consumer_count"] for info in infos]
 
-    return book.service.call(count)
+    return book.core.service.call(count)
 
 
 @pytest.mark.slow

@@ -54,7 +54,7 @@ async def test_empty_streams_that_an_operator_created_get_the_current_format(ser
 
 def test_open_and_doctor_name_an_earlier_format(book):
     book.start(count).wait()
-    book.service.call(set_metadata, book.connection, {})
+    book.core.service.call(set_metadata, book.core.connection, {})
     with pytest.raises(FormatVersion, match="format version 2 or earlier"):
         agentbook.open(settings=book.settings)
 
@@ -62,11 +62,11 @@ def test_open_and_doctor_name_an_earlier_format(book):
     result = CliRunner().invoke(app, ["doctor", "--dir", str(book.settings.dir)], env=environment)
     assert result.exit_code == 1
     assert "format version 2 or earlier" in " ".join(result.stdout.split())
-    book.service.call(set_metadata, book.connection, FORMAT_NOTE)  # for the fixture's audit
+    book.core.service.call(set_metadata, book.core.connection, FORMAT_NOTE)  # for the fixture's audit
 
 
 def test_a_backup_of_an_earlier_format_is_refused(book, tmp_path):
-    contents = book.service.call(backups.backup, book.connection, tmp_path / "new.zip", "here")
+    contents = book.core.service.call(backups.backup, book.core.connection, tmp_path / "new.zip", "here")
     with ZipFile(tmp_path / "old.zip", "w") as archive:
         archive.writestr("book.json", json.dumps(contents.model_dump(mode="json") | {"v": 1}))
     with pytest.raises(FormatVersion, match=r"old\.zip has format version 1,"):

@@ -72,18 +72,18 @@ def figures(book):
 
     async def measure():
         turns, full = [0] * TURNS, 0
-        subject = book.connection.names.journal("r", "agent")
-        async for stored in book.connection.read(JOURNAL, subject, upto=None):
+        subject = book.core.connection.names.journal("r", "agent")
+        async for stored in book.core.connection.read(JOURNAL, subject, upto=None):
             record = decode(stored.data, stored.seq)
             size = len(stored.data)
             if isinstance(record, Commit) and record.snapshot is None:
                 full += len(to_json(record.state))
                 size -= len(to_json(record.state))
             turns[record.iteration] += size
-        fold, read = await read_by(book.target, book.settings, "r")
+        fold, read = await read_by(book.core.target, book.settings, "r")
         return Figures(turns, full, len(to_json(fold.state)), read)
 
-    return book.service.call(measure)
+    return book.core.service.call(measure)
 
 
 @pytest.mark.slow
@@ -201,16 +201,16 @@ def test_check_finds_an_incorrect_memo(book):
     assert run.wait() == "done"
 
     async def remembered():
-        fold = await read_fold(book.connection, "r", "agent", None, FoldCache())
-        last = (await read_journal(book.connection, "r", "agent"))[-1]
+        fold = await read_fold(book.core.connection, "r", "agent", None, FoldCache())
+        last = (await read_journal(book.core.connection, "r", "agent"))[-1]
         return fold_cache.Memo(fold.upto, last.claim, last.n, fold)
 
-    truth = book.service.call(remembered)
+    truth = book.core.service.call(remembered)
     lie = dataclasses.replace(truth, fold=dataclasses.replace(truth.fold, state={"messages": ["a lie"]}))
-    name = book.connection.names.memo("r", "agent")
-    book.service.call(book.connection.publish, name, lie.encode())
+    name = book.core.connection.names.memo("r", "agent")
+    book.core.service.call(book.core.connection.publish, name, lie.encode())
     (violation,) = run.check().violations
     assert violation.rule == "the memo agrees with the journal"
     assert "state" in violation.text
-    book.service.call(book.connection.publish, name, truth.encode())
+    book.core.service.call(book.core.connection.publish, name, truth.encode())
     assert run.check()

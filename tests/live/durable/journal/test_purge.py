@@ -37,7 +37,7 @@ def large():
 
 def left(book, run="r"):
     """The number of messages that each stream holds of a run, and its objects."""
-    names, connection = book.connection.names, book.connection
+    names, connection = book.core.connection.names, book.core.connection
 
     async def count():
         found = {
@@ -55,12 +55,12 @@ def left(book, run="r"):
         state = (await connection.api.call(f"STREAM.INFO.{bucket}"))["state"]
         return {**found, PAYLOADS: state["messages"]}
 
-    return book.service.call(count)
+    return book.core.service.call(count)
 
 
 def end_published(book):
     """Wait for the engine's last write, which follows the snapshot that ends `run.wait`."""
-    wait_until(lambda: book.service.call(ends, book.connection, "r"))
+    wait_until(lambda: book.core.service.call(ends, book.core.connection, "r"))
 
 
 def test_purge_leaves_only_two_tombstones_without_content(book, large):
@@ -75,12 +75,12 @@ def test_purge_leaves_only_two_tombstones_without_content(book, large):
     assert run.status == "purged"
 
     async def stored():
-        names = book.connection.names
-        journal = await book.connection.last(JOURNAL, names.journal("r", "agent"))
-        snapshot = await book.connection.last(RUNS, names.run("r"))
+        names = book.core.connection.names
+        journal = await book.core.connection.last(JOURNAL, names.journal("r", "agent"))
+        snapshot = await book.core.connection.last(RUNS, names.run("r"))
         return journal, snapshot
 
-    for tombstone in book.service.call(stored):
+    for tombstone in book.core.service.call(stored):
         assert b"secret" not in tombstone.data
         assert tombstone.headers["Nats-TTL"] == "720h"
 
@@ -129,7 +129,10 @@ def test_the_id_of_a_purged_run_that_made_an_unsafe_call_is_refused_permanently(
     what = {"agent": payer, "sub-agent": desk, "step": order}[caller]
     book.start(what, "q", run_id="r").wait()
     book.purge("r")
-    assert "Nats-TTL" not in book.service.call(book.connection.last, RUNS, book.connection.names.run("r")).headers
+    assert (
+        "Nats-TTL"
+        not in book.core.service.call(book.core.connection.last, RUNS, book.core.connection.names.run("r")).headers
+    )
     with pytest.raises(RunEnded, match="made unsafe calls, so its id cannot be used again"):
         book.start(what, "q", run_id="r")
 
@@ -148,7 +151,7 @@ def test_cell_does_not_restart_its_purged_run(book, large, tmp_path):
 def test_journal_tombstone_alone_reserves_the_id(book, large):
     book.start(large, "q", run_id="r").wait()
     book.purge("r")
-    book.service.call(book.connection.purge, RUNS, book.connection.names.run("r"))
+    book.core.service.call(book.core.connection.purge, RUNS, book.core.connection.names.run("r"))
     with raises_reason(OperationRejected, "run_conflict", match="purge"):
         book.start(large, "q", run_id="r")
 
@@ -156,7 +159,7 @@ def test_journal_tombstone_alone_reserves_the_id(book, large):
 def test_remains_of_a_run_without_a_snapshot_can_be_purged(book, large):
     book.start(large, "q", run_id="r").wait()
     end_published(book)
-    book.service.call(book.connection.purge, RUNS, book.connection.names.run("r"))
+    book.core.service.call(book.core.connection.purge, RUNS, book.core.connection.names.run("r"))
     with raises_reason(OperationRejected, "run_conflict", match="but no run"):
         book.start(large, "q", run_id="r")
     book.purge("r")
@@ -213,9 +216,9 @@ def test_stalled_holder_cannot_resurrect_a_purged_run(book):
     proceed.set()
 
     async def let_go():
-        return not book.worker.holding
+        return not book.core.worker.holding
 
-    book.service.call(eventually, let_go)
+    book.core.service.call(eventually, let_go)
     assert [record.kind for record in run.journal()] == ["purged"]
     assert left(book)[TASKS] == left(book)[HISTORY] == left(book)[MEMO] == 0
 

@@ -67,7 +67,7 @@ def test_value_of_3_mb_works_with_a_1_mb_message_limit(book, new_book):
     run = book.start(agent, "go", run_id="r")
     assert run.wait() == str(len(LARGE))
     assert fetches.starts == 1
-    assert max(book.service.call(sizes(book.connection, "r"))) < 256 * 1024
+    assert max(book.core.service.call(sizes(book.core.connection, "r"))) < 256 * 1024
     again = new_book()
     assert again.start(agent, "go", run_id="r").wait() == str(len(LARGE))
     assert fetches.starts == 1
@@ -121,10 +121,10 @@ async def test_every_spillable_field_round_trips(step, what):
 
 def test_results_and_responses_wait_while_the_object_store_is_full(book, caplog):
     fetches, model = Fetches(), ScriptedModel([LARGE])
-    book.service.call(limit_store, book.connection, 1_000_000)
+    book.core.service.call(limit_store, book.core.connection, 1_000_000)
     runs = [book.start(fetches.agent("done"), "go"), book.start(Agent("writer", model=model), "go")]
     wait_until(lambda: "agent-payloads" in caplog.text)
-    book.service.call(limit_store, book.connection, -1)
+    book.core.service.call(limit_store, book.core.connection, -1)
     assert [run.wait() for run in runs] == ["done", LARGE]
     assert (fetches.starts, model.requests) == (1, 1)
     assert [record.error for record in runs[0].journal() if record.kind == "tool.result"] == [None]

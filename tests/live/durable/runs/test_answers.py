@@ -75,7 +75,7 @@ def test_first_answer_wins_and_repeating_it_is_allowed(new_book, read):
     book = new_book()
     run = asking(book, "pay")
     if not read:
-        book.service.call(book.engine.stop)
+        book.core.service.call(book.core.engine.stop)
     first = run.answer("pay", True, by="ada")
     if read:
         assert run.wait() is True

@@ -90,7 +90,7 @@ def test_heartbeat_detects_a_missed_cancellation_notice(new_book):
 
     run = book.start(beats, run_id="r")
     assert started.wait(DEADLINE)
-    for holder in list(book.worker._executions):
+    for holder in list(book.core.worker._executions):
         holder.cancel = lambda: None  # the announcement is lost
     run.cancel()
     gate.set()
@@ -218,7 +218,7 @@ def test_holder_stops_at_its_heartbeat_if_the_notice_is_lost(new_book, journaled
 
     run = book.start(works, run_id="r")
     assert started.wait(DEADLINE)
-    for holder in list(book.worker._executions):
+    for holder in list(book.core.worker._executions):
         holder.cancel = lambda: None  # the announcement is lost
     run.cancel()
     assert cut.wait(DEADLINE)
@@ -287,12 +287,12 @@ def test_late_task_of_a_cancelled_run_is_not_executed(new_book):
     book = new_book(concurrency=1)
     called.clear()
     run, ended = starting(book)
-    stale = book.service.call(storage.load, book.connection, "r")
+    stale = book.core.service.call(storage.load, book.core.connection, "r")
     run.cancel()
-    book.service.call(ensure, book.connection, stale)  # by a stalled engine
-    tasks = book.connection.names.task("never", "r", "*", "*")
-    assert book.service.call(book.connection.count, TASKS, tasks) == 1
+    book.core.service.call(ensure, book.core.connection, stale)  # by a stalled engine
+    tasks = book.core.connection.names.task("never", "r", "*", "*")
+    assert book.core.service.call(book.core.connection.count, TASKS, tasks) == 1
     ended()
-    wait_until(lambda: book.service.call(book.connection.count, TASKS, tasks) == 0)
+    wait_until(lambda: book.core.service.call(book.core.connection.count, TASKS, tasks) == 0)
     assert book.start(never, run_id="next").wait() == "begun"
     assert called == ["next"]

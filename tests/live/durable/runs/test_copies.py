@@ -21,7 +21,7 @@ from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.base.clock import SettableClock
 from agentbook.base.errors import ConfigError, JournalTruncated, RunHalted, RunWaiting, ServerError, UsageError
 from agentbook.base.settings import Settings
-from agentbook.book.starting import first_snapshot
+from agentbook.book.definitions import first_snapshot
 from agentbook.cli.app import app
 from agentbook.durable.runs import control, idempotent_start, storage
 from agentbook.durable.runs.dispatching import ensure
@@ -85,7 +85,7 @@ def leave_asleep(folder, run_id):
         waiting(book, run_id, 2)
 
     async def arm():
-        connection = await connect(book.target, book.settings)
+        connection = await connect(book.core.target, book.settings)
         await ensure(connection, await storage.load(connection, run_id))
         assert await connection.count(streams.TIMERS, connection.names.subject(">"))
         await connection.close()
@@ -95,7 +95,9 @@ def leave_asleep(folder, run_id):
 
 def queued(book, run_id):
     """A run whose task no worker has taken."""
-    book.service.call(idempotent_start.start, book.connection, first_snapshot(payer, run_id, "pay", book="gone"))
+    book.core.service.call(
+        idempotent_start.start, book.core.connection, first_snapshot(payer, run_id, "pay", book="gone")
+    )
 
 
 async def enter(book):
@@ -104,7 +106,7 @@ async def enter(book):
 
 
 def id_of(book):
-    return book.service.call(book.connection.book_id)
+    return book.core.service.call(book.core.connection.book_id)
 
 
 def keys():
@@ -167,8 +169,10 @@ def test_unfinished_runs_of_a_copy_are_suspended_until_resumed(opened, caplog):
     book = opened("one")
     waiting(book, "asks")
     queued(book, "queued")
-    book.service.call(
-        control.acquire, book.connection, control.first_of_cell("cell", book="gone", created=book.runs()[0].created)
+    book.core.service.call(
+        control.acquire,
+        book.core.connection,
+        control.first_of_cell("cell", book="gone", created=book.runs()[0].created),
     )
     old = id_of(book)
     book.close()  # its server runs on
@@ -176,9 +180,9 @@ def test_unfinished_runs_of_a_copy_are_suspended_until_resumed(opened, caplog):
     shutil.copytree("one", "two", copy_function=copy_if_there)
     with ThreadPoolExecutor() as threads:
         copy, other = threads.map(opened, ["two", "two"])
-    assert copy.target == other.target
-    assert copy.target.url != book.target.url
-    assert copy.target.password != book.target.password
+    assert copy.core.target == other.core.target
+    assert copy.core.target.url != book.core.target.url
+    assert copy.core.target.password != book.core.target.password
     assert "a copy made on" in caplog.text
 
     copy.register(order, payer)
@@ -216,7 +220,7 @@ def test_cancelling_a_saga_in_a_copy_runs_no_compensation(opened):
 
 def suspend(book, run_id, **more):
     changes = {"suspended": "a copy", **more}
-    book.service.call(storage.change, book.connection, run_id, lambda run: run.model_copy(update=changes))
+    book.core.service.call(storage.change, book.core.connection, run_id, lambda run: run.model_copy(update=changes))
 
 
 def test_release_includes_child_runs_and_keeps_the_code(book):
@@ -225,13 +229,13 @@ def test_release_includes_child_runs_and_keeps_the_code(book):
         suspend(book, run_id, **more)
     book.get("above").resume()
     assert [each.run for each in book.pending()] == ["other"]
-    assert book.service.call(storage.load, book.connection, "above").snapshot.pin == payer.pin
+    assert book.core.service.call(storage.load, book.core.connection, "above").snapshot.pin == payer.pin
 
 
 @pytest.mark.parametrize("torn", [{"dispatch": 0}, {"iteration": -1}, {"accepted_seq": 1000}])
 def test_inconsistently_copied_run_cannot_be_released(book, torn):
     waiting(book, "asks")
-    step = book.service.call(storage.load, book.connection, "asks").snapshot.step
+    step = book.core.service.call(storage.load, book.core.connection, "asks").snapshot.step
     suspend(book, "asks", step=step.model_copy(update=torn))
     with pytest.raises(JournalTruncated, match="being copied"):
         book.get("asks").resume()
@@ -256,7 +260,7 @@ def test_open_book_does_not_continue_in_a_copy_that_replaces_it(opened, tmp_path
     shutil.copytree("one", "two", copy_function=copy_if_there)
     (tmp_path / "one").rename("aside")
     (tmp_path / "two").rename("one")
-    lease, password = book.target.lease, book.target.password
+    lease, password = book.core.target.lease, book.core.target.password
     wait_until(lambda: "was replaced" in lease.trouble or lease.target.password != password)
     assert lease.target.password == password
 
@@ -314,9 +318,9 @@ def test_backup_of_active_runs_is_crash_consistent(opened, tmp_path, monkeypatch
 
 def test_copy_of_a_copy_keeps_the_first_suspension_reason(book):
     waiting(book, "asks")
-    run = book.service.call(storage.load, book.connection, "asks").snapshot
+    run = book.core.service.call(storage.load, book.core.connection, "asks").snapshot
     for why in ("made on Monday", "made on Friday"):
-        run = book.service.call(in_a_copy, book.connection, run, why, "id")
+        run = book.core.service.call(in_a_copy, book.core.connection, run, why, "id")
     assert run.suspended == "made on Monday"
 
 
@@ -373,10 +377,10 @@ def test_server_of_a_folder_with_a_similar_path_is_not_reused(opened, tmp_path):
 
 
 def test_partly_restored_book_cannot_be_opened(book):
-    book.service.call(streams.note, book.connection, {streams.RESTORING: "yes"})
+    book.core.service.call(streams.note, book.core.connection, {streams.RESTORING: "yes"})
     with pytest.raises(ConfigError, match="partly restored"):
         agentbook.open(settings=book.settings)
-    book.service.call(streams.note, book.connection, {streams.RESTORING: ""})
+    book.core.service.call(streams.note, book.core.connection, {streams.RESTORING: ""})
 
 
 @pytest.mark.slow
@@ -400,9 +404,9 @@ def test_book_moved_to_a_cluster_resumes_only_there(opened, tmp_path, monkeypatc
     left = opened(".agentbook")
     left.register(order, payer)
     with agentbook.open() as moved:
-        assert not moved.embedded
+        assert not moved.core.embedded
         for base in (streams.JOURNAL, streams.RUNS):
-            assert len(moved.service.call(moved.connection.info, base)["cluster"]["replicas"]) == 2
+            assert len(moved.core.service.call(moved.core.connection.info, base)["cluster"]["replicas"]) == 2
         moved.register(order, payer)
         moved.get("asks").answer("ok", True)
         assert all(moved.get(run).wait(DEADLINE) and moved.get(run).check() for run in ("asks", "sleeps", "queued"))

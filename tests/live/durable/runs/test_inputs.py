@@ -133,9 +133,9 @@ def test_input_has_a_defined_outcome_in_every_run_state(book):
     for ended in (waiting, running):
         with pytest.raises(RunEnded, match="no more inputs"):
             ended.steer("late")
-    given = {"request_id": "x", "mode": "steer", "content": 1, "redactor": book.redactor}
+    given = {"request_id": "x", "mode": "steer", "content": 1, "redactor": book.core.redactor}
     with pytest.raises(RunNotFound):
-        book.service.call(inputs.submit, book.connection, "nobody", None, **given)
+        book.core.service.call(inputs.submit, book.core.connection, "nobody", None, **given)
     listener.gate.set()
 
 
@@ -202,7 +202,7 @@ def test_invalid_input_is_rejected_before_any_write(book, given, error, said):
     arguments = {"request_id": "m", "mode": "steer", "content": "x", "step": None} | given
     step = arguments.pop("step")
     with pytest.raises(error, match=said):
-        book.service.call(inputs.submit, book.connection, "r", step, redactor=book.redactor, **arguments)
+        book.core.service.call(inputs.submit, book.core.connection, "r", step, redactor=book.core.redactor, **arguments)
     assert run.inputs() == []
     listener.gate.set()
     run.wait()
@@ -254,8 +254,10 @@ def test_settled_input_expires_after_seven_days_and_a_queued_one_never(book):
     run.steer("a", request_id="a")
 
     def ttl():
-        names = book.connection.names
-        return book.service.call(book.connection.last, INPUTS, names.input("r", "agent", "a")).headers.get("Nats-TTL")
+        names = book.core.connection.names
+        return book.core.service.call(book.core.connection.last, INPUTS, names.input("r", "agent", "a")).headers.get(
+            "Nats-TTL"
+        )
 
     assert ttl() is None
     listener.gate.set()
@@ -284,17 +286,17 @@ def test_withdrawal_racing_a_placement_has_one_winner(new_book, count):
     async def race(number):
         name = f"m{number}"
         await inputs.submit(
-            book.connection, "r", None, request_id=name, mode="steer", content=number, redactor=book.redactor
+            book.core.connection, "r", None, request_id=name, mode="steer", content=number, redactor=book.core.redactor
         )
         await asyncio.sleep(rng.random() * 0.02)
-        found = await inputs.withdraw(book.connection, "r", None, name)
+        found = await inputs.withdraw(book.core.connection, "r", None, name)
         withdrawn[name] = found.state == "withdrawn"
 
     async def races():
         for first in range(0, count, 20):
             await asyncio.gather(*(race(number) for number in range(first, first + 20)))
 
-    book.service.call(races)
+    book.core.service.call(races)
     run.steer("end", request_id="end")
     placed = [name for name in run.wait() if name != "end"]
     assert len(placed) == len(set(placed))
@@ -425,9 +427,9 @@ def test_settling_an_ended_run_is_idempotent(book):
 
     async def twice():
         ended = await run._load()
-        await asyncio.gather(*(settle_ended(book.connection, ended) for _ in range(5)))
+        await asyncio.gather(*(settle_ended(book.core.connection, ended) for _ in range(5)))
 
-    book.service.call(twice)
+    book.core.service.call(twice)
     assert states(run) == {"a": "done"}
 
 
@@ -453,7 +455,7 @@ def test_another_process_with_plain_nats_steers_a_running_agent(book):
     listener = Listener()
     run = book.start(listener.agent, "hi", run_id="r")
     assert listener.began.wait(DEADLINE)
-    target = book.target
+    target = book.core.target
     command = [sys.executable, "-c", CLIENT, target.url, target.user, target.password, book.settings.namespace]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
 
@@ -486,18 +488,18 @@ def test_waiting_get_does_not_block_other_requests(book):
     run.steer("a", request_id="a")
 
     async def both():
-        names = book.connection.names
+        names = book.core.connection.names
         body = {"run": "r", "request_id": "a"}
         subject = names.subject("api", "inputs", "get")
         waiting = json.dumps({**body, "wait": LONGEST_WAIT}).encode()
-        slow = asyncio.create_task(book.connection.request(subject, waiting, DEADLINE))
+        slow = asyncio.create_task(book.core.connection.request(subject, waiting, DEADLINE))
         await asyncio.sleep(0)
-        quick = await book.connection.request(subject, json.dumps(body).encode(), DEADLINE)
+        quick = await book.core.connection.request(subject, json.dumps(body).encode(), DEADLINE)
         assert json.loads(quick)["request_id"] == "a"
         assert not slow.done()
         slow.cancel()
 
-    book.service.call(both)
+    book.core.service.call(both)
     listener.gate.set()
     run.wait()
 
@@ -512,7 +514,7 @@ def test_an_input_that_is_stored_as_its_run_ends_does_not_stay_queued(book, monk
 
     async def ends_meanwhile(*arguments):
         await look(*arguments)
-        await control.cancel(book.connection, "r")
+        await control.cancel(book.core.connection, "r")
 
     monkeypatch.setattr(inputs, "_check_capacity", ends_meanwhile)
     given = run.steer("too late", request_id="m")

@@ -58,7 +58,7 @@ async def waits(ctx):
 
 class Client:
     def __init__(self, book, process):
-        self.names = book.connection.names
+        self.names = book.core.connection.names
         self.process = process
 
     def _say(self, how, subject, body, expected=1):
@@ -82,7 +82,7 @@ class Client:
 
 @contextlib.contextmanager
 def client_of(book):
-    target = book.target
+    target = book.core.target
     command = [sys.executable, "-I", "-c", CLIENT, target.url, target.user, target.password]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         yield Client(book, process)

@@ -46,8 +46,8 @@ async def waits(ctx):
 
 
 def submit(book, run, name, **more):
-    given = {"request_id": name, "mode": "steer", "content": name, "redactor": book.redactor} | more
-    return inputs.submit(book.connection, run, given.pop("step", None), **given)
+    given = {"request_id": name, "mode": "steer", "content": name, "redactor": book.core.redactor} | more
+    return inputs.submit(book.core.connection, run, given.pop("step", None), **given)
 
 
 def test_views_and_inputs_agree_on_an_input_that_a_failed_turn_read(book):
@@ -106,7 +106,7 @@ def test_a_submission_that_races_the_end_of_its_run_is_never_left_queued(book):
         async def ends():
             await heard.wait()
             await asyncio.sleep(rng.random() * 0.02)
-            await control.cancel(book.connection, name)
+            await control.cancel(book.core.connection, name)
 
         async def speaks(client):
             for at in range(500):
@@ -124,7 +124,7 @@ def test_a_submission_that_races_the_end_of_its_run_is_never_left_queued(book):
     async def races():
         return [await race(f"r{number}") for number in range(20)]
 
-    for name, accepted in book.service.call(races):
+    for name, accepted in book.core.service.call(races):
         wait_until(lambda name=name: {each.state for each in book.get(name).inputs()} == {"unanswered"})
         assert sorted(accepted) == sorted(each.request_id for each in book.get(name).inputs())
 
@@ -134,7 +134,7 @@ def test_settling_is_safe_against_concurrent_settling_withdrawal_and_submission(
     wait_until(lambda: run.status == "waiting")
 
     async def ended():
-        current = await storage.load(book.connection, "r")
+        current = await storage.load(book.core.connection, "r")
         return current.snapshot.model_copy(update={"status": "cancelled"})
 
     async def race():
@@ -142,11 +142,11 @@ def test_settling_is_safe_against_concurrent_settling_withdrawal_and_submission(
         for number in range(20):
             await submit(book, "r", f"m{number}", mode="answer")
         await asyncio.gather(
-            *(settle_ended(book.connection, snapshot) for _ in range(4)),
-            *(inputs.withdraw(book.connection, "r", None, f"m{number}") for number in range(0, 20, 2)),
+            *(settle_ended(book.core.connection, snapshot) for _ in range(4)),
+            *(inputs.withdraw(book.core.connection, "r", None, f"m{number}") for number in range(0, 20, 2)),
         )
 
-    book.service.call(race)
+    book.core.service.call(race)
     states = {each.request_id: each.state for each in run.inputs()}
     assert set(states.values()) <= {"unanswered", "withdrawn"}
     assert len(states) == 20
@@ -160,10 +160,10 @@ def test_settling_continues_from_a_concurrent_state_change(book):
 
     async def late():
         seen, _ = await submit(book, "r", "a", mode="answer")
-        await inputs.move(book.connection, seen, state="claimed")
-        return await inputs.settle_one(book.connection, seen)
+        await inputs.move(book.core.connection, seen, state="claimed")
+        return await inputs.settle_one(book.core.connection, seen)
 
-    assert book.service.call(late).state == "unanswered"
+    assert book.core.service.call(late).state == "unanswered"
     assert [each.state for each in run.inputs()] == ["unanswered"]
     run.cancel()
 
@@ -176,11 +176,11 @@ def test_submission_settles_itself_if_the_run_has_just_ended(book, monkeypatch):
 
     async def ends_first(connection, wanted, expect):
         if not expect:
-            await control.cancel(book.connection, "r")
+            await control.cancel(book.core.connection, "r")
         return await write(connection, wanted, expect)
 
     monkeypatch.setattr(inputs, "_write", ends_first)
-    given, created = book.service.call(submit, book, "r", "a")
+    given, created = book.core.service.call(submit, book, "r", "a")
     assert (given.state, created) == ("unanswered", True)
     assert [each.state for each in run.inputs()] == ["unanswered"]
 
@@ -201,9 +201,9 @@ def test_input_claimed_by_a_fenced_holder_wakes_a_run_that_starts_to_wait(book):
             first=1,
             at="2026-01-01T00:00:00.000Z",
         )
-        await book.connection.publish(book.connection.names.input("r", "main", "a"), given.encode())
+        await book.core.connection.publish(book.core.connection.names.input("r", "main", "a"), given.encode())
 
-    book.service.call(claimed_by_a_fenced_holder)
+    book.core.service.call(claimed_by_a_fenced_holder)
     assert run.wait() == ["a"]
 
 
@@ -214,12 +214,12 @@ def test_wake_for_an_input_that_was_already_read_is_stale(book):
 
     async def late():
         settled = await submit(book, "r", "a", mode="answer")
-        await inputs.move(book.connection, settled[0], state="done", mode="steer")
-        engine = Engine(book.connection, book.settings)
+        await inputs.move(book.core.connection, settled[0], state="done", mode="steer")
+        engine = Engine(book.core.connection, book.settings)
         await engine._advance(Arrival("r", "main", "steer", "a"))
         return engine.counts
 
-    counts = book.service.call(late)
+    counts = book.core.service.call(late)
     assert counts["dropped.input_over"] == 1
     assert (run.status, counts["accepted"]) == ("waiting", 0)
     run.cancel()
@@ -231,15 +231,15 @@ def test_wildcard_run_id_matches_no_other_run(book, run):
     wait_until(lambda: held.status == "waiting")
     for wanted in (
         submit(book, run, "a"),
-        inputs.find(book.connection, run, None, "a"),
-        inputs.withdraw(book.connection, run, None, "a"),
+        inputs.find(book.core.connection, run, None, "a"),
+        inputs.withdraw(book.core.connection, run, None, "a"),
     ):
 
         async def ask(wanted=wanted):
             with pytest.raises(RunNotFound):
                 await wanted
 
-        book.service.call(ask)
+        book.core.service.call(ask)
     assert held.inputs() == []
     held.cancel()
 
@@ -254,7 +254,7 @@ def test_invalid_sender_is_rejected(book, by, error):
         with pytest.raises(error):
             await submit(book, "r", "a", by=by)
 
-    book.service.call(says)
+    book.core.service.call(says)
     assert run.inputs() == []
     run.cancel()
 
@@ -266,7 +266,7 @@ def test_input_is_found_despite_a_lagging_replica(book, monkeypatch):
 
     async def look():
         await submit(book, "r", "a", mode="answer")
-        read = type(book.connection).read
+        read = type(book.core.connection).read
         late = [True, True]
 
         async def behind(self, stream, subject, **more):
@@ -275,10 +275,10 @@ def test_input_is_found_despite_a_lagging_replica(book, monkeypatch):
             async for stored in read(self, stream, subject, **more):
                 yield stored
 
-        monkeypatch.setattr(type(book.connection), "read", behind)
-        return await inputs.listed(book.connection, "r", "main")
+        monkeypatch.setattr(type(book.core.connection), "read", behind)
+        return await inputs.listed(book.core.connection, "r", "main")
 
-    assert [each.request_id for each in book.service.call(look)] == ["a"]
+    assert [each.request_id for each in book.core.service.call(look)] == ["a"]
     run.cancel()
 
 
@@ -287,12 +287,12 @@ def test_malformed_input_is_reported(book):
     wait_until(lambda: run.status == "waiting")
 
     async def look():
-        await book.connection.publish(book.connection.names.input("r", "main", "a"), b"[]")
+        await book.core.connection.publish(book.core.connection.names.input("r", "main", "a"), b"[]")
         with pytest.raises(JournalError, match="is not an input"):
-            await inputs.listed(book.connection, "r", "main")
-        await book.connection.purge(INPUTS, book.connection.names.input("r", "main", "a"))
+            await inputs.listed(book.core.connection, "r", "main")
+        await book.core.connection.purge(INPUTS, book.core.connection.names.input("r", "main", "a"))
 
-    book.service.call(look)
+    book.core.service.call(look)
     run.cancel()
 
 
@@ -302,12 +302,12 @@ def test_waiting_for_a_deleted_input_ends(book):
 
     async def look():
         given, _ = await submit(book, "r", "a", mode="answer")
-        await book.connection.purge(INPUTS, book.connection.names.input("r", "main", "a"))
+        await book.core.connection.purge(INPUTS, book.core.connection.names.input("r", "main", "a"))
         with pytest.raises(RunEnded, match="no longer exists"):
             async with asyncio.timeout(DEADLINE):
-                await outcome(book.connection, given)
+                await outcome(book.core.connection, given)
 
-    book.service.call(look)
+    book.core.service.call(look)
     run.cancel()
 
 
@@ -330,7 +330,7 @@ def test_unread_answer_cannot_be_withdrawn(new_book):
     book, run_id = new_book(), "r"
     run = book.start(asks, run_id=run_id)
     wait_until(lambda: run.status == "waiting")
-    book.service.call(book.engine.stop)  # so that the answer stays unread
+    book.core.service.call(book.core.engine.stop)  # so that the answer stays unread
     given = run.answer("q", "yes")
     with pytest.raises(ConfigError, match="Cannot withdraw 'answer:"):
         run.withdraw(given.request_id)

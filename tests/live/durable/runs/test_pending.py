@@ -246,7 +246,7 @@ def test_unreadable_runs_are_listed_and_hide_no_others(settings):
     with agentbook.open(settings=settings) as book:
         runs = {name: book.start(asks, run_id=name) for name in (*damaged, "whole")}
         wait_until(lambda: len(book.runs("waiting")) == len(runs))
-        book.service.call(damage, book.connection)
+        book.core.service.call(damage, book.core.connection)
         listed = {each.run: each.kind for each in book.pending()}
         assert listed == {**dict.fromkeys(damaged, "unreadable"), "whole": "question"}
         with pytest.raises(JournalTruncated, match="tail missing"):

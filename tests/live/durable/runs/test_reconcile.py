@@ -307,10 +307,10 @@ def test_resolution_with_a_lost_event_resumes_its_run(book, monkeypatch):
     with pytest.raises(RuntimeError):
         run.resolve(halted.value.halt.subject, value="receipt")
     assert run.status == "halted"
-    look = book.engine.reconciler
-    book.service.call(look.look, soon(30))
+    look = book.core.engine.reconciler
+    book.core.service.call(look.look, soon(30))
     assert run.status == "halted", "whoever resolved it may be at it"
-    book.service.call(look.look, soon(100))
+    book.core.service.call(look.look, soon(100))
     assert run.wait() == "done"
     assert look.counts == Counter(resolved=1)
 
@@ -325,8 +325,8 @@ def test_unresolved_halted_run_is_skipped(book):
     run = book.start(Agent("payer", model=ScriptedModel([ToolCall("charge"), "done"]), tools=[charge]), run_id="r")
     with pytest.raises(RunHalted):
         run.wait()
-    book.service.call(book.engine.reconciler.look, soon(1000))
-    assert (run.status, book.engine.reconciler.counts) == ("halted", Counter())
+    book.core.service.call(book.core.engine.reconciler.look, soon(1000))
+    assert (run.status, book.core.engine.reconciler.counts) == ("halted", Counter())
 
 
 def test_run_sleeping_past_the_retention_keeps_its_journal_and_input(new_book):
@@ -348,7 +348,7 @@ def test_run_sleeping_past_the_retention_keeps_its_journal_and_input(new_book):
     wait_until(lambda: run.status == "waiting")
     ended = book.start(Agent("done", model=ScriptedModel(["done"])), 1, run_id="ended")
     ended.wait()
-    book.service.call(book.engine.reconciler.look, soon(5))
+    book.core.service.call(book.core.engine.reconciler.look, soon(5))
     assert ended.status == "purged", "nothing was past its retention"
     run.follow_up("wake up")
     assert run.wait() == [1, ["before the sleep"]]

@@ -22,7 +22,7 @@ LONG_AGO = "2020-01-01T00:00:00.000Z"
 
 def left(book):
     """Return the run's remaining messages in every stream."""
-    names = book.connection.names
+    names = book.core.connection.names
     subjects = {
         JOURNAL: names.subject("journal", "r", ">"),
         HISTORY: names.history("r"),
@@ -32,9 +32,11 @@ def left(book):
         DEAD: names.dead("r"),
         RUNS: names.run("r"),
     }
-    held = {base: book.service.call(book.connection.count, base, subject) for base, subject in subjects.items()}
+    held = {
+        base: book.core.service.call(book.core.connection.count, base, subject) for base, subject in subjects.items()
+    }
     timed = [names.subject(kind, "r", ">") for kind in ("timer", "wake")]
-    held[TIMERS] = sum(book.service.call(book.connection.count, TIMERS, subject) for subject in timed)
+    held[TIMERS] = sum(book.core.service.call(book.core.connection.count, TIMERS, subject) for subject in timed)
     return {base: count for base, count in held.items() if count}
 
 
@@ -66,25 +68,25 @@ def test_purged_run_leaves_no_timer_and_ignores_a_late_wake(book, kind):
     run = book.start(KINDS[kind], run_id="r")
     wait_until(lambda: run.status == "waiting" and timers(book))
     dispatch = run._snapshot().step.dispatch
-    stale = book.service.call(storage.load, book.connection, "r")
+    stale = book.core.service.call(storage.load, book.core.connection, "r")
     run.cancel()
     # A stalled engine arms the timers of an outdated snapshot.
-    book.service.call(arm_timers, book.connection, stale.snapshot)
+    book.core.service.call(arm_timers, book.core.connection, stale.snapshot)
     assert TIMERS in left(book)
     book.purge("r")
     gone = {base: count for base, count in left(book).items() if base not in (JOURNAL, RUNS)}
     assert gone == {}
     # A wake that fired at the last moment, and an event that a stalled holder sent.
-    names = book.connection.names
+    names = book.core.connection.names
     for purpose in ("wait", "retry", "timeout", "duration"):
         wake = Wake(run="r", step="main", purpose=purpose, dispatch=dispatch, until=LONG_AGO)
-        book.service.call(book.connection.publish, names.wake("r", "main"), wake.encode())
+        book.core.service.call(book.core.connection.publish, names.wake("r", "main"), wake.encode())
     event = StepEvent(type="step.completed", run="r", step="main", iteration=0, attempt=1, dispatch=dispatch)
-    book.service.call(book.connection.publish, names.history("r"), event.encode())
+    book.core.service.call(book.core.connection.publish, names.history("r"), event.encode())
     assert book.start(counting(True)).wait() == 3  # the engine has seen what came before
-    wait_until(lambda: book.service.call(book.connection.count, TIMERS, names.subject("wake", "r", ">")) == 0)
+    wait_until(lambda: book.core.service.call(book.core.connection.count, TIMERS, names.subject("wake", "r", ">")) == 0)
     assert run.status == "purged"
-    assert book.service.call(book.connection.count, TASKS, names.task("*", "r", "*", "*")) == 0
+    assert book.core.service.call(book.core.connection.count, TASKS, names.task("*", "r", "*", "*")) == 0
     with pytest.raises(RunEnded, match="purged"):
         book.start(KINDS[kind], run_id="r")
     assert timers(book) == 0
@@ -132,12 +134,12 @@ def test_stalled_handler_without_a_journal_cannot_resurrect_a_purged_run(book, m
 @pytest.mark.parametrize("days", [-90, 90])
 def test_run_age_uses_the_server_clock(book, days):
     clock = SettableClock(datetime.now(UTC) + timedelta(days=days))
-    use(book.connection, MemoryWaker(clock))
+    use(book.core.connection, MemoryWaker(clock))
     run = book.start(counting(True), run_id="r")
     run.wait()
     clock.advance(timedelta(days=90))
     assert book.prune(timedelta(days=30)) == []
-    book.service.call(book.engine.reconciler.look, book.connection.server_clock.now())
+    book.core.service.call(book.core.engine.reconciler.look, book.core.connection.server_clock.now())
     assert run.status == "completed"
     assert book.prune(0) == ["r"]
 

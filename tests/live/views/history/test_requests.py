@@ -188,7 +188,9 @@ def test_a_request_can_be_sent_again(book, provider):
     run = book.start(ours("Be brief.", {"seed": 3}), ["What is this?", Image(url="https://example.com/a.png")])
     run.wait()
     request = requests_of(run)[1]
-    reply = book.service.call(ProviderModel(request.model, settings=request.settings, stream=False).respond, request)
+    reply = book.core.service.call(
+        ProviderModel(request.model, settings=request.settings, stream=False).respond, request
+    )
     assert reply.text == "Done."
     assert received(provider.asked[2].body) == received(provider.asked[1].body)
     assert request.declared_tools == ours("", {}).specs() != request.tools
@@ -214,8 +216,8 @@ def test_each_text_is_stored_once_even_if_it_is_large_and_secrets_are_redacted(b
     assert stored(run).count(results[0]) == 2  # the first commit holds a full state
     assert stored(run).count('"$blob"') == 1
     assert run.check()
-    book.service.call(book.connection.purge, MEMO, book.connection.names.memo(run.id, "agent"))
-    state = book.service.call(read_fold, book.connection, run.id, "agent", None, FoldCache()).state
+    book.core.service.call(book.core.connection.purge, MEMO, book.core.connection.names.memo(run.id, "agent"))
+    state = book.core.service.call(read_fold, book.core.connection, run.id, "agent", None, FoldCache()).state
     assert [message["output"] for message in state["messages"] if message["role"] == "tool"] == results
 
 
