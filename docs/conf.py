@@ -1,6 +1,6 @@
 """Sphinx configuration for `make docs`.
 
-The source directory is the repository's root. The notebooks and the packages' READMEs are therefore pages of the site,
+The source directory is the repository's root. The notebooks and the test reports are therefore pages of the site,
 and the same relative links work in a checkout and on the site.
 """
 
@@ -15,7 +15,7 @@ project = html_title = "agentbook"
 release = agentbook.__version__
 
 root_doc = "docs/index"
-include_patterns = ["docs/**", "notebooks/*.ipynb", "agentbook/**/README.md", "tests/*/README.md", "C*.md"]
+include_patterns = ["docs/**", "notebooks/*.ipynb", "tests/*/README.md", "C*.md"]
 exclude_patterns = [".*", "**/.*", "**/node_modules", "build", "venv"]
 
 extensions = ["myst_nb", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton", "generated", "pages"]

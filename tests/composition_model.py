@@ -1,6 +1,6 @@
 """What composed programs and agents must come to, in plain Python: no journal, no server, nothing of agentbook.
 
-Written from durable/calls/README.md alone. It knows what is remembered (values, doubts, undos), not how. A scenario is
+Written from internals/calls.md alone. It knows what is remembered (values, doubts, undos), not how. A scenario is
 drawn by `a_program` or `an_agent`; `Programs` and `Agents` say what each session of it ends in, what really happened
 and in which order, what is undone, and what a model is shown.
 """

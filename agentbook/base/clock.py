@@ -1,4 +1,4 @@
-"""Clocks. Timestamps come from the server's clock, and durations from a steady clock (durable/runs/README.md, Time).
+"""Clocks. Timestamps come from the server's clock, and durations from a steady clock (internals/runs.md, Time).
 
 The local wall clock may be wrong and may change at any time. A lint rule keeps other modules from reading it.
 """

@@ -128,7 +128,7 @@ def new_claim_id() -> str:
 
 
 def call_key(run: str, step: str, iteration: int, call: int) -> str:
-    """Return a book-wide unique key for a call, from its position in the turn (durable/journal/README.md, Envelope)."""
+    """Return a book-wide unique key for a call, from its position in the turn (internals/journal.md, Envelope)."""
     return f"{run}.{step}.{iteration}.{call}"
 
 
@@ -138,7 +138,7 @@ def call_position(turn: int, index: int | str, attempt: int = 1) -> str:
 
 
 def step_key(run: str, step: str, name: str) -> str:
-    """Return the key of a named step, unique within its book (durable/calls/README.md, step)."""
+    """Return the key of a named step, unique within its book (internals/calls.md, step)."""
     return f"{run}.{step}.@{name}"
 
 

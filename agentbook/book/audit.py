@@ -17,7 +17,7 @@ from agentbook.jetstream.server import embedded
 
 
 def audit(settings: Settings) -> None:
-    """Check the journal invariants of every run in a book (durable/journal/README.md, Check).
+    """Check the journal invariants of every run in a book (internals/journal.md, Check).
 
     Raises:
         AssertionError: A journal violates an invariant. The message names the invariant and the record.

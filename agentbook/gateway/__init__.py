@@ -1,4 +1,4 @@
-"""The HTTP gateway: a web page, an API, and a bridge for workers in any language (see README.md)."""
+"""The HTTP gateway: a web page, an API, and a bridge for workers in any language (see reference/gateway.md)."""
 
 from importlib import import_module
 from importlib.util import find_spec

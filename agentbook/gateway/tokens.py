@@ -1,4 +1,4 @@
-"""Access tokens for the gateway (see README.md).
+"""Access tokens for the gateway (see reference/gateway.md).
 
 The book stores their digests, so that all gateways agree. Their stream is created on first use and excluded from
 backups, because a restore must not revive a revoked token.

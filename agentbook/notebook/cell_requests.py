@@ -1,4 +1,4 @@
-"""Recognize a magic that has been executed before, and choose the run that it addresses (README.md, Run All)."""
+"""Recognize a magic that has been executed before, and choose the run that it addresses (internals/notebook.md, Run All)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The mapping from a ``%%turn`` cell to its run, and the effect of executing the cell (see README.md)."""
+"""The mapping from a ``%%turn`` cell to its run, and the effect of executing the cell (see internals/notebook.md)."""
 
 from __future__ import annotations
 

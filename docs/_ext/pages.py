@@ -69,7 +69,7 @@ def write_llms_txt(app: Sphinx, error: Exception | None) -> None:
             # The source of a generated page is a single directive, so link to its HTML.
             address = f"_sources/{docname}.md" if path.suffix == ".md" else f"{docname}.html"
             index.append(f"- [{env.titles[docname].astext()}]({address}): {summary(docname)}")
-            if path.suffix == ".md" and docname.startswith("docs/") and "/contributing/" not in docname:
+            if path.suffix == ".md" and docname.startswith("docs/") and section != "docs/contributing/index":
                 full.append(path.read_text("utf-8"))
     Path(app.outdir, "llms.txt").write_text("\n".join(index) + "\n", "utf-8")
     Path(app.outdir, "llms-full.txt").write_text("\n".join(full), "utf-8")

@@ -59,9 +59,10 @@ def gateway(server):
 
 @pytest.fixture(scope="module")
 def remote(gateway, tmp_path_factory):
-    """The book, with a process that runs the README's example, and some more agents."""
+    """The book, with a process that runs the documented example, and some more agents."""
     require_node()
-    example = re.search(r"## The bridge.*?```js\n(.*?)```", (FOLDER / "README.md").read_text("utf-8"), re.DOTALL)[1]
+    page = (Path(__file__).parents[2] / "docs/reference/gateway.md").read_text("utf-8")
+    example = re.search(r"## The bridge.*?```js\n(.*?)```", page, re.DOTALL)[1]
     folder = tmp_path_factory.mktemp("node")
     shutil.copy(FOLDER / "worker.mjs", folder)
     (folder / "billing.mjs").write_text(OTHERS + example, "utf-8")

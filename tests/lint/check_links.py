@@ -1,8 +1,8 @@
 """References lead somewhere: whatever a document, a docstring, a comment or a notebook names is there.
 
-A file is named from the folder of whoever names it, from the repository's, or from that of the package or the tests:
-``durable/journal/README.md`` in a docstring is `agentbook/durable/journal/README.md`. A heading comes after the name, in parentheses:
-``(durable/journal/README.md, Append)``.
+A file is named from the folder of whoever names it, from the repository's, or from the package, tests or docs:
+``internals/journal.md`` in a docstring is `docs/internals/journal.md`. A heading follows the name, in parentheses:
+``(internals/journal.md, Append)``.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import PurePosixPath
 import pytest
 from lint.check_files import ROOT, texts
 
-ROOTS = ("", "agentbook", "tests")
+ROOTS = ("", "agentbook", "tests", "docs")
 FREE_TO_NAME = {"CHANGELOG.md", "tests/lint/check_links.py"}
 """They name what is no more, and what never was."""
 
@@ -168,7 +168,7 @@ def functions(file: str) -> set[str]:
 @pytest.mark.parametrize(
     ("text", "named"),
     [
-        ("see durable/journal/README.md, Append", ["durable/journal/README.md"]),
+        ("see internals/journal.md, Append", ["internals/journal.md"]),
         ("`../README.md`.", ["../README.md"]),
         ("https://example.org/a/b.md and *.py", []),
         ("run.json of tests/x.json", []),

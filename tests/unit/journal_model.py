@@ -1,6 +1,6 @@
 """A step's journal without a server, and a model of the replay rules.
 
-`Paper` is a stream of one subject. `Ledger` says what the tables of durable/journal/README.md say about a call; it shares
+`Paper` is a stream of one subject. `Ledger` says what the tables of internals/journal.md say about a call; it shares
 nothing with `replay` and `fold` but the records. `Desk` lets holders write on the paper, asks both
 about every call, and counts the effects outside of either.
 """
@@ -61,7 +61,7 @@ class Paper:
 
 
 def same(a, b):
-    """When two stored values are equal (durable/journal/README.md, Replay rules)."""
+    """When two stored values are equal (internals/journal.md, Replay rules)."""
     if isinstance(a, bool) or isinstance(b, bool):
         return a is b
     if isinstance(a, list) and isinstance(b, list):
@@ -92,7 +92,7 @@ class Row:
 
 @dataclass
 class Ledger:
-    """What is known of one iteration, by (attempt, position); its answers are those of durable/journal/README.md."""
+    """What is known of one iteration, by (attempt, position); its answers are those of internals/journal.md."""
 
     rows: dict = field(default_factory=dict)
 
@@ -271,7 +271,7 @@ class Desk:
             case ("reuse", _, seq), replay_by_position.Reuse(result):
                 assert result.seq == seq
             case _:
-                raise AssertionError(f"durable/journal/README.md says {expected}, replay says {answer}")
+                raise AssertionError(f"internals/journal.md says {expected}, replay says {answer}")
 
     def _model(self, position, ask, answer):
         if isinstance(answer, replay_by_position.Recorded):

@@ -1,4 +1,4 @@
-"""The adapter for Pydantic AI (README.md). It is imported only when such an agent is used."""
+"""The adapter for Pydantic AI (reference/pydantic-ai.md). It is imported only when such an agent is used."""
 
 from agentbook.adapters.base import MissingExtra
 

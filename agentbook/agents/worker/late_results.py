@@ -2,7 +2,7 @@
 
 Python cannot stop a thread, so a plain function may still succeed. Its value is recorded as the call's resolution,
 with the same compare-and-swap as an operator's. If the run has continued without the value, or the call was resolved
-first, nothing is written and the conflict is reported (durable/calls/README.md, Late results).
+first, nothing is written and the conflict is reported (internals/calls.md, Late results).
 
 Each result has a thread and a connection of its own, because its book may be closed by now.
 """

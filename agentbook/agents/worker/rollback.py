@@ -1,4 +1,4 @@
-"""Roll back a run: compensate its calls, then end it with an abort commit (durable/calls/README.md, Sagas)."""
+"""Roll back a run: compensate its calls, then end it with an abort commit (internals/calls.md, Sagas)."""
 
 from __future__ import annotations
 

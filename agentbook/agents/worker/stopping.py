@@ -1,4 +1,4 @@
-"""Stop an answer and keep the conversation (durable/runs/README.md, Stopping an answer).
+"""Stop an answer and keep the conversation (internals/runs.md, Stopping an answer).
 
 The holder releases the run as in a graceful shutdown. The next delivery replays the turn with `gate.refuse_new_call`.
 **A stop decides nothing about a call that has started**: the replay applies the same rules as after a crash, so an

@@ -2,7 +2,7 @@
 
 A sub-agent has its own journal and snapshot, but no task messages, timers or events. The worker of the root run
 executes the whole tree and updates the snapshots (`ChildRuns`), so one claim on the root covers the tree
-(durable/calls/README.md, Sub-agents).
+(internals/calls.md, Sub-agents).
 """
 
 from __future__ import annotations

@@ -433,7 +433,7 @@ class Execution:
         return Settlement.ACK
 
     async def _on_user_loop(self, current: Versioned) -> None:
-        """Execute the turn, and the next one after each copied turn of a fork (durable/runs/README.md, Copied turns)."""
+        """Execute the turn, and the next one after each copied turn of a fork (internals/runs.md, Copied turns)."""
         enter_run(self._loops.book, self.run, current.snapshot.fork)
         if (work := asyncio.current_task()) is not None:
             work.add_done_callback(_take_exception)
@@ -608,7 +608,7 @@ class Execution:
         self._probes = await self._loops.service.subscribe(subject, self._answer, wait=wait)
 
     async def _answer(self, question: Message) -> None:
-        """Reply to a liveness probe (durable/runs/README.md, Liveness is advice)."""
+        """Reply to a liveness probe (internals/runs.md, Liveness is advice)."""
         if self._probing or self._context is None:
             return  # not started, so another worker may take the run
         answer = Holder(worker=self._worker, claim=self._claim() or "", position=self._position, since=self._since)

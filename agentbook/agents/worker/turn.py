@@ -122,7 +122,7 @@ class Turn:
         cache: The folds of journals that this worker wrote recently.
         ended: True once the turn's last record (a commit or a pause) is stored and its event published or deferred.
         outcome: The type of that event; empty until then.
-        deferred: The event, if the `Execution` must apply or publish it (durable/runs/README.md, Copied turns).
+        deferred: The event, if the `Execution` must apply or publish it (internals/runs.md, Copied turns).
         halted_by: The signal with which `halt` halted the run, or None.
         code: The user's code, once it runs.
     """

@@ -1,4 +1,4 @@
-"""Decide which agent, handler or workflow object executes a run, and in which process (durable/runs/README.md, Whose code).
+"""Decide which agent, handler or workflow object executes a run, and in which process (internals/runs.md, Whose code).
 
 A name only selects the task queue. **A run belongs to the object that was started**, in the book that started it. If
 that book is gone, identical code may resume the run. Different code needs an explicit request, with one exception:

@@ -1,7 +1,7 @@
 """Keeps live views up to date: `LiveRun` subscribes to the changes of one run, and `LiveRuns` to those of all runs.
 
 Everything here runs on the book's service loop, and every message to a widget is sent from there, because two writers
-of one widget lose messages (notebook/README.md, Kernel).
+of one widget lose messages (internals/notebook.md, Kernel).
 """
 
 from __future__ import annotations

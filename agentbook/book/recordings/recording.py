@@ -1,6 +1,6 @@
 """`agentbook.record`: write live model replies to a file, or replay them from it.
 
-For tools the recording is an interceptor, and for models a substitute model (durable/calls/README.md, The gate).
+For tools the recording is an interceptor, and for models a substitute model (internals/calls.md, The gate).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`run.agent`: a step that executes an agent as a child run, and waits when it does (durable/calls/README.md, Sub-agents)."""
+"""`run.agent`: a step that executes an agent as a child run, and waits when it does (internals/calls.md, Sub-agents)."""
 
 from __future__ import annotations
 

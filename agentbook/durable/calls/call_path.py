@@ -156,7 +156,7 @@ class DurableCall(ABC, Generic[Outcome]):
 
     @abstractmethod
     def report_late(self, value: object) -> None:
-        """Hand over a value that this turn can no longer record (durable/calls/README.md, Late results)."""
+        """Hand over a value that this turn can no longer record (internals/calls.md, Late results)."""
 
     @abstractmethod
     async def reconcile(self, *, live: bool) -> Resolution | str:

@@ -1,4 +1,4 @@
-"""How a worker claims a run: it reads the journal, checks its delivery, and writes a claim (durable/journal/README.md, Open).
+"""How a worker claims a run: it reads the journal, checks its delivery, and writes a claim (internals/journal.md, Open).
 
 The claim is a compare-and-swap on the tail that was read. Its success proves that nothing was written meanwhile, and
 fences every earlier holder. The restart limit is enforced here too (`_enforce_restart_limit`).

@@ -1,7 +1,7 @@
 """How a call takes its effect key (``once=``), waits for it, or gets the outcome of the call that owns it.
 
 `begin` replaces the writing of an intent, after the gate. So a call that an interceptor answers never touches its key.
-The protocol is described in durable/journal/README.md, Effect keys.
+The protocol is described in internals/journal.md, Effect keys.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Concurrent steps: `parallel`, `first_completed` and `as_completed` (durable/calls/README.md, parallel).
+"""Concurrent steps: `parallel`, `first_completed` and `as_completed` (internals/calls.md, parallel).
 
 Every step that has started finishes and is recorded, even if another one fails or halts. These functions return the
 steps' outcomes, and `WorkflowContext` decides when to raise.

@@ -1,6 +1,6 @@
 """Provenance: which code produced a result, so that reusing it with other code gives a warning.
 
-It is stored as one short digest for each part of a function or an agent (durable/calls/README.md, Results of other code).
+It is stored as one short digest for each part of a function or an agent (internals/calls.md, Results of other code).
 Only a cell's safe step runs again because of it (`reruns.py`). Unlike a `Fingerprint`, it is read at each call, covers
 global constants, and ignores comments.
 """

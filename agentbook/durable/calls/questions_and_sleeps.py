@@ -1,7 +1,7 @@
 """Questions and sleeps: their arguments, their matching with the journal, and their timeouts.
 
 An answer and a timeout compete for one write, and the first wins. `pausing.py` pauses the run meanwhile
-(durable/calls/README.md, Questions and approvals; Sleep).
+(internals/calls.md, Questions and approvals; Sleep).
 """
 
 from __future__ import annotations

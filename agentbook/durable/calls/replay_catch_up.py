@@ -1,4 +1,4 @@
-"""The rule that a replay catches up before any unsafe call starts (durable/calls/README.md, Changed code).
+"""The rule that a replay catches up before any unsafe call starts (internals/calls.md, Changed code).
 
 **While the journal holds an unsafe call that this execution has not matched, no unsafe call starts**: the new call
 might be the same work under another name, with other arguments, or in another task. The gate makes the call wait, and

@@ -1,4 +1,4 @@
-"""Sagas: groups of steps that are compensated in reverse order after a failure (durable/calls/README.md, Sagas).
+"""Sagas: groups of steps that are compensated in reverse order after a failure (internals/calls.md, Sagas).
 
 `durable/journal/saga_compensation.py` decides which calls are compensated, and this module runs the compensations. Each one is
 recorded after it returns, so an interrupted rollback resumes where it stopped, and may run its last compensation again.

@@ -1,4 +1,4 @@
-"""The values that identify a step besides its plain arguments (durable/calls/README.md, Step identity).
+"""The values that identify a step besides its plain arguments (internals/calls.md, Step identity).
 
 ``lambda: charge(customer)`` has no arguments, but is a different call for each customer. A captured value is
 

@@ -1,4 +1,4 @@
-"""Step matching: which step of the journal does a call refer to? (durable/calls/README.md, Step identity)
+"""Step matching: which step of the journal does a call refer to? (internals/calls.md, Step identity)
 
 A step is identified by its name and the digest of its arguments. Calls that are equal in both are handled like this:
 

@@ -1,4 +1,4 @@
-"""Roles, which mark a step as a model request or a tool call (durable/calls/README.md, Roles).
+"""Roles, which mark a step as a model request or a tool call (internals/calls.md, Roles).
 
 A role does not affect matching or replay. It is used for costs, budgets, views and traces.
 """

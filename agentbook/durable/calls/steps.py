@@ -1,7 +1,7 @@
 """How a step takes the path of a call (`call_path.py`), and the steps that are in flight.
 
 An unsafe step records an intent (its `marker`) before its function starts. A safe step records none, and so runs again
-after a crash (durable/calls/README.md, step).
+after a crash (internals/calls.md, step).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`TurnJournal`: the journal under one claim, through which a turn makes its model and tool calls, commits and pauses.
 
 Each call takes the next position in the turn. If a result is recorded at that position, it is returned. Otherwise the
-call runs and is recorded (durable/journal/README.md, Replay rules).
+call runs and is recorded (internals/journal.md, Replay rules).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`WorkflowContext`: the durable calls that the code of a cell, a workflow or a handler can make.
 
 A step is identified here, and then takes the path in `call_path.py`. Other calls go to `parallel.py`, `saga.py` or
-`questions_and_sleeps.py`. A blocked call waits in place or the run pauses (durable/calls/README.md, Waiting).
+`questions_and_sleeps.py`. A blocked call waits in place or the run pauses (internals/calls.md, Waiting).
 """
 
 from __future__ import annotations

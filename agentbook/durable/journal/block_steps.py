@@ -1,7 +1,7 @@
 """The bookkeeping steps of a `journaled` block, which the block, the views and the proofs all read. Pure.
 
 A block may be edited between its executions, so its journal holds the calls of all its versions
-(adapters/any_library/README.md).
+(internals/any-library.md).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Audit a journal against the invariants of a correct history (durable/journal/README.md, Check).
+"""Audit a journal against the invariants of a correct history (internals/journal.md, Check).
 
 Each rule is a function that yields violations, and `_RULES` lists them all. The audit is pure. It shares only the
 record types with the code that writes and replays journals, so that one bug cannot hide another.

@@ -2,7 +2,7 @@
 
 A commit holds either the full state (``snapshot`` is null), or the delta ``{"base": sequence, "at": "" or "/key",
 "append": [...]}`` against the commit at ``base``. An appended item refers to a long result or reply of its turn instead
-of repeating it (durable/journal/README.md, State).
+of repeating it (internals/journal.md, State).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A key has one subject, written by compare-and-swap. An entry reserves the key for *the next record* of one journal. If
 that record is the call's intent, the call owns the key. If it is anything else, the reservation is void, and the fence
-ensures that the intent can never follow (durable/journal/README.md, Effect keys).
+ensures that the intent can never follow (internals/journal.md, Effect keys).
 """
 
 from __future__ import annotations

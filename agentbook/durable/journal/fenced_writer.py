@@ -1,7 +1,7 @@
 """The only way to write a journal. It implements fencing: of two processes that hold a run, only one can write.
 
 Every record is published with the sequence of the last record that its writer saw, and the server stores it only if
-that is still the tail. A stalled holder therefore cannot write once a newer claim is stored (durable/journal/README.md,
+that is still the tail. A stalled holder therefore cannot write once a newer claim is stored (internals/journal.md,
 Append).
 """
 
@@ -204,7 +204,7 @@ class Writer:
     async def append(self, record: Record | StepDraft, *, what: str = "a record", before: Before = None) -> Record:
         """Add the envelope to a record, append it at this writer's tail, and return it as stored.
 
-        A patient task (durable/journal/README.md, Outages) waits out an unavailable server or a full stream.
+        A patient task (internals/journal.md, Outages) waits out an unavailable server or a full stream.
 
         Raises:
             Fenced: a newer claim holds the journal.

@@ -1,7 +1,7 @@
 """Memos: cached copies of the state derived from a journal (`Fold`), so that opening it need not read every record.
 
 A stale or missing memo only costs time. A memo names its last record, and is discarded if the journal has a different
-record at that sequence (durable/journal/README.md, Memo).
+record at that sequence (internals/journal.md, Memo).
 """
 
 from __future__ import annotations

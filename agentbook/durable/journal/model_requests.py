@@ -1,4 +1,4 @@
-"""Store the requests that were sent to models, without storing anything twice (durable/journal/README.md, Requests).
+"""Store the requests that were sent to models, without storing anything twice (internals/journal.md, Requests).
 
 A request is a list of parts: its options, its tools, and then its messages. The journal numbers parts in the order of
 their first use, and later requests refer to them by ranges of these numbers.

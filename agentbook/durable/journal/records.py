@@ -1,4 +1,4 @@
-"""Journal records: one frozen model per kind (durable/journal/README.md, Envelope).
+"""Journal records: one frozen model per kind (internals/journal.md, Envelope).
 
 Callers set only the fields of a record's kind, and `Writer` fills in the envelope. Field names are part of the
 stored format and never change.
@@ -224,7 +224,7 @@ class Claim(Envelope, frozen=True):
 
 
 class WithRequest(Envelope, frozen=True):
-    """A record that can hold what a model call sent (durable/journal/README.md, Requests).
+    """A record that can hold what a model call sent (internals/journal.md, Requests).
 
     Attributes:
         parts: the request's parts in order: the key of a new part, or a range of the numbers of earlier parts.

@@ -1,4 +1,4 @@
-"""The rule that an unknown or unseen outcome blocks its repetition (durable/journal/README.md, Repetitions).
+"""The rule that an unknown or unseen outcome blocks its repetition (internals/journal.md, Repetitions).
 
 `earlier_calls` finds such calls in a run tree, and `RepeatCheck` and `StepCheck` decide whether a new call may repeat
 one. The gate then asks for an approval, or halts the step. `Run.retry` and `Book.pending` use the unknown ones.

@@ -1,4 +1,4 @@
-"""Replay of model and tool calls: run the call, or return its recorded result (durable/journal/README.md, Replay rules).
+"""Replay of model and tool calls: run the call, or return its recorded result (internals/journal.md, Replay rules).
 
 `decide_model_call` and `decide_tool_call` are consulted before anything runs. Within an attempt, calls are matched by
 their position in the turn:

@@ -1,7 +1,7 @@
 """Record the user's resolution of a call with an unknown outcome: it happened, failed or did not happen.
 
 The first resolution wins. It is written only while no worker is executing the run, because a holder might still learn
-the real outcome. Like a claim, it fences earlier holders (durable/journal/README.md, Resolution).
+the real outcome. Like a claim, it fences earlier holders (internals/journal.md, Resolution).
 """
 
 from __future__ import annotations

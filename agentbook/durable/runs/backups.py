@@ -1,4 +1,4 @@
-"""Back up a book to a file, or restore it (durable/runs/README.md, Copies).
+"""Back up a book to a file, or restore it (internals/runs.md, Copies).
 
 A backup is a zip file. Journal records are identified by their stream sequence, so the journal and the large values are
 saved as JetStream stream snapshots. Run snapshots, inputs and dead letters are saved as messages. Tasks, timers, events

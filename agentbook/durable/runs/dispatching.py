@@ -1,4 +1,4 @@
-"""The idempotent effects of a saved snapshot (durable/runs/README.md, Start and dispatch).
+"""The idempotent effects of a saved snapshot (internals/runs.md, Start and dispatch).
 
 Effects are derived from the snapshot, not from the event that produced it. Any process can therefore finish them after
 a crash between the save and the effects.

@@ -1,4 +1,4 @@
-"""Answers that arrive before their question (durable/calls/README.md, Questions and approvals).
+"""Answers that arrive before their question (internals/calls.md, Questions and approvals).
 
 An early answer is a queued input that names its question. `deliver` copies it to the question's own answer, where it
 competes for one write with other answers and the timeout:

@@ -1,4 +1,4 @@
-"""Find out whether a run has a holder and whether that process is alive (durable/runs/README.md, Liveness is advice).
+"""Find out whether a run has a holder and whether that process is alive (internals/runs.md, Liveness is advice).
 
 Holders are queried over core NATS. Safety never depends on the reply, because a newer claim always fences an older one.
 The reply only avoids an ack wait for a dead holder, and avoids fencing a live one.

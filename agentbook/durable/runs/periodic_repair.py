@@ -1,4 +1,4 @@
-"""The reconciler finishes work that a crash left incomplete (durable/runs/README.md, Dead letters and the reconciler).
+"""The reconciler finishes work that a crash left incomplete (internals/runs.md, Dead letters and the reconciler).
 
 Each engine scans the runs about once a minute for the effects of crashed processes and lost messages. Every repair is
 idempotent. The scan also purges expired runs (`retention.py`).

@@ -240,7 +240,7 @@ async def compare_and_swap(
             return ack.seq
         except WrongLastSequence:
             stored = await connection.last(stream, subject)
-            # A lost ack also ends up here (durable/journal/README.md, Append). If the tail is our write, we won.
+            # A lost ack also ends up here (internals/journal.md, Append). If the tail is our write, we won.
             if stored is not None and stored.headers.get(_WRITE) == write:
                 return stored.seq
             tail = 0 if stored is None else stored.seq

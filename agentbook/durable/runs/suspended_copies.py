@@ -1,4 +1,4 @@
-"""Suspend the runs of a copied book until the user resumes them (durable/runs/README.md, Copies)."""
+"""Suspend the runs of a copied book until the user resumes them (internals/runs.md, Copies)."""
 
 from __future__ import annotations
 

@@ -337,7 +337,7 @@ def continued(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
 def continued_in_place(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot | None:
     """Return the run at its next turn under the same dispatch, or None if the event needs an engine.
 
-    An engine is needed unless a dispatch is the only effect of the new snapshot (durable/runs/README.md, Copied turns).
+    An engine is needed unless a dispatch is the only effect of the new snapshot (internals/runs.md, Copied turns).
     """
     decision = advance(run, event, at=at)
     if not isinstance(decision, Accepted) or decision.snapshot.status != "running":

@@ -1,4 +1,4 @@
-"""A turn whose code runs in a remote worker, which asks before each call (gateway/README.md, The bridge).
+"""A turn whose code runs in a remote worker, which asks before each call (reference/gateway.md, The bridge).
 
 The replay rules are those of any handler, with two differences. The worker numbers its calls, so every request can be
 resent. A call's start and result may reach different gateways, so all state between them is in the journal.

@@ -1,4 +1,4 @@
-"""The HTTP bridge for workers in any language (see README.md). The logic is in `gateway/bridge/remote.py`."""
+"""The HTTP bridge for workers in any language (see reference/gateway.md). The logic is in `gateway/bridge/remote.py`."""
 
 import asyncio
 import hmac

@@ -7,7 +7,7 @@ Three liveness mechanisms are independent of the connection and of each other:
 
 - A *lease* keeps the embedded server running for a process (supervisor.py).
 - A *heartbeat* stops the server from redelivering a task after the ack wait (`Delivery.in_progress`).
-- A *claim* is a journal record, and alone decides which worker may write (durable/journal/README.md, Open).
+- A *claim* is a journal record, and alone decides which worker may write (internals/journal.md, Open).
 """
 
 from __future__ import annotations
@@ -234,7 +234,7 @@ class Connection:
         """Like `publish`, but retry with backoff until the server accepts or rejects the message.
 
         A task without a deadline also waits while the stream is full. If an ack is lost, a retry with `expect` raises
-        `WrongLastSequence`, and the caller must check for its own message (durable/journal/README.md, Append).
+        `WrongLastSequence`, and the caller must check for its own message (internals/journal.md, Append).
 
         Raises:
             Undecided: The outcome is still unknown after `deadline` seconds (default: `append_deadline`).

@@ -1,6 +1,6 @@
 """Tracks outages: the server is unreachable or cannot write, or this process is suspended.
 
-Two rules apply (durable/journal/README.md, Outages):
+Two rules apply (internals/journal.md, Outages):
 
 - A task that executes or awaits a run is *patient*: its requests retry without a deadline.
 - After an outage, a book does not consider other workers dead until they have had time to reconnect.

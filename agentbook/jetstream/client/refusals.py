@@ -2,7 +2,7 @@
 
 If two publishes expect the same last sequence, the server stores only one. The other fails with `WrongLastSequence`
 (code 10071, or 10164 while the first is still being applied). Journal fencing depends on this rule
-(durable/journal/README.md, Append).
+(internals/journal.md, Append).
 
 A publish is stored (`Ack`), definitely not stored (`PublishError`), or of unknown outcome (`Undecided`). Only an
 undecided publish may be retried. These exceptions are internal: callers translate them into public errors.

@@ -1,4 +1,4 @@
-"""`Request`: what a model call sent, rebuilt from the parts in the journal (durable/journal/README.md, Requests)."""
+"""`Request`: what a model call sent, rebuilt from the parts in the journal (internals/journal.md, Requests)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """`History` reads the records of a run once, in order, and groups them into calls.
 
 The journal stores a call either by position (`model`, `tool.intent`, `tool.result`) or as a named step that may have a
-role (durable/journal/README.md, Roles). This module hides that difference from all other readers of the history.
+role (internals/journal.md, Roles). This module hides that difference from all other readers of the history.
 """
 
 from __future__ import annotations

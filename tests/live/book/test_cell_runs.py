@@ -1,4 +1,4 @@
-"""Durable code in a cell: the book holds the run, and each named step executes once (durable/calls/README.md)."""
+"""Durable code in a cell: the book holds the run, and each named step executes once (internals/calls.md)."""
 
 import asyncio
 import enum

@@ -1,4 +1,4 @@
-"""Agents and runs that a run's code starts are its children (durable/calls/README.md, Sub-agents)."""
+"""Agents and runs that a run's code starts are its children (internals/calls.md, Sub-agents)."""
 
 import asyncio
 import threading

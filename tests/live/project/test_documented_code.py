@@ -33,7 +33,7 @@ from agentbook.notebook.magics import MAGICS
 
 ROOT = Path(__file__).parents[3]
 PAGES = ["README.md", *sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "docs").rglob("*.md"))]
-USER_PAGES = [page for page in PAGES if "/contributing/" not in page]
+USER_PAGES = [page for page in PAGES if not page.startswith(("docs/contributing/", "docs/internals/"))]
 QUICKSTART = "docs/tutorial/quickstart.md"  # needs clicks and a restart, so tests/e2e runs it
 PYDANTIC_AI = "docs/how-to/pydantic-ai.md"
 NOT_INSTALLED = [f"docs/how-to/{name}.md" for name in ("langchain", "langgraph", "openai-agents-sdk")]

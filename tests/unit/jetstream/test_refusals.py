@@ -1,4 +1,4 @@
-"""Classification of publish errors (durable/journal/README.md, Append), and parsing of ack subjects."""
+"""Classification of publish errors (internals/journal.md, Append), and parsing of ack subjects."""
 
 import pytest
 from reasons import raises_reason

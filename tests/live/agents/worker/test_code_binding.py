@@ -1,4 +1,4 @@
-"""Which code executes a run (durable/runs/README.md, Whose code)."""
+"""Which code executes a run (internals/runs.md, Whose code)."""
 
 import asyncio
 import gc

@@ -1,4 +1,4 @@
-"""Sub-agents: runs of their own under their root's holder (durable/calls/README.md, Sub-agents)."""
+"""Sub-agents: runs of their own under their root's holder (internals/calls.md, Sub-agents)."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""A fork's copied turns follow each other without an engine (agentbook/durable/runs/README.md, Copied turns)."""
+"""A fork's copied turns follow each other without an engine (internals/runs.md, Copied turns)."""
 
 from __future__ import annotations
 

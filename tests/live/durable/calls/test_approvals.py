@@ -1,4 +1,4 @@
-"""Approvals: the user decides whether a call may run (durable/calls/README.md, Questions and approvals)."""
+"""Approvals: the user decides whether a call may run (internals/calls.md, Questions and approvals)."""
 
 import pytest
 from live.journal_steps import Step, outcome

@@ -1,4 +1,4 @@
-"""Blocked tool calls: their siblings finish first, and one pause covers them all (durable/calls/README.md, Waiting)."""
+"""Blocked tool calls: their siblings finish first, and one pause covers them all (internals/calls.md, Waiting)."""
 
 import asyncio
 from datetime import timedelta

@@ -1,4 +1,4 @@
-"""Every kind of call passes the gate, in every host (durable/calls/README.md, The gate). Remote workers: gateway/."""
+"""Every kind of call passes the gate, in every host (internals/calls.md, The gate). Remote workers: gateway/."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""durable/calls/README.md, Late results: a function that returns after its timeout, `cancel()` or `close()` is recorded."""
+"""internals/calls.md, Late results: a function that returns after its timeout, `cancel()` or `close()` is recorded."""
 
 import asyncio
 import threading

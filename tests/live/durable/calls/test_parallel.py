@@ -1,4 +1,4 @@
-"""durable/calls/README.md, parallel: `parallel`, `first_completed` and `as_completed` on a real journal."""
+"""internals/calls.md, parallel: `parallel`, `first_completed` and `as_completed` on a real journal."""
 
 import asyncio
 import random

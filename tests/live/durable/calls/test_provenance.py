@@ -1,4 +1,4 @@
-"""A result that other code has produced is returned with a warning (durable/calls/README.md, Results of other code)."""
+"""A result that other code has produced is returned with a warning (internals/calls.md, Results of other code)."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""`@tool(reconcile=…)` looks up an unknown outcome first (durable/calls/README.md, Halts and resolution)."""
+"""`@tool(reconcile=…)` looks up an unknown outcome first (internals/calls.md, Halts and resolution)."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""An unknown outcome blocks its repetition by any caller (durable/journal/README.md, Repetitions)."""
+"""An unknown outcome blocks its repetition by any caller (internals/journal.md, Repetitions)."""
 
 import asyncio
 from contextlib import suppress

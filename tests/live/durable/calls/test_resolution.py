@@ -1,4 +1,4 @@
-"""durable/calls/README.md, Halts and resolution: which resolutions a step accepts, and their effects."""
+"""internals/calls.md, Halts and resolution: which resolutions a step accepts, and their effects."""
 
 import asyncio
 import dataclasses

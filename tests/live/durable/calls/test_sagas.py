@@ -1,4 +1,4 @@
-"""durable/calls/README.md, Sagas: execution and rollback of a `run.saga()` block, across crashes of its holder."""
+"""internals/calls.md, Sagas: execution and rollback of a `run.saga()` block, across crashes of its holder."""
 
 # ruff: noqa: PT012 - what leaves a block is what is tested
 

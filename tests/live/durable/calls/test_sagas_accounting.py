@@ -1,4 +1,4 @@
-"""durable/calls/README.md, Sagas: every unsafe call started inside a saga is compensated or listed as uncompensated."""
+"""internals/calls.md, Sagas: every unsafe call started inside a saga is compensated or listed as uncompensated."""
 
 import asyncio
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""An agent's run as a saga: its failures and compensations (durable/calls/README.md, Sagas)."""
+"""An agent's run as a saga: its failures and compensations (internals/calls.md, Sagas)."""
 
 import threading
 

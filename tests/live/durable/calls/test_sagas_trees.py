@@ -1,4 +1,4 @@
-"""Sagas with sub-agents: one order of compensation for the whole tree (durable/calls/README.md, Sagas)."""
+"""Sagas with sub-agents: one order of compensation for the whole tree (internals/calls.md, Sagas)."""
 
 import asyncio
 import threading

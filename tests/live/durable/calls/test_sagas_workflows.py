@@ -1,4 +1,4 @@
-"""The sagas of a `@workflow` on a worker are rolled back however the run fails (durable/calls/README.md, Sagas)."""
+"""The sagas of a `@workflow` on a worker are rolled back however the run fails (internals/calls.md, Sagas)."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""durable/calls/README.md, step: the decision table, row by row, on a real journal."""
+"""internals/calls.md, step: the decision table, row by row, on a real journal."""
 
 import asyncio
 import dataclasses

@@ -1,4 +1,4 @@
-"""Questions, sleeps and steps inside tools and handlers (durable/calls/README.md, Waiting)."""
+"""Questions, sleeps and steps inside tools and handlers (internals/calls.md, Waiting)."""
 
 import asyncio
 import threading

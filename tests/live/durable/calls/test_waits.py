@@ -1,4 +1,4 @@
-"""durable/calls/README.md, Sleep: wake-up times are recorded once, and answers reach their questions."""
+"""internals/calls.md, Sleep: wake-up times are recorded once, and answers reach their questions."""
 
 import asyncio
 import dataclasses

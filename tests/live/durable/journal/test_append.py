@@ -1,4 +1,4 @@
-"""Appending: one writer wins, lost acks are recovered, and fenced writers learn why (durable/journal/README.md, Append)."""
+"""Appending: one writer wins, lost acks are recovered, and fenced writers learn why (internals/journal.md, Append)."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Replay and fencing through a turn's journal (durable/journal/README.md, Replay rules and Open)."""
+"""Replay and fencing through a turn's journal (internals/journal.md, Replay rules and Open)."""
 
 import asyncio
 import contextlib

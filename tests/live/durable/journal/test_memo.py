@@ -1,4 +1,4 @@
-"""Storage and read costs of long runs, and invalid memos (durable/journal/README.md, Memo and State)."""
+"""Storage and read costs of long runs, and invalid memos (internals/journal.md, Memo and State)."""
 
 import asyncio
 import dataclasses

@@ -1,4 +1,4 @@
-"""durable/journal/README.md, Open: read, decide, claim."""
+"""internals/journal.md, Open: read, decide, claim."""
 
 import asyncio
 import threading

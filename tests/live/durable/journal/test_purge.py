@@ -1,4 +1,4 @@
-"""Purging deletes all of a run's data, and the run cannot come back (durable/journal/README.md, Purge)."""
+"""Purging deletes all of a run's data, and the run cannot come back (internals/journal.md, Purge)."""
 
 import asyncio
 import itertools

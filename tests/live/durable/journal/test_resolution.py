@@ -1,4 +1,4 @@
-"""Calls with an unknown outcome, and their resolution by the user (durable/journal/README.md, Resolution)."""
+"""Calls with an unknown outcome, and their resolution by the user (internals/journal.md, Resolution)."""
 
 import asyncio
 import dataclasses

@@ -1,4 +1,4 @@
-"""Large values in the object store (durable/journal/README.md, Where it lives)."""
+"""Large values in the object store (internals/journal.md, Where it lives)."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""An answer is checked against its question before it is written (durable/calls/README.md, Questions and approvals)."""
+"""An answer is checked against its question before it is written (internals/calls.md, Questions and approvals)."""
 
 import shlex
 from datetime import date

@@ -1,4 +1,4 @@
-"""Inputs are placed once across replays, retries and crashes at each failpoint (durable/runs/README.md, Inputs)."""
+"""Inputs are placed once across replays, retries and crashes at each failpoint (internals/runs.md, Inputs)."""
 
 import asyncio
 

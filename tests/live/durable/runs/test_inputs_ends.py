@@ -1,4 +1,4 @@
-"""No input stays queued on an ended run, and no wait misses or misreads an input (durable/runs/README.md, Inputs)."""
+"""No input stays queued on an ended run, and no wait misses or misreads an input (internals/runs.md, Inputs)."""
 
 import asyncio
 import random

@@ -1,4 +1,4 @@
-"""Listing the items that need the user, in Python and the CLI (durable/calls/README.md, Halts and resolution)."""
+"""Listing the items that need the user, in Python and the CLI (internals/calls.md, Halts and resolution)."""
 
 import json
 import shlex

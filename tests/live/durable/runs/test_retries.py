@@ -1,4 +1,4 @@
-"""Retries, timeouts and limits on a real server (durable/runs/README.md, Retries, timeouts and limits)."""
+"""Retries, timeouts and limits on a real server (internals/runs.md, Retries, timeouts and limits)."""
 
 import asyncio
 import itertools

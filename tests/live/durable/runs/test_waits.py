@@ -1,4 +1,4 @@
-"""Durable waits of handlers: their wake conditions and validation (durable/runs/README.md, Pauses and waits)."""
+"""Durable waits of handlers: their wake conditions and validation (internals/runs.md, Pauses and waits)."""
 
 import itertools
 import time

@@ -1,4 +1,4 @@
-"""Waits on a custom clock, so that a test can skip a week (durable/calls/README.md, Sleep)."""
+"""Waits on a custom clock, so that a test can skip a week (internals/calls.md, Sleep)."""
 
 import threading
 from datetime import UTC, datetime, timedelta

@@ -1,4 +1,4 @@
-"""Canonical equality (durable/journal/README.md, Replay rules), and property tests of the codec."""
+"""Canonical equality (internals/journal.md, Replay rules), and property tests of the codec."""
 
 import datetime
 import json

@@ -1,4 +1,4 @@
-"""`admit`: the one decision about a call without a recorded outcome (durable/calls/README.md, The gate)."""
+"""`admit`: the one decision about a call without a recorded outcome (internals/calls.md, The gate)."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""durable/calls/README.md, step: how an exception classifies the effect of an unsafe step."""
+"""internals/calls.md, step: how an exception classifies the effect of an unsafe step."""
 
 import asyncio
 import contextlib

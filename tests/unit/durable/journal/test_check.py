@@ -1,4 +1,4 @@
-"""durable/journal/README.md, Check: correct histories are clean, and a broken rule is reported by its name."""
+"""internals/journal.md, Check: correct histories are clean, and a broken rule is reported by its name."""
 
 import cProfile
 import random

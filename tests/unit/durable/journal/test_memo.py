@@ -1,4 +1,4 @@
-"""durable/journal/README.md, Memo: `fold(memo + rest) = fold(all)` at every prefix of any history."""
+"""internals/journal.md, Memo: `fold(memo + rest) = fold(all)` at every prefix of any history."""
 
 import json
 

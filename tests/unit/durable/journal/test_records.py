@@ -1,4 +1,4 @@
-"""The record format, and the data that a reader rejects (durable/journal/README.md, Envelope)."""
+"""The record format, and the data that a reader rejects (internals/journal.md, Envelope)."""
 
 import json
 import math

@@ -1,4 +1,4 @@
-"""Replay compared with a reference model, `journal_model` (durable/journal/README.md, Replay rules)."""
+"""Replay compared with a reference model, `journal_model` (internals/journal.md, Replay rules)."""
 
 import pytest
 from hypothesis import HealthCheck, given, settings

@@ -1,4 +1,4 @@
-"""Which claims count toward the restart limit (durable/journal/README.md, Open)."""
+"""Which claims count toward the restart limit (internals/journal.md, Open)."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The rollback plan for each kind of call, on handwritten journals (durable/calls/README.md, Sagas)."""
+"""The rollback plan for each kind of call, on handwritten journals (internals/calls.md, Sagas)."""
 
 import pytest
 from unit.journal_model import RUN, STEP, Paper

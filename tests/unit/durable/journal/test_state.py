@@ -1,4 +1,4 @@
-"""durable/journal/README.md, State: `store`, `restore`, and what a long loop costs."""
+"""internals/journal.md, State: `store`, `restore`, and what a long loop costs."""
 
 import copy
 

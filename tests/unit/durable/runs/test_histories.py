@@ -1,7 +1,7 @@
 """Simulate whole runs with crashing holders and engines, and with late, duplicate and reordered messages.
 
 The holders, engines and broker are random, but transitions use the real `advance`. Holders follow the journal's rules
-(durable/journal/README.md, Open and Append). The broker allows one message per task subject, and redelivers unacknowledged
+(internals/journal.md, Open and Append). The broker allows one message per task subject, and redelivers unacknowledged
 messages.
 """
 

@@ -1,4 +1,4 @@
-"""Which recorded inputs a turn receives, and when new ones may join (durable/runs/README.md, Inputs)."""
+"""Which recorded inputs a turn receives, and when new ones may join (internals/runs.md, Inputs)."""
 
 import itertools
 

@@ -1,4 +1,4 @@
-"""durable/runs/README.md, Inputs: an input as it is stored, read strictly."""
+"""internals/runs.md, Inputs: an input as it is stored, read strictly."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""`advance` follows the rules in durable/runs/README.md for retries, timeouts, limits, waits and rollbacks."""
+"""`advance` follows the rules in internals/runs.md for retries, timeouts, limits, waits and rollbacks."""
 
 from datetime import datetime
 

@@ -1,4 +1,4 @@
-"""`advance` follows the rules for events (durable/runs/README.md, Events)."""
+"""`advance` follows the rules for events (internals/runs.md, Events)."""
 
 import random
 from dataclasses import dataclass, field
@@ -139,7 +139,7 @@ def test_nothing_leaves_a_terminal_status(status):
         assert advance(run, event(kind, 5), at=AT) == Dropped("run_ended")
 
 
-# A model of the same rules, written from durable/runs/README.md alone: mutable, and keyed by facts, not by snapshots.
+# A model of the same rules, written from internals/runs.md alone: mutable, and keyed by facts, not by snapshots.
 
 
 @dataclass
