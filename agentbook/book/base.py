@@ -133,15 +133,17 @@ class Core:
     @property
     def unrecorded(self) -> list[str]:
         """The runs with call results that this process has but the server has not stored yet."""
-        return sorted(
-            {writer.place.run for writer in self.last_writers or self.writers() if writer.has_unsaved_outcomes}
-        )
+        writers = self.last_writers or self.writers()
+        return sorted({writer.place.run for writer in writers if writer.has_unsaved_outcomes})
 
     def writers(self) -> list[Writer]:
         if not hasattr(self, "cells"):
             return []
         cells = list(self.cells.held.values())
-        return self.worker.writers() + [writer for cell in cells for writer in cell.turn.writers()]
+        writers = list(self.worker.writers())
+        for cell in cells:
+            writers += cell.turn.writers()
+        return writers
 
 
 class BookBase(ABC):

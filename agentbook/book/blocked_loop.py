@@ -31,12 +31,16 @@ async def name_blockers(user: LoopThread) -> None:
     while not user.loop.is_closed():
         responsive = threading.Event()
         user.loop.call_soon_threadsafe(responsive.set)
-        before, samples = 0, 0
+        before = 0
+        samples = 0
         await asyncio.sleep(_SAMPLE_SECONDS)
         while not responsive.is_set():
             stack = user.stack()
-            if user_frames := _coroutines_of_user(stack):
-                before, samples = id(user_frames[0]), samples + 1 if id(user_frames[0]) == before else 1
+            user_frames = _coroutines_of_user(stack)
+            if user_frames:
+                outermost = id(user_frames[0])
+                samples = samples + 1 if outermost == before else 1
+                before = outermost
                 functions = tuple(frame.f_code for frame in user_frames)
                 if samples == _SAMPLES and functions not in named:
                     named.add(functions)
@@ -59,7 +63,8 @@ def _coroutines_of_user(stack: list[FrameType]) -> list[FrameType]:
 def _advice(stack: list[FrameType], user_frames: list[FrameType]) -> str:
     culprit = " → ".join(f"`async def {frame.f_code.co_name}`" for frame in user_frames)
     fix = "Move the slow call to a thread: `await asyncio.to_thread(function, …)`"
-    if caller := next((frame for frame in reversed(stack) if frame.f_code.co_qualname in _CALLERS), None):
+    caller = next((frame for frame in reversed(stack) if frame.f_code.co_qualname in _CALLERS), None)
+    if caller:
         culprit = f"{_CALLERS[caller.f_code.co_qualname]} {caller.f_locals['self'].name!r} ({culprit})"
         fix = (
             "Write `def` instead of `async def`, so that it runs in a thread, or move the slow call to one: "

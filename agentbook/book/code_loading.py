@@ -27,7 +27,8 @@ _loading: ContextVar[str] = ContextVar("loading", default="")
 
 def refuse_while_loading() -> None:
     """Raise `ConfigError` while a worker loads a file. Otherwise every worker would start that file's runs."""
-    if source := _loading.get():
+    source = _loading.get()
+    if source:
         raise ConfigError(
             f"{source} opens a book while a worker loads it. Move the code that opens a book and starts runs under "
             '`if __name__ == "__main__":`. Tools can get the worker\'s book from agentbook.current().'
@@ -92,7 +93,8 @@ def _refuse_magics(cell: str, text: str) -> None:
     except SyntaxError as error:
         lines = text.splitlines()
         for number, line in enumerate(lines, start=1):
-            if found := _MAGIC.match(line):
+            found = _MAGIC.match(line)
+            if found:
                 magic = (found[1] or found[2]).strip()
                 raise ConfigError(
                     f"{cell}, line {number}: {magic} needs IPython, but a worker executes plain Python. Move it to a "

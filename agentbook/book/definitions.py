@@ -88,16 +88,16 @@ class Definitions:
         run = self._core.snapshot_of(root_of(run_id))
         if run is None or run.ended or run.driver != "worker":
             return
-        if (started := self._core.worker.known.runs.get(run.run)) is not None:
-            what = self._replacement(started, resumed) or (started.what if resumed else None)
-        else:
-            what = self._defined(run, begin) if resumed and not run.by_name else None
+        started = self._core.worker.known.runs.get(run.run)
+        what = self._candidate(run, started, resumed=resumed, begin=begin)
         if bulk and not run.by_name and (started is None or what is not started.what):
             what = self._without_guessing(run, what)
         unpin = what is None and resumed and not run.suspended and whose(run.origin, here()) != "other"
         if run.fork is not None:  # the original's code has the same name, and must not take the fork
-            what, unpin = what if started is not None or (what and may_continue(what, run)) else None, False
-        new = what or (self._core.worker.known.registered.get(run.type) if unpin else None)
+            unpin = False
+            if started is None and what is not None and not may_continue(what, run):
+                what = None
+        new = self._core.worker.known.registered.get(run.type) if unpin else what
         if new is not None and kind_of(new) != run.what:
             raise OperationRejected(
                 f"Cannot resume run {run.run}: `{run.type}` has changed from {run.what} to {kind_of(new)}, and would "
@@ -116,6 +116,16 @@ class Definitions:
             self._core.service.call(
                 storage.change, self._core.connection, run.run, lambda now: now.with_code(now.digest)
             )
+
+    def _candidate(self, run: RunSnapshot, started: Started | None, *, resumed: bool, begin: bool) -> Runnable | None:
+        if started is not None:
+            replacement = self._replacement(started, resumed)
+            if replacement is None and resumed:
+                return started.what
+            return replacement
+        if resumed and not run.by_name:
+            return self._defined(run, begin)
+        return None
 
     def _without_guessing(self, run: RunSnapshot, candidate: Runnable | None) -> Runnable | None:
         """Return the definition that `resume_all` may use for a run: identical code, or else the registered one.
@@ -219,7 +229,8 @@ class Definitions:
 
     def _replacement(self, started: Started, resumed: bool) -> Runnable | None:
         """Return a newer definition to replace the one that started a run, or None. Never one built for another run."""
-        old, registered = started.what, self._core.worker.known.registered
+        old = started.what
+        registered = self._core.worker.known.registered
         for new in (variables_named(old.name).get(started.variable or ""), registered.get(old.name)):
             if new is None or new is old or new is started.beside:
                 continue
@@ -240,18 +251,22 @@ class Definitions:
         for run, started in list(self._core.worker.known.runs.items()):
             by_start.setdefault(replace(started, origin=None), set()).add(run)
         for started, runs in by_start.items():
-            if (new := self._replacement(started, resumed=True)) is None:
+            new = self._replacement(started, resumed=True)
+            if new is None:
                 continue
             checked = self._replacements.setdefault(new, set())
             unchecked = sorted(runs - checked)
             checked.update(runs)
-            changes = unchecked and _changes_between(started.what, new)
+            if not unchecked:
+                continue
+            changes = _changes_between(started.what, new)
             if not changes:
                 continue
             snapshots = list(filter(None, map(self._core.snapshot_of, unchecked)))
             if self._core.worker.known.notebook is not None:  # there, the next message chooses a conversation's agent
                 snapshots = [found for found in snapshots if not found.awaits_message]
-            if waiting := [found.run for found in snapshots if found.shown.status in ("running", "waiting")]:
+            waiting = [found.run for found in snapshots if found.shown.status in ("running", "waiting")]
+            if waiting:
                 more = f" (and {len(waiting) - 1} more)" if waiting[1:] else ""
                 answers = ", or answer it here" if new.fingerprint.is_fix_of(started.what.fingerprint) else ""
                 warn(
@@ -265,12 +280,16 @@ class Definitions:
         only = worker.known.only(run.type)
         # An object that already has a run may have been built for that run.
         registered = worker.known.registered.get(run.type)
-        defined = list(variables_named(run.type).values()) or ([registered] if registered else [])
+        defined = list(variables_named(run.type).values())
+        if not defined and registered:
+            defined = [registered]
         found = {candidate for candidate in defined if begin or candidate is only or candidate not in self.started}
         same = {candidate for candidate in found if candidate.code == run.digest and may_continue(candidate, run)}
         found = same or found
         serves = begin or run.type in worker.types
-        return found.pop() if serves and len(found) == 1 else None
+        if serves and len(found) == 1:
+            return found.pop()
+        return None
 
     def adopt(self, run: str, what: Runnable, *, force: bool = False) -> None:
         self._core.check_open()
@@ -282,9 +301,10 @@ class Definitions:
         current = await storage.load(self._core.connection, run)
         if current is not None:
             await self.adopt_children(current.snapshot)
-        if current is None or (now := current.snapshot).ended:
+        if current is None or current.snapshot.ended:
             self._core.worker.known.release(run)
             return
+        now = current.snapshot
         if not has_version(what, now):
             if self._core.worker.known.own(now) is None:
                 self._core.worker.known.release(run)
@@ -324,14 +344,16 @@ class Definitions:
 
     def as_started(self, what: Runnable) -> Started:
         if what not in self.started:
-            self.started[what] = next(
-                (name for name, value in variables_named(what.name).items() if value is what), None
-            )
-        known, variable, origin = self._core.worker.known, self.started[what], self.origin()
+            names = (name for name, value in variables_named(what.name).items() if value is what)
+            self.started[what] = next(names, None)
+        known = self._core.worker.known
+        variable = self.started[what]
+        origin = self.origin()
         return Started(what, variable, known.registered.get(what.name), origin, known.export_of(what, variable))
 
     def origin(self) -> Origin | None:
-        if (origin := here()) is not None:
+        origin = here()
+        if origin is not None:
             self._core.worker.known.notebook = origin.notebook
             if process_kind() == "kernel":
                 sys.modules["IPython"].get_ipython().events.register("post_run_cell", self._after_cell)
@@ -374,7 +396,9 @@ def _warn_of_other_agent(other: Runnable, started: Started, run: RunSnapshot) ->
 
 
 def _ownership_update(run: RunSnapshot, started: Started) -> dict[str, object]:
-    original, now, what = run.origin, started.origin, started.what
+    original = run.origin
+    now = started.origin
+    what = started.what
     if original is None or now is None:
         return {}
     if whose(original, now) != "other":
@@ -397,6 +421,14 @@ def first_snapshot(
     kind = kind_of(what)
     step = StepSnapshot(retry=what.retry, timeout=what.timeout, loop=what.loop, self_timed=kind != "handler")
     return RunSnapshot(
-        run=run, what=kind, type=what.name, code=what.pin, version=what.version, input=run_input,
-        created=created or timestamp(SystemClock().now()), step=step, book=book, **fields,
-    )  # fmt: skip
+        run=run,
+        what=kind,
+        type=what.name,
+        code=what.pin,
+        version=what.version,
+        input=run_input,
+        created=created or timestamp(SystemClock().now()),
+        step=step,
+        book=book,
+        **fields,
+    )

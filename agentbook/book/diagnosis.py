@@ -68,7 +68,9 @@ async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Che
     for run in unreadable:
         blocked[_Finding("written by another version of agentbook", "upgrade agentbook", "fail")][run] = None
     for (problem, advice, verdict), runs in blocked.items():
-        named = ", ".join(list(runs)[:_NAMED]) + ", …" * (len(runs) > _NAMED)
+        named = ", ".join(list(runs)[:_NAMED])
+        if len(runs) > _NAMED:
+            named += ", …"
         checks.append(Check("runs", verdict, f"{len(runs):,} {problem} ({named})", advice))
     dead = await connection.count(DEAD, connection.names.dead("*"))
     if dead:
@@ -81,7 +83,8 @@ async def _processes(connection: Connection) -> list[Check]:
     answers = map(json.loads, await connection.survey(PING, _ANSWER_SECONDS))
     metadata = {"namespace": connection.names.namespace or ""}
     versions = {str(reply.get("version")) for reply in answers if reply.get("metadata") == metadata}
-    if others := sorted(versions - {agentbook.__version__}):
+    others = sorted(versions - {agentbook.__version__})
+    if others:
         found = f"this book is used by agentbook {', '.join(others)}, but this process is {agentbook.__version__}"
         return [
             Check("runs", "warn", found, "upgrade all processes to one version: older versions may not read newer data")

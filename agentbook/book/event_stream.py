@@ -93,7 +93,7 @@ class _Stream:
         self._subscriber = Subscriber(connection, run, until=until, on_preview=self._on_preview)
         self._reading: asyncio.Task[list[Record]] | None = None
         self._records: deque[Record | None] = deque()
-        self._teller = views.events.EventTranslator()
+        self._translator = views.events.EventTranslator()
         self._sub_agents = _SubAgentEvents(connection)
         self._listener = Listener()
         self._reached = 0
@@ -106,7 +106,7 @@ class _Stream:
         be_patient()
         await storage.require(self._connection, self._run)
         feed = await self._subscriber.open()
-        self._teller.recorded = await feed.last_seq()
+        self._translator.recorded = await feed.last_seq()
 
     async def next(self) -> list[StreamEvent]:
         be_patient()
@@ -138,12 +138,13 @@ class _Stream:
         finally:
             arrived.cancel()
         if self._reading.done():
-            batch, self._reading = self._reading.result(), None
+            batch = self._reading.result()
+            self._reading = None
             self._records.extend(batch or [None])
             await _take_turn()
 
     async def _events_of(self, record: Record | None) -> list[StreamEvent]:
-        recorded = self._teller.recorded
+        recorded = self._translator.recorded
         below = await self._sub_agents.before(record, recorded)
         batch = [replace(event, replayed=(event.seq or 0) <= recorded) for event in below]
         if record is None:
@@ -151,7 +152,7 @@ class _Stream:
             return [*batch, await self._end()]
         self._reached = record.seq
         self._listener.recorded(record)
-        return [*batch, *self._teller.events(await filled_to_show(self._connection, record))]
+        return [*batch, *self._translator.events(await filled_to_show(self._connection, record))]
 
     def _on_preview(self, preview: Preview) -> None:
         self._previews.append(preview)
@@ -161,7 +162,7 @@ class _Stream:
 
     def _token(self) -> StreamEvent | None:
         """Return the next piece of streamed text that is not stale, or None if earlier records must be sent first."""
-        if self._reached < self._teller.recorded:
+        if self._reached < self._translator.recorded:
             return None
         while self._previews:
             if self._listener.outruns(self._previews[0]):
@@ -169,10 +170,16 @@ class _Stream:
             preview = self._previews.popleft()
             if self._listener.accepts(preview):
                 return views.events.StreamEvent(
-                    kind="token", run=preview.run, step=preview.step, iteration=preview.iteration,
-                    attempt=preview.attempt, position=preview.call_position, name=preview.name,
-                    text=preview.text, value=preview.text,
-                )  # fmt: skip
+                    kind="token",
+                    run=preview.run,
+                    step=preview.step,
+                    iteration=preview.iteration,
+                    attempt=preview.attempt,
+                    position=preview.call_position,
+                    name=preview.name,
+                    text=preview.text,
+                    value=preview.text,
+                )
         return None
 
     async def _end(self) -> StreamEvent:
@@ -196,7 +203,7 @@ class _SubAgent:
     """
 
     call: Record
-    teller: EventTranslator
+    translator: EventTranslator
     reached: int = 0
 
 
@@ -219,8 +226,9 @@ class _SubAgentEvents:
         if isinstance(record, SagaFailed):
             self._completed.clear()  # their compensations add records
         due = [run for run, child in self._known.items() if child.reached < upto and run not in self._completed]
+        stored = recorded if record is None else max(recorded, record.seq)
         for run in due:  # the list grows during the loop
-            due += await self._read(run, max(recorded, 0 if record is None else record.seq))
+            due += await self._read(run, stored)
         if record is not None:
             self._register([record], record)
         events: list[StreamEvent] = []
@@ -236,8 +244,10 @@ class _SubAgentEvents:
         for record in found:
             if isinstance(record, Commit) and record.action == "complete":
                 self._completed.add(run)
-            full = await filled_to_show(self._connection, record) if isinstance(record, Answer | Resolution) else record
-            for event in child.teller.events(full):
+            full = record
+            if isinstance(record, Answer | Resolution):
+                full = await filled_to_show(self._connection, record)
+            for event in child.translator.events(full):
                 if event.kind in _SUB_AGENT_KINDS:
                     heapq.heappush(self._found, (record.seq, replace(event, child=run, **place)))
         return self._register(found, child.call)

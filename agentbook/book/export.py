@@ -6,7 +6,6 @@ import base64
 import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
 from operator import countOf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -41,9 +40,26 @@ if TYPE_CHECKING:
 Json = dict[str, object]
 
 COLUMNS = (
-    "seq", "record", "at", "run", "step", "iteration", "attempt", "position", "kind", "name", "declared", "ms",
-    "tokens", "replayed", "process", "claim", "worker", "key", "value",
-)  # fmt: skip
+    "seq",
+    "record",
+    "at",
+    "run",
+    "step",
+    "iteration",
+    "attempt",
+    "position",
+    "kind",
+    "name",
+    "declared",
+    "ms",
+    "tokens",
+    "replayed",
+    "process",
+    "claim",
+    "worker",
+    "key",
+    "value",
+)
 
 _INTEGERS = ("iteration", "attempt", "tokens", "replayed", "process")
 _VALUES = ("output", "error", "action", "reason")
@@ -106,7 +122,11 @@ class Readable(ABC):
         """
 
         def history_of(run: str) -> History | None:
-            return (child := self._child(run)) and History(child._to_show()[0])
+            child = self._child(run)
+            if child is None:
+                return None
+            records, _ = child._to_show()
+            return History(records)
 
         return views.call_list.CallList(self.id, call_tree(History(self._to_show()[0]), history_of))
 
@@ -151,10 +171,14 @@ class Readable(ABC):
         Example:
             >>> run.frame().groupby("name")["ms"].sum()  # doctest: +SKIP
         """
-        return frame(list(self.timeline.tree()) if children else [self._own_timeline()])
+        timelines = list(self.timeline.tree()) if children else [self._own_timeline()]
+        return frame(timelines)
 
     def _timeline_of(self, run: str) -> Timeline | None:
-        return child._own_timeline() if (child := self._child(run)) else None
+        child = self._child(run)
+        if child is None:
+            return None
+        return child._own_timeline()
 
     @abstractmethod
     def _child(self, run: str) -> Readable | None:
@@ -222,8 +246,11 @@ class LoadedRun(Readable):
         """
         if self.status != "completed":
             raise JournalError(f"Run {self.id} has no output: it was {self.status} when it was exported.")
-        with nullcontext() if trusted else codec.untrusted():
-            return (codec.plain if plain else codec.decode)(self._output())
+        read = codec.plain if plain else codec.decode
+        if trusted:
+            return read(self._output())
+        with codec.untrusted():
+            return read(self._output())
 
     def check(self) -> CheckReport:
         """Audit the journals of the run and its sub-agents. The report is truthy if every invariant holds."""
@@ -232,8 +259,11 @@ class LoadedRun(Readable):
     def _audits(self) -> list[tuple[CheckReport, list[Record]]]:
         records = self.filled()
         report = check(records, turns=self.snapshot.step.commits, settled=self.status == "completed")
-        children = [self.below[child] for child in children_in(records) if child in self.below]
-        return [(report, records), *(audit for child in children for audit in child._audits())]
+        audits = [(report, records)]
+        for child in children_in(records):
+            if child in self.below:
+                audits += self.below[child]._audits()
+        return audits
 
     def _output(self) -> JsonValue:
         step = self.snapshot.step
@@ -290,7 +320,10 @@ def load(path: str | Path) -> LoadedRun:
             raise JournalError(f"{path}, line {number}: neither a record nor a large value")
     if not runs:
         raise JournalError(f"{path} is not an exported run: its first line is not a header.")
-    missing = {digest for run in runs for record in run.records for digest in set(references(record)) - set(run.blobs)}
+    missing: set[str] = set()
+    for run in runs:
+        for record in run.records:
+            missing |= set(references(record)) - set(run.blobs)
     if missing:
         raise JournalError(f"{path} is truncated: it lacks {len(missing)} large values.")
     return loaded(runs)
@@ -337,9 +370,9 @@ def _rows(timeline: Timeline) -> Iterator[dict[str, object]]:
     for event in history.events:
         record = event.record
         process = history.process_of(event.claim)
-        call = event.call
+        tokens = read_usage(event.usage).tokens
         values = (getattr(record, field) for field in _VALUES if field in record.model_fields_set)
-        yield {
+        row: dict[str, object] = {
             "seq": record.seq,
             "record": history.number_of(record.seq),
             "at": record.at,
@@ -347,16 +380,28 @@ def _rows(timeline: Timeline) -> Iterator[dict[str, object]]:
             "step": record.step,
             "iteration": record.iteration,
             "attempt": record.attempt,
-            "position": call.position if call and not event.hidden else None,
+            "position": None,
             "kind": record.kind,
             "name": event.name or getattr(record, "name", None),
             "declared": event.replay,
             "ms": event.ms,
-            "tokens": int(tokens) if (tokens := read_usage(event.usage).tokens) is not None else None,
-            "replayed": countOf(call.origins.values(), "from the journal") if call and call.end is event else 0,
-            "process": process and process.number,
+            "tokens": None if tokens is None else int(tokens),
+            "replayed": 0,
+            "process": None,
             "claim": event.claim,
-            "worker": process and process.worker,
-            "key": event.call.key if event.call and (event.of, event.kind) == ("tool", "started") else None,
-            "value": (event.error or event.value) if event.call else next(values, None),
+            "worker": None,
+            "key": None,
+            "value": next(values, None),
         }
+        if process is not None:
+            row.update(process=process.number, worker=process.worker)
+        call = event.call
+        if call is not None:
+            row["value"] = event.error or event.value
+            if not event.hidden:
+                row["position"] = call.position
+            if call.end is event:
+                row["replayed"] = countOf(call.origins.values(), "from the journal")
+            if event.of == "tool" and event.kind == "started":
+                row["key"] = call.key
+        yield row

@@ -56,7 +56,8 @@ async def at_work(connection: Connection, run: RunSnapshot) -> RunFacts:
 
 
 def facts(book: BookBase, run: RunSnapshot, found: RunFacts) -> RunFacts:
-    stored, refused = views.run_facts.facts_of(run), book.core.refusals.of(run.run)
+    stored = views.run_facts.facts_of(run)
+    refused = book.core.refusals.of(run.run)
     return replace(stored, no_holder=found.no_holder, silent=found.silent, refused=refused)
 
 
@@ -64,8 +65,10 @@ async def facts_now(book: BookBase, run: RunSnapshot, records: Sequence[Record])
     """Return the current `RunFacts`, including the liveness of the holder of `records`, which were just read."""
     found = await at_work(book.core.connection, run)
     # A holder that has written more in the meantime may just have finished its turn.
-    if found.no_holder and (last := await storage.last_record(book.core.connection, run.run, run.step_name)):
-        found = replace(found, no_holder=bool(records) and last.seq == records[-1].seq)
+    if found.no_holder:
+        last = await storage.last_record(book.core.connection, run.run, run.step_name)
+        if last:
+            found = replace(found, no_holder=bool(records) and last.seq == records[-1].seq)
     return facts(book, run, found)
 
 
@@ -73,7 +76,7 @@ async def inputs_of(connection: Connection, run: RunSnapshot) -> list[InputStatu
     """Return the newest inputs of a run, except answers: those are shown with their questions."""
     found = await inputs.listed(connection, run.run, "*")
     messages = [item for item in found if item.mode != "answer"]
-    return [_said(item, await _text_of(connection, item)) for item in messages[-_KEPT:]]
+    return [_status_of(item, await _text_of(connection, item)) for item in messages[-_KEPT:]]
 
 
 async def asks_of(book: BookBase, run: RunSnapshot, *, shows_commands: bool = False) -> list[Ask]:
@@ -84,19 +87,19 @@ async def asks_of(book: BookBase, run: RunSnapshot, *, shows_commands: bool = Fa
     if shows_commands:
         waiting = await with_positions(book.core.connection, waiting)
     unknown = {call.subject: call for item in waiting for call in item.unknown}
-    if (refused := book.core.cells.refused.get(run.run)) is not None:
+    refused = book.core.cells.refused.get(run.run)
+    if refused is not None:
         if refused.mismatch is None:
-            return [
-                *[await _ask(book.core.connection, run, item) for item in waiting],
-                views.chat_types.Ask("rerun", run.run, "Recorded. Run the cell again to continue."),
-            ]
+            asks = [await _ask(book.core.connection, run, item) for item in waiting]
+            return [*asks, views.chat_types.Ask("rerun", run.run, "Recorded. Run the cell again to continue.")]
         waiting.append(refused)
     return [await _ask(book.core.connection, run, item) for item in (*waiting, *unknown.values())]
 
 
 async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiting, refused: Mismatch) -> Ask:
     step = (await storage.fold_of(connection, run)).facts.steps.get(refused.recorded)
-    recorded, attempted = visible(refused.recorded), visible(refused.attempted)
+    recorded = visible(refused.recorded)
+    attempted = visible(refused.attempted)
     choices = {
         "renamed": "Same call: use the recorded result",
         "added": f"New call: execute {attempted}",
@@ -106,24 +109,25 @@ async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
     if refused.abandoned:
         title = f"{attempted} was not started: it may be a fallback for {recorded}."
         detail = f"The code has not received the result of {recorded}: {why_abandoned(step)}."
-        detail += " To continue with that result, run the cell again." * (run.driver == "cell")
+        if run.driver == "cell":
+            detail += " To continue with that result, run the cell again."
         detail += " Continuing does not reverse a rollback or a race."
         choices |= {"resume": f"Continue with the result of {recorded}", "added": f"Execute {attempted} regardless"}
     elif refused.attempted:
         title = f"{attempted} was not started: it might repeat a recorded call."
         detail = 'If this step only reads, declare it replay="safe".'
     else:
-        title, detail = f"The code ends without calling {recorded}.", "The effect of the recorded call is not undone."
+        title = f"The code ends without calling {recorded}."
+        detail = "The effect of the recorded call is not undone."
     rows = [f"Recorded call: {recorded}"]
     if step is not None:
         outcome = views.transcript.outcome_line(step.final_record or step.error)
         rows += [f"· started at {instant(step.start_record.at)}", f"· {outcome}"]
     if refused.attempted:
         rows += [f"Refused call: {attempted}", *(f"· {line}" for line in printable(refused.arguments).splitlines())]
-    offered = [
-        *["resume"] * (run.driver != "cell"),
-        *(choice for choice in refused.rulings if step or choice == "added"),
-    ]
+    offered = [choice for choice in refused.rulings if step or choice == "added"]
+    if run.driver != "cell":
+        offered = ["resume", *offered]
     buttons = tuple((choices[choice], choice) for choice in offered)
     return views.chat_types.Ask(
         "mismatch", waiting.subject, "\n".join([title, *rows]), detail, buttons, since=waiting.since
@@ -137,7 +141,7 @@ async def _text_of(connection: Connection, stored: StoredInput) -> str:
     return views.transcript.written(await inputs.content_of(connection, stored))
 
 
-def _said(stored: StoredInput, text: str) -> InputStatus:
+def _status_of(stored: StoredInput, text: str) -> InputStatus:
     return views.chat_types.InputStatus(
         id=stored.request_id,
         mode=stored.mode,
@@ -152,11 +156,18 @@ def _said(stored: StoredInput, text: str) -> InputStatus:
 
 
 async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> Ask:
-    arguments, title = cast("JsonValue", waiting.input), printable(waiting.prompt)
+    arguments = cast("JsonValue", waiting.input)
+    title = printable(waiting.prompt)
     ask = views.chat_types.Ask(
-        "approval", waiting.subject, title, still_waits(waiting.until), do=waiting.code, since=waiting.since,
-        fields=tuple(views.forms.argument_fields(arguments, waiting.parameters)) or None, pretend=arguments is not None,
-    )  # fmt: skip
+        "approval",
+        waiting.subject,
+        title,
+        still_waits(waiting.until),
+        do=waiting.code,
+        since=waiting.since,
+        fields=tuple(views.forms.argument_fields(arguments, waiting.parameters)) or None,
+        pretend=arguments is not None,
+    )
     if run.fork is None:
         return ask
     original = (await load_original(connection, run.run, run.fork)).input_like(waiting.subject, waiting.prompt)
@@ -164,27 +175,30 @@ async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
     return replace(ask, choices=(("Run it for real", "true"),), held=held)
 
 
+def _halt_detail(halt: Waiting) -> str:
+    if what_happened(halt.cause) != what_happened(""):
+        return prose(halt.cause, 2_000)
+    started = f"It was started at {instant(halt.since)}"
+    if halt.input is not None:
+        arguments = views.transcript.details(codec.encode(halt.input, "input"))
+        started += f" with {arguments}"
+    because = f" ({prose(halt.cause, 500)})" if halt.cause else ""
+    return (
+        f"{started} and no result was recorded{because}. "
+        f"Look up its key {visible(halt.key, 700)} at the service that it called, then record the outcome."
+    )
+
+
 async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> Ask:
     assert waiting.kind != "key", "only `Book.pending` lists waits for effect keys, which need no decision"
     if waiting.mismatch:
         return await _mismatch_ask(connection, run, waiting, waiting.mismatch)
-    name, cause = visible(waiting.name), prose(waiting.cause, 2_000)
+    name = visible(waiting.name)
+    cause = prose(waiting.cause, 2_000)
     ask = partial(views.chat_types.Ask, waiting.kind, waiting.subject, do=waiting.code)
     match waiting.kind:
         case "halt":
-            took = (
-                ""
-                if waiting.input is None
-                else f" with {views.transcript.details(codec.encode(waiting.input, 'input'))}"
-            )
-            because = f" ({prose(waiting.cause, 500)})" if waiting.cause else ""
-            detail = (
-                f"It was started at {instant(waiting.since)}{took} and no result was recorded{because}. "
-                f"Look up its key {visible(waiting.key, 700)} at the service that it called, then record the outcome."
-            )
-            if (known := what_happened(waiting.cause)) != what_happened(""):
-                detail = cause
-            return ask(f"{name} {known}.", detail, since=waiting.since)
+            return ask(f"{name} {what_happened(waiting.cause)}.", _halt_detail(waiting), since=waiting.since)
         case "approval":
             return await _approval_ask(connection, run, waiting)
         case "question":
@@ -215,4 +229,9 @@ def _choices(schema: JsonValue) -> tuple[tuple[str, str], ...]:
     names = schema.get("enum")
     if not isinstance(names, list) or not 1 <= len(names) <= _CHOICES:
         return ()
-    return tuple((visible(name if isinstance(name, str) else json.dumps(name)), json.dumps(name)) for name in names)
+    choices: list[tuple[str, str]] = []
+    for name in names:
+        encoded = json.dumps(name)
+        label = name if isinstance(name, str) else encoded
+        choices.append((visible(label), encoded))
+    return tuple(choices)

@@ -81,11 +81,14 @@ class _Totals(BaseModel):
         self.takeovers += TAKEOVER.encode() in stored.block
         if b'"usage"' not in stored.data:  # most records need no decoding
             return
-        if (model := model_paid_by(record := decode(stored.data, stored.seq))) is None:
+        record = decode(stored.data, stored.seq)
+        model = model_paid_by(record)
+        if model is None:
             return
         usage = read_usage(usage_in(record))
-        is_counted_apart = model in self.models or len(self.models) < _MAX_MODELS
-        totals = self.models.setdefault(model if is_counted_apart else "other", {})
+        if model not in self.models and len(self.models) >= _MAX_MODELS:
+            model = "other"
+        totals = self.models.setdefault(model, {})
         unsplit = usage.tokens if usage.input is None and usage.output is None else None
         amounts = {"input": usage.input, "output": usage.output, "other": unsplit, "cost": usage.cost}
         for name, amount in amounts.items():
@@ -126,10 +129,13 @@ class MetricsReader:
 
     async def _read_snapshots(self) -> None:
         if time.monotonic() - self._read_at > _STALE_SECONDS:
-            self._upto, self._statuses, self._open = 0, {}, {}
+            self._upto = 0
+            self._statuses = {}
+            self._open = {}
         self._read_at = time.monotonic()
         async for stored in self._connection.read(RUNS, self._connection.names.run("*"), start=self._upto + 1):
-            self._upto, run = stored.seq, stored.subject.rpartition(".")[2]
+            self._upto = stored.seq
+            run = stored.subject.rpartition(".")[2]
             self._statuses.pop(run, None)
             self._open.pop(run, None)
             try:
@@ -137,20 +143,26 @@ class MetricsReader:
             except JournalError:
                 self._statuses[run] = "unreadable"
                 continue
-            if (status := counted_as(snapshot)) is not None:
+            status = counted_as(snapshot)
+            if status is not None:
                 self._statuses[run] = status
                 if not snapshot.shown.ended:
                     self._open[run] = _OpenRun(snapshot.model_copy(update={"input": None}), stored.time)
 
     async def _gauges(self, now: datetime) -> Reading:
         def age(since: str | None) -> float:
-            return 0 if since is None else max(0, (now - datetime.fromisoformat(since)).total_seconds())
+            if since is None:
+                return 0
+            return max(0, (now - datetime.fromisoformat(since)).total_seconds())
 
         unread = [run for run in self._open.values() if run.since is None or waits_unannounced(run.snapshot)]
         for start in range(0, len(unread), _BATCH):
             await asyncio.gather(*map(self._read_pending, unread[start : start + _BATCH]))
         kinds: list[str] = [kind for kind in get_args(WaitingKind) if kind != "key"]  # `waiting_in` omits it
-        times = {k: [run.since[k] for run in self._open.values() if run.since and k in run.since] for k in kinds}
+        pending = [run.since for run in self._open.values() if run.since]
+        times: dict[str, list[str]] = {}
+        for kind in kinds:
+            times[kind] = [since[kind] for since in pending if kind in since]
         statuses = Counter(self._statuses.values())
         return {
             RUNS_BY_STATUS: {(status,): statuses[status] for status in COUNTED},
@@ -178,9 +190,11 @@ class MetricsReader:
         return None
 
     async def _counters(self) -> Reading:
-        connection, subject = self._connection, self._connection.names.memo("$book", "metrics")
+        connection = self._connection
+        subject = self._connection.names.memo("$book", "metrics")
         totals = _Totals(upto=max(0, await self._state(JOURNAL, "last_seq") - _FIRST_RECORDS))
-        if (memo := await connection.last(MEMO, subject)) is not None:
+        memo = await connection.last(MEMO, subject)
+        if memo is not None:
             with suppress(ValidationError):
                 totals = _Totals.model_validate_json(memo.data)
         deadline = time.monotonic() + _COUNT_SECONDS
@@ -193,12 +207,14 @@ class MetricsReader:
             # If this write fails or is overwritten by an older one, the next reading counts those records again.
             with suppress(PublishError):
                 await connection.publish(subject, totals.model_dump_json().encode(), timeout=1.0)
-        amounts = {(model, name): n for model, counts in totals.models.items() for name, n in counts.items()}
-        return {
-            TOKENS: {labels: amount for labels, amount in amounts.items() if labels[1] != "cost"},
-            COST: {(model,): amount for (model, name), amount in amounts.items() if name == "cost"},
-            TAKEOVERS: {(): totals.takeovers},
-        }
+        reading: Reading = {TOKENS: {}, COST: {}, TAKEOVERS: {(): totals.takeovers}}
+        for model, amounts in totals.models.items():
+            for name, amount in amounts.items():
+                if name == "cost":
+                    reading[COST][(model,)] = amount
+                else:
+                    reading[TOKENS][model, name] = amount
+        return reading
 
     async def _state(self, stream: str, field: str) -> int:
         return cast("dict[str, int]", (await self._connection.info(stream))["state"])[field]
@@ -215,7 +231,8 @@ def report_to_opentelemetry(book: BookBase) -> None:
         if metric not in reading:  # a collection asks for each metric once, and all share one reading
             reading.clear()
             try:
-                reading.update({} if book.core.service.closing else book.core.service.call(reader.read))
+                if not book.core.service.closing:
+                    reading.update(book.core.service.call(reader.read))
             except AgentbookError as error:
                 notify(log, str(error))
             reading.update({other: {} for other in METRICS if other not in reading})

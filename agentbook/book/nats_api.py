@@ -77,9 +77,15 @@ _HEADERS_ROOM = 1024
 """Bytes of a reply that its headers and subject may take."""
 
 _CODES: tuple[tuple[type[AgentbookError], int], ...] = (
-    (MalformedOptions, 400), (UsageError, 404), (RunEnded, 409), (PayloadTooLarge, 413), (OperationRejected, 429),
-    (ConfigError, 422), (ValueNotJournalable, 422), (JournalError, 503),
-)  # fmt: skip
+    (MalformedOptions, 400),
+    (UsageError, 404),
+    (RunEnded, 409),
+    (PayloadTooLarge, 413),
+    (OperationRejected, 429),
+    (ConfigError, 422),
+    (ValueNotJournalable, 422),
+    (JournalError, 503),
+)
 
 Fields = dict[str, object]
 
@@ -147,16 +153,20 @@ class NatsApi:
         return start
 
     async def _answer(self, message: Message, serve: Callable[[Fields], Awaitable[Fields]]) -> None:
-        data, headers = b"", dict[str, str]()
+        data = b""
+        headers: dict[str, str] = {}
         room = self._connection.max_payload - _HEADERS_ROOM
         try:
             data = _packed(await serve(_fields(message.data)), room)
         except _AlreadyRead as error:
-            data, headers = _packed(error.reply, room), _error(409, str(error))
+            data = _packed(error.reply, room)
+            headers = _error(409, str(error))
         except Exception as error:
             # The client must get a reply, whatever the error.
-            headers = _error(_code(error), str(error) if isinstance(error, AgentbookError) else repr(error))
-            if not isinstance(error, AgentbookError):
+            if isinstance(error, AgentbookError):
+                headers = _error(_code(error), str(error))
+            else:
+                headers = _error(_code(error), repr(error))
                 log.warning("a request on %s failed", message.subject, exc_info=error)
         await self._connection.respond(message, data, headers or None)
 
@@ -169,7 +179,8 @@ class NatsApi:
 
     async def _get(self, request: Fields) -> Fields:
         wanted = _InputId.parse(request)
-        if (found := await inputs.find(self._connection, wanted.run, wanted.step, wanted.request_id)) is None:
+        found = await inputs.find(self._connection, wanted.run, wanted.step, wanted.request_id)
+        if found is None:
             raise UsageError(f"Run {wanted.run} has no input {wanted.request_id!r}.")
         return await self._describe(await inputs.outcome(self._connection, found, _seconds(request.get("wait", 0))))
 
@@ -223,8 +234,10 @@ def _packed(reply: Fields, room: int) -> bytes:
 
 
 def _code(error: Exception) -> int:
-    known = next((code for kind, code in _CODES if isinstance(error, kind)), None)
-    return known or (503 if isinstance(error, SERVER_ERRORS) else 500)
+    for kind, code in _CODES:
+        if isinstance(error, kind):
+            return code
+    return 503 if isinstance(error, SERVER_ERRORS) else 500
 
 
 def _error(code: int, text: str) -> dict[str, str]:

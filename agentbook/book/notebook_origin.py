@@ -41,12 +41,12 @@ def here() -> Origin | None:
     request = shell.get_parent()
     metadata = request.get("metadata", {})
     cell = str(metadata.get("cellId") or metadata.get("colab", {}).get("cell_id") or "")
-    notebook = Path(
-        shell.starting_dir,
+    path = (
         shell.user_ns.get("__vsc_ipynb_file__")
         or _path_by_server(request.get("msg_id"))
-        or os.environ.get("JPY_SESSION_NAME", ""),
-    ).resolve()
+        or os.environ.get("JPY_SESSION_NAME", "")
+    )
+    notebook = Path(shell.starting_dir, path).resolve()
     # VS Code's cell id contains the cell's index, which may change when the notebook is reopened.
     stable_id = "" if cell.startswith("vscode-") else cell or None
     return Origin(notebook=str(notebook), host=socket.gethostname(), inode=_inode(notebook), cell=stable_id)
@@ -55,7 +55,8 @@ def here() -> Origin | None:
 @contextmanager
 def acting_for(origin: Origin | None) -> Generator[None]:
     """Attribute the work in this block to the cell `origin`, on whose behalf a button or child process acts."""
-    before, _acting.origin = _acting.origin, origin
+    before = _acting.origin
+    _acting.origin = origin
     try:
         yield
     finally:
@@ -89,7 +90,8 @@ def whose(original: Origin | None, now: Origin | None) -> Literal["own", "other"
     """
     if original is None or now is None:
         return "own"
-    if (found := _found(original, now)) is not None:
+    found = _found(original, now)
+    if found is not None:
         return "own" if str(found) == now.notebook else "other"
     return "own" if original.notebook == now.notebook else "gone"
 
@@ -102,7 +104,10 @@ def name_now(original: Origin, now: Origin) -> str:
 
 def warn_if_foreign(run: RunSnapshot, now: Origin | None) -> None:
     original = run.origin
-    if original is None or now is None or (kind := whose(original, now)) == "own":
+    if original is None or now is None:
+        return
+    kind = whose(original, now)
+    if kind == "own":
         return
     if kind == "other" or not (original.turn == "unnamed" or _contains_cell(Path(now.notebook), original.cell)):
         warn(
@@ -119,10 +124,14 @@ def _found(original: Origin, now: Origin) -> Path | None:
     inode = _inode(path)
     if inode is not None and (inode == original.inode or not original.cell or _contains_cell(path, original.cell)):
         return path
-    near = (file for folder in {path.parent, Path(now.notebook).parent} for file in folder.glob("*.ipynb"))
-    renamed = (file for file in near if _inode(file) == original.inode)
-    # The inode number of a deleted file can be reused.
-    return next((file for file in renamed if str(file) == now.notebook or _contains_cell(file, original.cell)), None)
+    for folder in {path.parent, Path(now.notebook).parent}:
+        for file in folder.glob("*.ipynb"):
+            if _inode(file) != original.inode:
+                continue
+            # The inode number of a deleted file can be reused.
+            if str(file) == now.notebook or _contains_cell(file, original.cell):
+                return file
+    return None
 
 
 def _inode(path: Path) -> int | None:

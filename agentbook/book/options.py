@@ -152,4 +152,5 @@ class TypedApproval(Options):
 
 def _parsed(options: Options, *names: str) -> dict[str, Any]:
     """Read each of these options as JSON or a string. One that was not typed is left out, because null is a value."""
-    return {name: json_or_text(text) for name in names if (text := getattr(options, name)) is not None}
+    texts = {name: getattr(options, name) for name in names}
+    return {name: json_or_text(text) for name, text in texts.items() if text is not None}

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from html import escape
-from math import comb
+from math import ceil, comb
 
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.book.sampling import Sampler, ablations
@@ -34,9 +34,11 @@ def sample(sampler: Sampler, n: int) -> Samples:
 
 def why(sampler: Sampler, did: Did | str | None, n: int) -> Explanation:
     decided = _predicate(did, sampler.point, sampler.call)
-    if not (variants := list(ablations(sampler.unchanged.request))):
+    variants = list(ablations(sampler.unchanged.request))
+    if not variants:
         raise UsageError(f"{sampler.call!r} has no instructions or tool results to leave out. Use run.sample(…).")
-    if isinstance(did, str) and did not in (tools := [tool.name for tool in sampler.unchanged.request.tools]):
+    tools = [tool.name for tool in sampler.unchanged.request.tools]
+    if isinstance(did, str) and did not in tools:
         raise ConfigError(f"Invalid did={did!r}: expected a function, or one of the model's tools: {', '.join(tools)}.")
     least = next(size for size in itertools.count(1) if fisher(size, 0, size) < _ALPHA / len(variants))
     if n in range(1, least):
@@ -52,7 +54,8 @@ def why(sampler: Sampler, did: Did | str | None, n: int) -> Explanation:
     unchanged, *counts = map(hits, replies)
     tested = list(zip(variants, counts, strict=False))
     named = [variant for variant, count in tested if is_supported(unchanged, count)]
-    causes, groups = ([each.without for each in named if each.is_group == kind] for kind in (False, True))
+    causes = [variant.without for variant in named if not variant.is_group]
+    groups = [variant.without for variant in named if variant.is_group]
     return Explanation(run, n, unchanged, {variant.without: count for variant, count in tested}, causes, groups)
 
 
@@ -65,19 +68,24 @@ def fisher(before: int, after: int, n: int) -> float:
 def _predicate(did: Did | str | None, point: Call, call: Call) -> Did:
     """Return `did` as a function. None means the tool call `point`, or else all tool calls of the recorded reply."""
     if isinstance(did, str):
-        return lambda reply: any(each.name == did for each in reply.tool_calls)
+        return lambda reply: any(tool_call.name == did for tool_call in reply.tool_calls)
     if callable(did):
         return did
     match did, call.output:
         case None, {"tool_calls": [_, *_] as made}:
-            recorded = [(each.name, each.input) for each in ModelReply.model_validate({"tool_calls": made}).tool_calls]
-            wanted = [each for each in recorded if each == (point.name, point.input)] or recorded
-            return lambda reply: all(each in [(c.name, c.input) for c in reply.tool_calls] for each in wanted)
+            recorded = _calls_in(ModelReply.model_validate({"tool_calls": made}))
+            chosen = (point.name, point.input)
+            wanted = [chosen] if chosen in recorded else recorded
+            return lambda reply: all(tool_call in _calls_in(reply) for tool_call in wanted)
         case _:
             raise ConfigError(
                 f"Cannot explain {call!r} with did={did!r}. Pass a tool's name, or a function that recognizes the "
                 "decision in a reply: did=lambda reply: 'sorry' in (reply.text or '')"
             )
+
+
+def _calls_in(reply: ModelReply) -> list[tuple[str, object]]:
+    return [(call.name, call.input) for call in reply.tool_calls]
 
 
 class _Plot:
@@ -89,21 +97,28 @@ class _Plot:
 
     def __repr__(self) -> str:
         title, n, rows = self._rows()
-        lines = [
-            f"{f'{hits}/{n}':>{2 * len(str(n)) + 1}} {'█' * -(-_BAR * hits // n):·<{_BAR}} {'▶' if marked else ' '} "
-            + sentence(label, 100)
-            for label, hits, marked in rows
-        ]
-        return "\n".join([title, *lines])
+        width = len(f"{n}/{n}")
+        lines = [title]
+        for label, hits, marked in rows:
+            count = f"{hits}/{n}".rjust(width)
+            bar = "█" * ceil(_BAR * hits / n)
+            marker = "▶" if marked else " "
+            lines.append(f"{count} {bar:·<{_BAR}} {marker} {sentence(label, 100)}")
+        return "\n".join(lines)
 
     def _repr_html_(self) -> str:
         title, n, rows = self._rows()
-        body = "".join(
-            f'<div class="ab-count"><span>{hits}/{n}</span><div class="ab-meter" aria-hidden="true">'
-            f'<i class="{"ab-stopped" if marked else "ab-neutral"}" style="width:{hits / n:.0%}"></i></div>'
-            f"<bdi>{('<b>▶ {}</b>' if marked else '{}').format(escape(sentence(label, 300)))}</bdi></div>"
-            for label, hits, marked in rows
-        )
+        body = ""
+        for label, hits, marked in rows:
+            text = escape(sentence(label, 300))
+            style = "ab-neutral"
+            if marked:
+                text = f"<b>▶ {text}</b>"
+                style = "ab-stopped"
+            body += (
+                f'<div class="ab-count"><span>{hits}/{n}</span><div class="ab-meter" aria-hidden="true">'
+                f'<i class="{style}" style="width:{hits / n:.0%}"></i></div><bdi>{text}</bdi></div>'
+            )
         return tables.framed(title, "", body)
 
 
@@ -125,9 +140,11 @@ class Samples(_Plot):
         return dict(Counter(map(_decision, self.replies)).most_common())
 
     def _rows(self) -> tuple[str, int, list[tuple[str, int, bool]]]:
-        rows, n = [(label, hits, False) for label, hits in self.counts.items()], len(self.replies)
+        rows = [(label, hits, False) for label, hits in self.counts.items()]
+        n = len(self.replies)
         title = f"{words.plural(n, 'sample')}, {words.plural(len(rows), 'distinct decision')}"
-        if len(rest := rows[_MAX_DECISIONS:]) > 1:
+        rest = rows[_MAX_DECISIONS:]
+        if len(rest) > 1:
             rows[_MAX_DECISIONS:] = [(f"{len(rest)} others", sum(hits for _, hits, _ in rest), False)]
         return title, n, rows
 
@@ -163,7 +180,8 @@ class Explanation(_Plot):
         if not self.without:
             return f"The decision is too rare to test: {self.unchanged} of {self.n} samples. Use a larger n."
         if self.causes:
-            return f"The decision depends on {' and '.join(f'“{sentence(cause, 100)}”' for cause in self.causes)}"
+            quoted = " and ".join(f"“{sentence(cause, 100)}”" for cause in self.causes)
+            return f"The decision depends on {quoted}"
         if self.groups:
             return f"No single part decides, but the decision is rarer without {' or '.join(self.groups)}."
         return f"No single part decides. A weak effect may need more than {self.n} samples."

@@ -46,9 +46,12 @@ class Variant(NamedTuple):
 def unchanged(recorded: Request) -> Variant:
     """Return a recorded request in the form that an agent passes to `ask`, with serialized values."""
     request = ModelRequest(
-        system=recorded.system, messages=list(map(serialized, recorded.messages)), output=recorded.output,
-        tools=recorded.declared_tools or recorded.tools, removed_replies=recorded.removed_replies,
-    )  # fmt: skip
+        system=recorded.system,
+        messages=list(map(serialized, recorded.messages)),
+        output=recorded.output,
+        tools=recorded.declared_tools or recorded.tools,
+        removed_replies=recorded.removed_replies,
+    )
     return Variant("", request)
 
 
@@ -71,7 +74,9 @@ def ablations(request: ModelRequest) -> Iterator[Variant]:
             )
         return request.model_copy(update={"messages": messages})
 
-    results = {index: each.name for index, each in enumerate(request.messages) if isinstance(each, ToolMessage)}
+    results = {
+        index: message.name for index, message in enumerate(request.messages) if isinstance(message, ToolMessage)
+    }
     for number, (index, name) in enumerate(results.items(), 1):
         yield Variant(f"tool result {number} ({name})", without([index]))
     if len(results) > 1:
@@ -81,35 +86,40 @@ def ablations(request: ModelRequest) -> Iterator[Variant]:
 def decision_at(calls: Sequence[Call], point: Call) -> tuple[Call, Request]:
     """Return the model call at `point`, or the one that requested that tool call, and its request."""
     earlier = calls[: calls.index(point) + 1] if point.kind in ("model", "tool") else ()
-    call = next((each for each in reversed(earlier) if each.kind == "model" and each.run == point.run), None)
-    if call is None or (request := call.request) is None:
+    call = next((other for other in reversed(earlier) if other.kind == "model" and other.run == point.run), None)
+    request = None if call is None else call.request
+    if call is None or request is None:
         raise UsageError(
             f"Cannot sample {point!r}: no model request is recorded for it. Pass a model call that has a `request`, "
             "or a tool call that it made."
         )
-    if native := sorted(request.settings.keys() & {"native_tools", "output_schema"}):
+    native = sorted(request.settings.keys() & {"native_tools", "output_schema"})
+    if native:
         raise UsageError(f"Cannot sample {call!r}: its {native[0]} cannot be sent again. Use run.fork(at=…) instead.")
     return call, request
 
 
-def model_for(request: Request, given: Any, name: str, known: Iterable[object]) -> Model:
+def model_for(request: Request, chosen: Any, name: str, known: Iterable[object]) -> Model:
     """Return the `given` model, or else the one that received the request, from the known agent called `name`."""
-    if given is not None:
-        return ProviderModel(given, settings=request.settings) if is_provided(given) else as_model(given)
+    if chosen is not None:
+        return ProviderModel(chosen, settings=request.settings) if is_provided(chosen) else as_model(chosen)
     agents = [agent for agent in known if isinstance(agent, BaseAgent)]
     for agent in agents:  # it grows as it is read
         agents += [tool.agent for tool in agent.tools if isinstance(tool, SubAgent)]
     # A provider may report a dated version of the requested model, and may omit its own name.
     recorded = {request.model, _DATE.sub("", request.model)}
-    found = {
-        _probe(model).code: model
-        for agent in agents
-        for model in (agent.models(request.settings) if agent.name == name else ())
-        if recorded & {model.name, model.name.partition(":")[2]} and _settings(model) == request.settings
-    }
+    found: dict[str, Model] = {}
+    for agent in agents:
+        if agent.name != name:
+            continue
+        for model in agent.models(request.settings):
+            names = {model.name, model.name.partition(":")[2]}
+            if recorded & names and _settings(model) == request.settings:
+                found[_probe(model).code] = model
     if len(found) != 1:
+        how_many = "more than one" if found else "no"
         raise UsageError(
-            f"Cannot tell which model to sample: this process has {'more than one' if found else 'no'} agent `{name}` "
+            f"Cannot tell which model to sample: this process has {how_many} agent `{name}` "
             f"with the model {request.model!r} and the recorded settings. Pass the model: model=…"
         )
     return found.popitem()[1]
@@ -141,10 +151,12 @@ class Sampler(NamedTuple):
         self, variants: Sequence[Variant], n: int, proceed: Callable[[list[ModelReply]], bool] = lambda _: True
     ) -> tuple[str, list[list[ModelReply]]]:
         """Return the id of a run, and its replies to the unchanged request and, if it proceeded, to each variant."""
-        plan, attempt = Sampling(self.call, self.model, [self.unchanged, *variants], n, proceed), 0
+        plan = Sampling(self.call, self.model, [self.unchanged, *variants], n, proceed)
+        attempt = 0
         while True:
-            run, stored = self.execute(plan, attempt := attempt + 1)
-            replies = [list(map(ModelReply.model_validate, each)) for each in stored]
+            attempt += 1
+            run, stored = self.execute(plan, attempt)
+            replies = [list(map(ModelReply.model_validate, samples)) for samples in stored]
             if len(replies) > len(variants) or not proceed(replies[0]):  # or else it stopped for another decision
                 return run, replies
 
@@ -158,24 +170,34 @@ class Sampling:
     """
 
     def __init__(
-        self, call: Call, model: Model, variants: Sequence[Variant], n: int,
+        self,
+        call: Call,
+        model: Model,
+        variants: Sequence[Variant],
+        n: int,
         proceed: Callable[[list[ModelReply]], bool],
-    ) -> None:  # fmt: skip
+    ) -> None:
         if type(n) is not int or n < 1:
             raise ConfigError(f"Invalid n={n!r}: expected a number of samples, at least 1.")
         if answering(model) is not model:
             raise UsageError("Cannot sample from a recording, which has one reply per request. Use the live model.")
-        self.call, self.model, self.variants, self.n, self.proceed = call, model, variants, n, proceed
+        self.call = call
+        self.model = model
+        self.variants = variants
+        self.n = n
+        self.proceed = proceed
         self.agent = _probe(model)
         requests = [codec.encode(variant.request.model_dump()) for variant in variants]
         self.digest = codec.digest([call.run, call.key, self.agent.code, _settings(model), n, requests])[:16]
 
     def estimate(self, *, confirm: bool) -> str:
         """Describe the cost, based on the recorded call's usage. Raise UsageError if it is large and unconfirmed."""
-        requests, usage = self.n * len(self.variants), read_usage(self.call.usage)
+        requests = self.n * len(self.variants)
+        usage = read_usage(self.call.usage)
         total = {"requests": requests, "tokens": (usage.tokens or 0) * requests, "cost": (usage.cost or 0) * requests}
         tokens = f"about {total['tokens']:,.0f} tokens" if usage.tokens else "tokens unknown"
-        cost = f"cost about {total['cost']:,.{2 if total['cost'] >= 0.1 else 4}f}" if usage.cost else "cost unknown"
+        decimals = 2 if total["cost"] >= 0.1 else 4
+        cost = f"cost about {total['cost']:,.{decimals}f}" if usage.cost else "cost unknown"
         text = f"{words.plural(requests, 'request')} to {self.model.name} · {tokens} · {cost}"
         if not confirm and any(total[name] > limit for name, limit in _LARGE.items()):
             raise UsageError(f"This needs {text}. Nothing was sent. Pass confirm=True to send them, or a smaller n.")
@@ -191,7 +213,9 @@ class Sampling:
                 proceed = self.proceed(list(map(ModelReply.model_validate, first[0])))
             except Exception:  # noqa: BLE001 - user code; the caller raises this when it counts, and loses no reply
                 proceed = True
-            return first + await self._draw(run, range(1, len(self.variants)), digest) if proceed else first
+            if not proceed:
+                return first
+            return first + await self._draw(run, range(1, len(self.variants)), digest)
 
         return WorkflowFunction("agentbook-sample", sample)
 
@@ -199,7 +223,9 @@ class Sampling:
         self._slots = run._journal.slots  # pyright: ignore[reportPrivateUsage] - hidden from users
         step = model_step(self._ask, self.model.name, sent=self._sent)
         # The variants alternate, so that a model which drifts over time affects all of them alike.
-        tasks = [Task(f"sample-{v}.{i + 1}", step, v, digest, replay="safe") for i in range(self.n) for v in variants]
+        tasks: list[Task] = []
+        for number in range(1, self.n + 1):
+            tasks += [Task(f"sample-{variant}.{number}", step, variant, digest, replay="safe") for variant in variants]
         replies = await run.parallel(*tasks, limit=_IN_FLIGHT) if tasks else []
         return [replies[start :: len(variants)] for start in range(len(variants))]
 
@@ -208,7 +234,8 @@ class Sampling:
 
     async def _ask(self, variant: int, seed: str) -> object:
         """Send one request, with the model's retries. Fallbacks are not used, because they would mix two models."""
-        retry, attempt = getattr(self.model, "retry", None), 0
+        retry = getattr(self.model, "retry", None)
+        attempt = 0
         while True:
             try:
                 async with self._slots.held(self.model.name):
@@ -216,7 +243,8 @@ class Sampling:
             except TruncatedReply as error:
                 reply = error.reply
             except ModelError as error:
-                if not (retry and error.retriable and (attempt := attempt + 1) < retry.max_attempts):
+                attempt += 1
+                if not retry or not error.retriable or attempt >= retry.max_attempts:
                     raise
                 await asyncio.sleep(retry.pause(attempt, f"{seed}.{variant}.{attempt}", error.retry_after))
                 continue

@@ -65,9 +65,14 @@ class Input:
     def __init__(self, book: BookBase, stored: StoredInput, content: object) -> None:
         self._book = book
         self._stored = stored
-        self.run, self.step, self.request_id = stored.run, stored.step, stored.request_id
-        self.mode, self.by, self.state = stored.mode, stored.by, stored.state
-        self.iteration, self.position = stored.iteration, stored.position
+        self.run = stored.run
+        self.step = stored.step
+        self.request_id = stored.request_id
+        self.mode = stored.mode
+        self.by = stored.by
+        self.state = stored.state
+        self.iteration = stored.iteration
+        self.position = stored.position
         self.content = content
 
     def __repr__(self) -> str:
