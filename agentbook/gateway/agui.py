@@ -73,7 +73,10 @@ class _Thread:
 
     def __init__(self, book: Book, caller: Grant, agent: str, body: ui.RunAgentInput) -> None:
         self.run = _run_of(body.thread_id)
-        self._book, self._caller, self._agent, self._body = book, caller, agent, body
+        self._book = book
+        self._caller = caller
+        self._agent = agent
+        self._body = body
         self._state: RunState | None = None
         self._received: dict[str, object] = {}
         self._sent: set[str] = set()
@@ -102,9 +105,7 @@ class _Thread:
                 await self._send(message, is_new=index >= first_new)
             except (Refused, AgentbookError, ValidationError) as error:
                 # Clients resend a refused message with every later request, which must not be refused for it.
-                problem = None if isinstance(error, ValidationError) else problem_of(error)
-                is_permanent = problem is None or problem.status in (413, 422) or problem.code in _FINAL
-                if not is_permanent or (only_messages and message is messages[-1]):
+                if not _is_permanent(error) or (only_messages and message is messages[-1]):
                     raise
                 self._unread.append(message.id)
 
@@ -121,14 +122,16 @@ class _Thread:
         return max(known or replies, default=0)
 
     async def _load(self) -> None:
-        state = self._state = await resources.state(self._book, self.run)
+        state = await resources.state(self._book, self.run)
+        self._state = state
         if state.agent != self._agent:
             raise Refused(409, "run_conflict", f"Thread {self.run} belongs to {state.agent}, not to {self._agent}.")
         stored = await self._book.core.service.acall(
             inputs.received(self._book.core.connection, self.run, state.step.name)
         )
         self._received = {id_: codec.plain(content) for id_, content in stored.items()}
-        if first := state.labels.get(_FIRST_MESSAGE_LABEL):
+        first = state.labels.get(_FIRST_MESSAGE_LABEL)
+        if first:
             self._received[first] = state.input
         self._open_questions = {item.subject for item in self._decidable(state) if item.kind == "question"}
 
@@ -148,9 +151,10 @@ class _Thread:
         if is_new and self._state is None:
             await self._start(sent)
         if message.id in self._received:
-            content, recorded = self._book.core.redactor.value(codec.encode(sent.content)), self._received[message.id]
+            content = self._book.core.redactor.value(codec.encode(sent.content))
+            recorded = self._received[message.id]
             # A workflow's input was converted to its type, so it cannot be compared with the text.
-            converted = self._state and not self._state.conversation and not isinstance(recorded, str)
+            converted = self._state is not None and not self._state.conversation and not isinstance(recorded, str)
             if codec.plain(content) != recorded and not converted:
                 raise Refused(409, "differs", f"Message {message.id} was already sent with different content.")
         elif is_new:
@@ -165,10 +169,11 @@ class _Thread:
 
     async def _start(self, first: bodies.InputRequest) -> None:
         self._require("run")
-        talks = (await run_in_threadpool(self._book.agents)).get(self._agent) == "agent"
+        kinds = await run_in_threadpool(self._book.agents)
+        is_agent = kinds.get(self._agent) == "agent"
         labels = {_FIRST_MESSAGE_LABEL: first.request_id}
         wanted = bodies.StartRequest(
-            run_id=self.run, agent=self._agent, input=first.content, conversation=talks, labels=labels
+            run_id=self.run, agent=self._agent, input=first.content, conversation=is_agent, labels=labels
         )
         try:
             await resources.start(self._book, wanted, typed=True)
@@ -185,7 +190,8 @@ class _Thread:
 
     async def _answer(self, entry: ui.ResumeEntry) -> None:
         self._require("talk")
-        id_, is_approval = entry.interrupt_id, entry.interrupt_id.startswith(APPROVAL_PREFIX)
+        id_ = entry.interrupt_id
+        is_approval = id_.startswith(APPROVAL_PREFIX)
         is_open = id_ in self._open_questions
 
         async def answer(value: object, reason: str | None = None) -> None:
@@ -213,14 +219,16 @@ class _Thread:
 
     async def _has_answered(self, question: str) -> bool:
         finding = inputs.find(self._book.core.connection, self.run, None, inputs.ANSWER + question)
-        return (found := await self._book.core.service.acall(finding)) is not None and found.by == self._caller.name
+        answer = await self._book.core.service.acall(finding)
+        return answer is not None and answer.by == self._caller.name
 
     async def events(self) -> AsyncGenerator[list[ui.BaseEvent], None]:
         ids: dict[str, Any] = {"thread_id": self._body.thread_id, "run_id": self._body.run_id}
         chat = _Chat(self.run, self._body.messages, self._sent, self._caller)
         started = ui.RunStartedEvent(**ids, protocol_version=ui.PROTOCOL_VERSION)
         yield [started, *self._notices(), *chat.remove(self._unread)]
-        if (state := self._state) is None:
+        state = self._state
+        if state is None:
             yield [ui.RunFinishedEvent(**ids)]
             return
 
@@ -233,24 +241,32 @@ class _Thread:
             yield list(chat.begin(state))
             async with aclosing(event_stream.events(self._book, self.run, settled, codec.plain)) as batches:
                 async for batch in batches:
-                    yield [update for event in batch for update in chat.apply(event)]
+                    updates: list[ui.BaseEvent] = []
+                    for event in batch:
+                        updates.extend(chat.apply(event))
+                    yield updates
             yield list(chat.end(state))
             if self._decidable(state) or not state.pending or _halts(state):
                 break
             yield [ui.StepStartedEvent(step_name="waiting")]
             await self._book.core.service.acall(self._until_changed(state))
             yield [ui.StepFinishedEvent(step_name="waiting")]
-        if asked := self._decidable(state):
+        yield [self._last_event(state, chat, ids)]
+
+    def _last_event(self, state: RunState, chat: _Chat, ids: dict[str, Any]) -> ui.BaseEvent:
+        """Return the event that ends the response. Raises `Refused` if the run has halted or failed."""
+        asked = self._decidable(state)
+        if asked:
             interrupts = [_interrupt(item, chat.call_ids.get(item.subject)) for item in asked]
-            yield [ui.RunFinishedEvent(**ids, outcome=ui.RunFinishedInterruptOutcome(interrupts=interrupts))]
-        elif halts := _halts(state):
+            return ui.RunFinishedEvent(**ids, outcome=ui.RunFinishedInterruptOutcome(interrupts=interrupts))
+        halts = _halts(state)
+        if halts:
             raise Refused(409, "halted", state.cause or halts[0].cause)
-        elif state.status in ("failed", "aborted"):
+        if state.status in ("failed", "aborted"):
             raise Refused(409, state.status, state.cause or state.status)
-        elif state.status == "cancelled" or chat.stopped:
-            yield [ui.RunFinishedEvent(**ids, outcome=ui.RunFinishedCancelledOutcome())]
-        else:
-            yield [ui.RunFinishedEvent(**ids, result=state.output)]
+        if state.status == "cancelled" or chat.stopped:
+            return ui.RunFinishedEvent(**ids, outcome=ui.RunFinishedCancelledOutcome())
+        return ui.RunFinishedEvent(**ids, result=state.output)
 
     async def _until_changed(self, state: RunState) -> None:
         current = await storage.require(self._book.core.connection, self.run)
@@ -259,7 +275,7 @@ class _Thread:
 
     def _notices(self) -> _Events:
         """Tell the client which parts of its request do not reach the agent."""
-        body, last = self._body, self._body.messages[-1:]
+        body = self._body
         instructions = [message.id for message in body.messages if message.role in ("system", "developer")]
         ignored = {
             "fields": [name for name in ("tools", "context", "state") if getattr(body, name)],
@@ -267,9 +283,19 @@ class _Thread:
         }
         if any(ignored.values()):
             yield ui.CustomEvent(name="agentbook.ignored", value=ignored)
+        if not body.messages or body.resume:
+            return
         # A retry and a request to regenerate the answer look the same. Both get the recorded answer.
-        if last and last[0].id in self._received.keys() - self._sent and not body.resume:
-            yield ui.CustomEvent(name="agentbook.already_received", value={"messageId": last[0].id})
+        last_id = body.messages[-1].id
+        if last_id in self._received and last_id not in self._sent:
+            yield ui.CustomEvent(name="agentbook.already_received", value={"messageId": last_id})
+
+
+def _is_permanent(error: Exception) -> bool:
+    if isinstance(error, ValidationError):
+        return True
+    problem = problem_of(error)
+    return problem.status in (413, 422) or problem.code in _FINAL
 
 
 def _halts(state: RunState) -> list[Pending]:
@@ -291,9 +317,10 @@ def _run_of(thread: str) -> str:
 
 def _input(message: ui.UserMessage) -> bodies.InputRequest:
     parts = [message.content] if isinstance(message.content, str) else [_part(part) for part in message.content]
-    if not any(not isinstance(part, str) or part.strip() for part in parts):  # a provider's refusal would halt the run
+    if all(isinstance(part, str) and not part.strip() for part in parts):  # a provider's refusal would halt the run
         raise Refused(422, "empty_message", f"Message {message.id} is empty.")
-    return bodies.InputRequest(request_id=message.id, mode="follow_up", content=parts[0] if len(parts) == 1 else parts)
+    content = parts[0] if len(parts) == 1 else parts
+    return bodies.InputRequest(request_id=message.id, mode="follow_up", content=content)
 
 
 def _part(part: ui.ContentPart) -> str | Image:
@@ -344,8 +371,11 @@ class _Chat:
         """`sent` has the ids of the messages that this request has delivered."""
         self._prefix = f"{_ID_PREFIX}{run}:"
         self._messages = {message.id: message for message in messages}
-        self._held, self._sent, self._caller = set(self._messages), set(sent), caller
-        self._is_agent = self.stopped = False
+        self._held = set(self._messages)
+        self._sent = set(sent)
+        self._caller = caller
+        self._is_agent = False
+        self.stopped = False
         self._replies = 0
         self._last_text = ""
         self._requested: list[Any] = []
@@ -359,7 +389,8 @@ class _Chat:
 
     def begin(self, state: RunState) -> _Events:
         """Start a pass through the run's events. An input that did not come from a chat is hidden from customers."""
-        self._replies, self._is_agent = 0, state.step.name == AGENT_STEP
+        self._replies = 0
+        self._is_agent = state.step.name == AGENT_STEP
         first = state.labels.get(_FIRST_MESSAGE_LABEL)
         if state.input is not None and (first or not self._caller.is_customer):
             yield from self._user(first, "input", state.input)
@@ -386,14 +417,12 @@ class _Chat:
             case "token" if self._speaker in (None, event.name):
                 yield from self._preview(event.name, _text(value))
             case "model_ended":
-                reply = cast("dict[str, Any]", value if isinstance(value, dict) else {"text": value})
-                self._last_text = text if isinstance(text := reply.get("text"), str) else ""
-                self._requested = reply.get("tool_calls") or []
-                yield from self._settle(self._next_reply, self._last_text)
-                self._replies, self.stopped = self._replies + 1, False
+                yield from self._reply(value)
             case "stopped":
                 yield from self._settle(self._next_reply, _text(value))
-                self._replies, self.stopped = self._replies + bool(value), True
+                if value:
+                    self._replies += 1
+                self.stopped = True
             case "model_failed" | "turn_started" if self._speaker is not None:
                 yield from self._settle(self._next_reply, "")
             case "step_ended" if self._speaker == event.name:
@@ -402,23 +431,36 @@ class _Chat:
                 self.call_ids[key] = call
             case "tool_started":
                 yield from self._call(call, event.name, to_json(value).decode())
-            case "tool_ended" if (id_ := f"{call}:result") not in self._messages:
-                text = _text(value)
-                if event.text or event.error:
-                    failure = "was not approved" if (event.error or "").startswith("Denied:") else "failed"
-                    text = f"The call {'has an unknown outcome' if event.text else failure}. Reference: {event.key}"
-                self._messages[id_] = ui.ToolMessage(id=id_, tool_call_id=call, content=text)
-                yield ui.ToolCallResultEvent(message_id=id_, tool_call_id=call, content=text)
+            case "tool_ended":
+                yield from self._tool_result(call, event, value)
             case "input_placed":
                 yield from self._user(event.request_id, f"input:{event.request_id}", value)
             case _:
                 pass
 
+    def _reply(self, value: JsonValue) -> _Events:
+        reply: dict[str, Any] = value if isinstance(value, dict) else {"text": value}
+        text = reply.get("text")
+        self._last_text = text if isinstance(text, str) else ""
+        self._requested = cast("list[Any]", reply.get("tool_calls") or [])
+        yield from self._settle(self._next_reply, self._last_text)
+        self._replies += 1
+        self.stopped = False
+
+    def _tool_result(self, call: str, event: StreamEvent, value: JsonValue) -> _Events:
+        id_ = f"{call}:result"
+        if id_ in self._messages:
+            return
+        text = _result_text(event, value)
+        self._messages[id_] = ui.ToolMessage(id=id_, tool_call_id=call, content=text)
+        yield ui.ToolCallResultEvent(message_id=id_, tool_call_id=call, content=text)
+
     def end(self, state: RunState) -> _Events:
         """Retract streamed text that was never recorded. Emit the calls to approve, and an output that is no reply."""
         yield from self._settle(self._next_reply, "")
         for item in state.pending:
-            if (call := self.call_ids.get(item.subject)) is not None:
+            call = self.call_ids.get(item.subject)
+            if call is not None:
                 # Only the prompt names the tool. A step that needs an approval was not requested by the model.
                 name = re.split(r"[ (]", item.prompt.removeprefix("May "))[0]
                 if any(requested["name"] == name for requested in self._requested):
@@ -442,7 +484,9 @@ class _Chat:
                 yield from self.remove(list(last))  # a snapshot does not reorder the messages that a client has
                 self._messages |= last
                 yield self._snapshot()
-        elif sent_as not in self._messages and (id_ := self._prefix + name) not in self._messages:
+            return
+        id_ = self._prefix + name
+        if sent_as not in self._messages and id_ not in self._messages:
             self._messages[id_] = ui.UserMessage(id=id_, content=_text(content))
             yield from _whole(id_, "user", _text(content))
 
@@ -463,19 +507,25 @@ class _Chat:
 
     def _settle(self, id_: str, text: str) -> _Events:
         message = self._assistant(id_)
-        shown, message.content = message.content or "", text
+        shown = message.content or ""
+        message.content = text
         if not text and not message.tool_calls:
             del self._messages[id_]
         if self._speaker is not None and text.startswith(shown) and text != shown:
             yield ui.TextMessageContentEvent(message_id=id_, delta=text.removeprefix(shown))
             shown = text
         yield from self._stop_speaking()
-        if text != shown:
-            yield from [self._snapshot()] if shown else _whole(id_, "assistant", text)
+        if text == shown:
+            return
+        if shown:
+            yield self._snapshot()
+        else:
+            yield from _whole(id_, "assistant", text)
 
     def _call(self, id_: str, name: str, arguments: str) -> _Events:
         message = self._assistant(f"{self._prefix}reply:{self._replies}")
-        calls = message.tool_calls = message.tool_calls or []
+        calls = message.tool_calls or []
+        message.tool_calls = calls
         known = next((call for call in calls if call.id == id_), None)
         if known is None:
             calls.append(ui.ToolCall(id=id_, function=ui.FunctionCall(name=name, arguments=arguments)))
@@ -489,7 +539,8 @@ class _Chat:
     def _assistant(self, id_: str) -> ui.AssistantMessage:
         message = self._messages.get(id_)
         if not isinstance(message, ui.AssistantMessage):
-            message = self._messages[id_] = ui.AssistantMessage(id=id_)
+            message = ui.AssistantMessage(id=id_)
+            self._messages[id_] = message
         return message
 
     def _snapshot(self) -> ui.BaseEvent:
@@ -500,6 +551,15 @@ def _whole(id_: str, role: Literal["user", "assistant"], text: str) -> _Events:
     yield ui.TextMessageStartEvent(message_id=id_, role=role)
     yield ui.TextMessageContentEvent(message_id=id_, delta=text)
     yield ui.TextMessageEndEvent(message_id=id_)
+
+
+def _result_text(event: StreamEvent, value: JsonValue) -> str:
+    if event.text:
+        return f"The call has an unknown outcome. Reference: {event.key}"
+    if event.error:
+        failure = "was not approved" if event.error.startswith("Denied:") else "failed"
+        return f"The call {failure}. Reference: {event.key}"
+    return _text(value)
 
 
 def _text(value: object) -> str:

@@ -57,16 +57,20 @@ async def list_agents(book: TheBook, _: MayRun) -> bodies.AgentList:
 
 
 @router.post(
-    "/runs", tags=["runs"], status_code=201, response_description="The run is new.",
+    "/runs",
+    tags=["runs"],
+    status_code=201,
+    response_description="The run is new.",
     responses={
         200: {"model": RunState, "description": "The same run was started before."},
         **refusals({404: "No such agent.", 409: "`run_conflict`: the id has another agent or input. `ended`: purged."}),
     },
-)  # fmt: skip
+)
 async def start_run(body: bodies.StartRequest, response: Response, book: TheBook, caller: MayRun) -> RunState:
     """Start a run, once for each `run_id`."""
     require(caller, "run", body.run_id)
-    response.status_code = 201 if await resources.start(book, body) else 200
+    is_new = await resources.start(book, body)
+    response.status_code = 201 if is_new else 200
     response.headers["Location"] = f"runs/{body.run_id}"
     return await resources.state(book, body.run_id)
 
@@ -104,8 +108,11 @@ async def get_run(run: RunId, book: TheBook, _: MayRead, wait: Wait = "0s") -> R
 
 @router.post("/runs/{run}/cancel", tags=["runs"], status_code=202, responses=_MOVED_ON)
 async def cancel_run(
-    run: RunId, book: TheBook, caller: MayRun, body: bodies.CancelRequest = bodies.CancelRequest()  # noqa: B008 - frozen
-) -> RunState:  # fmt: skip
+    run: RunId,
+    book: TheBook,
+    caller: MayRun,
+    body: bodies.CancelRequest = bodies.CancelRequest(),  # noqa: B008 - frozen
+) -> RunState:
     """End a run now; a saga is rolled back first. An ended run is left unchanged."""
     await execute(book, run, operations.cancel, body.reason, by=caller.name, revision=body.revision)
     return await resources.state(book, run)
@@ -137,16 +144,20 @@ async def retry_run(run: RunId, body: bodies.RetryRequest, book: TheBook, _: May
 
 
 @router.post(
-    "/runs/{run}/forks", tags=["runs"], status_code=201, response_description="The fork is new.",
+    "/runs/{run}/forks",
+    tags=["runs"],
+    status_code=201,
+    response_description="The fork is new.",
     responses={
         200: {"model": RunState, "description": "The same fork was started before."},
         **refusals({409: "`run_conflict`: the id belongs to another run. Or the run cannot be forked at this call."}),
     },
-)  # fmt: skip
+)
 async def fork_run(run: RunId, body: bodies.ForkRequest, response: Response, book: TheBook, caller: MayRun) -> RunState:
     """Start a fork of a run, once for each `run_id`. Its new tool calls and steps wait for approvals."""
     require(caller, "run", body.run_id)
-    response.status_code = 201 if await resources.fork(book, run, body) else 200
+    is_new = await resources.fork(book, run, body)
+    response.status_code = 201 if is_new else 200
     response.headers["Location"] = f"../{body.run_id}"
     return await resources.state(book, body.run_id)
 
@@ -158,12 +169,16 @@ async def delete_run(run: RunId, book: TheBook, _: MayRun) -> None:
 
 
 @router.post(
-    _INPUTS, tags=["inputs"], status_code=201, response_description="The input is new.",
+    _INPUTS,
+    tags=["inputs"],
+    status_code=201,
+    response_description="The input is new.",
     responses={
         200: {"model": InputState, "description": "The original of this `request_id`; see `differs`."},
-        **refusals({409: "`ended`: the run takes no more inputs."}), **_FULL,
+        **refusals({409: "`ended`: the run takes no more inputs."}),
+        **_FULL,
     },
-)  # fmt: skip
+)
 async def submit_input(
     run: RunId, step: Step, body: bodies.InputRequest, response: Response, book: TheBook, caller: MayTalk
 ) -> InputState:
@@ -182,12 +197,16 @@ async def get_input(
 
 
 @router.delete(
-    _INPUTS + "/{request_id:path}", tags=["inputs"], status_code=204,
-    response_description="The input is withdrawn.", responses=refusals({409: "`placed`: too late."}),
-)  # fmt: skip
+    _INPUTS + "/{request_id:path}",
+    tags=["inputs"],
+    status_code=204,
+    response_description="The input is withdrawn.",
+    responses=refusals({409: "`placed`: too late."}),
+)
 async def withdraw_input(run: RunId, step: Step, request_id: str, book: TheBook, _: MayTalk) -> None:
     """Withdraw an input that the run has not read."""
-    if not (result := await book.core.service.acall(operations.withdraw(book, run, request_id, step))).ok:
+    result = await book.core.service.acall(operations.withdraw(book, run, request_id, step))
+    if not result.ok:
         raise Refused(409, "placed", result.text, "Send another input that corrects it.")
 
 
@@ -211,7 +230,8 @@ async def approve_call(
     run: RunId, call: Subject, body: bodies.CallDecision, book: TheBook, caller: MayTalk
 ) -> InputState:
     """Approve or deny a call. The first answer is final, and repeating it has no effect."""
-    if amendment := body.model_dump(include={"arguments", "value"}, exclude_unset=True):
+    amendment = body.model_dump(include={"arguments", "value"}, exclude_unset=True)
+    if amendment:
         require(caller, "run", run)
     result = await execute(
         book, run, operations.decide, call, body.approved, by=caller.name, reason=body.reason, **amendment
@@ -220,17 +240,25 @@ async def approve_call(
 
 
 @router.post(
-    "/runs/{run}/resolutions/{call:path}", tags=["answers"],
+    "/runs/{run}/resolutions/{call:path}",
+    tags=["answers"],
     responses=refusals({409: "`already_resolved` differently, `not_halted`, `halt_too_young` or `moved_on`."}),
-)  # fmt: skip
+)
 async def resolve_call(
     run: RunId, call: Subject, body: bodies.ResolutionRequest, book: TheBook, caller: MayRun
 ) -> RunState:
     """Record the outcome of a halted call. The first answer is final, and repeating it has no effect."""
     await execute(
-        book, run, operations.resolve, call, **operations.outcome_arguments(body.outcome, body.value, body.error),
-        evidence=body.evidence, by=caller.name, min_age=body.min_age, revision=body.revision,
-    )  # fmt: skip
+        book,
+        run,
+        operations.resolve,
+        call,
+        **operations.outcome_arguments(body.outcome, body.value, body.error),
+        evidence=body.evidence,
+        by=caller.name,
+        min_age=body.min_age,
+        revision=body.revision,
+    )
     return await resources.state(book, run)
 
 
@@ -248,9 +276,11 @@ async def read_journal(
 
 
 @router.get(
-    "/runs/{run}/graph", tags=["journal"], response_class=PlainTextResponse,
+    "/runs/{run}/graph",
+    tags=["journal"],
+    response_class=PlainTextResponse,
     responses={200: {"content": {"image/svg+xml": _TEXT}}, **refusals({409: "`missing_extra`: no Graphviz here."})},
-)  # fmt: skip
+)
 def get_graph(
     run: ReadableRun,
     form: Annotated[Format, Query(alias="format")] = "mermaid",
@@ -259,7 +289,8 @@ def get_graph(
 ) -> Response:
     """Render the call graph of a run and its sub-agents."""
     drawn = run.graph(folded=folded, direction=direction).to_format(form)
-    return Response(drawn, media_type="image/svg+xml" if form in ("graphviz", "svg") else "text/plain")
+    media_type = "image/svg+xml" if form in ("graphviz", "svg") else "text/plain"
+    return Response(drawn, media_type=media_type)
 
 
 @router.get("/runs/{run}/check", tags=["journal"])
@@ -277,9 +308,11 @@ async def get_costs(run: ReadableRun) -> bodies.RunCosts:
 
 
 @router.get(
-    "/runs/{run}/export", tags=["journal"], response_class=Response,
+    "/runs/{run}/export",
+    tags=["journal"],
+    response_class=Response,
     responses={200: {"content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}}},
-)  # fmt: skip
+)
 async def export_run(run: ReadableRun) -> Response:
     """Download a run and its sub-agents as JSON Lines, for `agentbook.load`."""
     tree = await run.book.core.service.acall(run._tree())  # pyright: ignore[reportPrivateUsage] - of one package
@@ -288,9 +321,11 @@ async def export_run(run: ReadableRun) -> Response:
 
 
 @router.get(
-    "/runs/{run}/proof", tags=["journal"], response_class=PlainTextResponse,
+    "/runs/{run}/proof",
+    tags=["journal"],
+    response_class=PlainTextResponse,
     responses=refusals({409: "No call or several match, there is no signing key, or the run differs from its seal."}),
-)  # fmt: skip
+)
 async def prove_call(
     run: RunId,
     book: TheBook,
@@ -300,7 +335,9 @@ async def prove_call(
     ] = None,
 ) -> Response:
     """Download the proof of one call, for `agentbook verify`. The run is sealed first, unless it already is."""
-    proof = (await execute(book, run, operations.prove, None if call is None else TypedText(call), remote=True)).value
+    selector = None if call is None else TypedText(call)
+    result = await execute(book, run, operations.prove, selector, remote=True)
+    proof = result.value
     return PlainTextResponse(proof.data, headers={"Content-Disposition": f'attachment; filename="{proof.filename}"'})
 
 
@@ -313,9 +350,8 @@ async def create_chat_token(body: bodies.ChatTokenRequest, book: TheBook, caller
     expires = min(expires, caller.expires or expires)
     name = _CUSTOMER + body.customer
     grant = tokens.Grant(name=name, right="chat", run=body.thread, agents=(body.agent,), expires=expires)
-    return bodies.ChatToken(
-        token=await book.core.service.acall(tokens.issue(book.core.connection, grant)), expires=expires
-    )
+    token = await book.core.service.acall(tokens.issue(book.core.connection, grant))
+    return bodies.ChatToken(token=token, expires=expires)
 
 
 @router.delete("/chat-tokens/{customer}", tags=["gateway"], status_code=204)
@@ -335,15 +371,17 @@ async def get_metrics(
 
     require(caller, "read", "*")
     families: list[CounterMetricFamily | GaugeMetricFamily] = []
-    for metric, values in (await book.core.service.acall(reader.read())).items():
-        family = CounterMetricFamily if metric.is_counter else GaugeMetricFamily
-        name, unit = metric.name.replace(".", "_"), "seconds" if metric.unit == "s" else metric.unit
-        families.append(family(name, metric.description, labels=metric.labels, unit=unit))
+    readings = await book.core.service.acall(reader.read())
+    for metric, values in readings.items():
+        family_type = CounterMetricFamily if metric.is_counter else GaugeMetricFamily
+        name = metric.name.replace(".", "_")
+        unit = "seconds" if metric.unit == "s" else metric.unit
+        family = family_type(name, metric.description, labels=metric.labels, unit=unit)
         for labels, value in values.items():
-            families[-1].add_metric(labels, value)
-    return Response(
-        generate_latest(cast("Any", SimpleNamespace(collect=lambda: families))), media_type=CONTENT_TYPE_LATEST
-    )
+            family.add_metric(labels, value)
+        families.append(family)
+    registry = cast("Any", SimpleNamespace(collect=lambda: families))
+    return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
 
 
 @router.head("/healthz", dependencies=[PUBLIC], include_in_schema=False)

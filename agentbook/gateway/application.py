@@ -59,12 +59,18 @@ def app(
     """
     if isinstance(public_urls, str) or isinstance(allow_origins, str):
         raise ConfigError("public_urls and allow_origins must be lists of URLs, not strings.")
-    own, others = [origin_of(url) for url in public_urls], [origin_of(url) for url in allow_origins]
+    own = [origin_of(url) for url in public_urls]
+    others = [origin_of(url) for url in allow_origins]
     served = FastAPI(
-        title="agentbook", version=agentbook.__version__, docs_url=None, redoc_url=None, redirect_slashes=False,
-        generate_unique_id_function=lambda route: route.name, description=_INTRODUCTION,
+        title="agentbook",
+        version=agentbook.__version__,
+        docs_url=None,
+        redoc_url=None,
+        redirect_slashes=False,
+        generate_unique_id_function=lambda route: route.name,
+        description=_INTRODUCTION,
         openapi_tags=[{"name": name, "description": text} for name, text in _TAGS.items()],
-    )  # fmt: skip
+    )
     served.state.book = book
     served.state.max_body = max_body
     served.state.shared = {}

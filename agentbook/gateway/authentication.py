@@ -78,7 +78,8 @@ class Guard:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             return await self.app(scope, receive, send)
-        headers, response = Headers(scope=scope), _ResponseWriter(send)
+        headers = Headers(scope=scope)
+        response = _ResponseWriter(send)
         scheme, _, credentials = headers.get("authorization", "").partition(" ")
         token = credentials.strip() if scheme.lower() == "bearer" else ""
         ended = asyncio.create_task(self._until_ended(token))
@@ -110,9 +111,13 @@ class Guard:
 
     def _check_site(self, scope: Scope, headers: Headers) -> None:
         # Any port is accepted: tunnels change it, and DNS rebinding needs a host name.
-        host, origin = headers.get("host", ""), headers.get("origin")
-        name, own_address = host_of(f"//{host}"), (scope.get("server") or [None])[0]
-        if set("@/?#") & set(host) or not (is_loopback(name) or name == own_address or name in self.hosts):
+        host = headers.get("host", "")
+        origin = headers.get("origin")
+        name = host_of(f"//{host}")
+        server = scope.get("server")
+        own_address = server[0] if server else None
+        is_malformed = any(character in host for character in "@/?#")
+        if is_malformed or not (is_loopback(name) or name == own_address or name in self.hosts):
             hint = "To allow this host, pass --public-url https://NAME (in Python: public_urls=)."
             raise Refused(400, "unknown_host", f"This gateway is not served as {host!r:.100}.", hint)
         if origin not in (None, f"{scope['scheme']}://{host}", f"https://{host}", *self.origins):
@@ -166,7 +171,8 @@ class _ResponseWriter:
 
     def __init__(self, send: Send) -> None:
         self._send = send
-        self._started = self._streams = False
+        self._started = False
+        self._streams = False
 
     async def send(self, message: Message) -> None:
         if message["type"] == "http.response.start":
@@ -174,7 +180,8 @@ class _ResponseWriter:
             headers = MutableHeaders(scope=message)
             for name, value in _HEADERS.items():
                 headers.setdefault(name, value)
-            self._started, self._streams = True, headers.get("content-type", "").startswith("text/event-stream")
+            self._started = True
+            self._streams = headers.get("content-type", "").startswith("text/event-stream")
         elif not message.get("more_body"):
             self._streams = False
         await self._send(message)

@@ -59,7 +59,8 @@ class Needs:
     right: Right
 
     async def __call__(self, request: Request, _: Annotated[object, Depends(_BEARER)]) -> Grant:
-        if (caller := request.scope.get(CALLER)) is None:
+        caller = request.scope.get(CALLER)
+        if caller is None:
             raise no_token()
         require(caller, self.right, request.path_params.get("run"))
         return caller

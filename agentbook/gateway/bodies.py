@@ -40,8 +40,12 @@ Limit = Annotated[float, Field(gt=0)]
 
 
 def seconds(wait: str) -> float:
-    unit = 0.001 if wait.endswith("ms") else 60 if wait.endswith("m") else 1
-    return min(float(wait.rstrip("ms")) * unit, LONGEST_WAIT)
+    duration = float(wait.rstrip("ms"))
+    if wait.endswith("ms"):
+        duration *= 0.001
+    elif wait.endswith("m"):
+        duration *= 60
+    return min(duration, LONGEST_WAIT)
 
 
 def record_json(record: Record) -> dict[str, Any]:
@@ -50,9 +54,12 @@ def record_json(record: Record) -> dict[str, Any]:
 
 def check_values(json: bytes) -> None:
     """Raise a 413 if JSON has more than `MOST_VALUES` values. They are counted without parsing, which is too slow."""
+    without_escapes = json.replace(b"\\\\", b"").replace(b'\\"', b"")
     # A value and its key have at most four quotes. Every second piece lies outside the strings.
-    pieces = json.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 4 * MOST_VALUES)
-    if sum(map(b"".join(pieces[::2]).count, b",[{")) > MOST_VALUES:
+    pieces = without_escapes.split(b'"', 4 * MOST_VALUES)
+    structure = b"".join(pieces[::2])
+    count = structure.count(b",") + structure.count(b"[") + structure.count(b"{")
+    if count > MOST_VALUES:
         hint = "Send bulk data as one string, or send a reference to it."
         raise Refused(413, "payload_too_large", f"A request may contain at most {MOST_VALUES:,} values.", hint)
 

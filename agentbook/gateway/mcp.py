@@ -85,9 +85,13 @@ class _Tools:
         return await self.get_run(run_id, wait)
 
     async def send_message(
-        self, run_id: str, request_id: Name, text: str, mode: Literal["steer", "follow_up"] = "follow_up",
+        self,
+        run_id: str,
+        request_id: Name,
+        text: str,
+        mode: Literal["steer", "follow_up"] = "follow_up",
         wait: Seconds = _WAIT,
-    ) -> RunState:  # fmt: skip
+    ) -> RunState:
         """Send a message to an agent's run. Use a new `request_id` for each message, and the same one for a retry.
 
         A `steer` is read before the agent's next model call, a `follow_up` after its answer.
@@ -139,9 +143,11 @@ def _server(book: Book, caller: Grant) -> "MCPServer":
                 require(caller, right, arguments.get("run_id"))
                 bodies.check_values(json.dumps(arguments).encode())
                 return await tool(**arguments)
-            except (Refused, AgentbookError) as error:
-                # The hints of other errors are specific to HTTP.
-                raise ToolError(str(error) if isinstance(error, Refused) else problem_of(error).detail) from error
+            except Refused as error:
+                raise ToolError(str(error)) from error
+            except AgentbookError as error:
+                # The hints of these errors are specific to HTTP.
+                raise ToolError(problem_of(error).detail) from error
 
         return call
 
@@ -182,7 +188,9 @@ class _AnsweredBy(Response):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def body_first() -> Message:
-            return self._unread.pop() if self._unread else await receive()
+            if self._unread:
+                return self._unread.pop()
+            return await receive()
 
         async with self._sessions.run():
             await self._sessions.handle_request(scope, body_first, send)
@@ -194,4 +202,5 @@ async def mcp(
     request: Request, caller: MayRead, server_for: Annotated[Any, Depends(one_per_app(_servers))]
 ) -> Response:
     body = await bodies.checked_body(request)
-    return _AnsweredBy(await run_in_threadpool(server_for, caller), body)
+    server = await run_in_threadpool(server_for, caller)
+    return _AnsweredBy(server, body)

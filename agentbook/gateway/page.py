@@ -53,11 +53,28 @@ _BEHIND_SECONDS = 30.0
 _MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}  # Windows may guess others
 
 _RIGHTS: dict[str, Right] = {
-    "earlier": "read", "panel": "read", "compare": "read",
-    "say": "talk", "withdraw": "talk", "answer": "talk", "approve": "talk", "deny": "talk", "stop": "talk",
-    "resolve": "run", "rule": "run", "raise": "run", "resume": "run", "retry": "run", "cancel": "run",
-    "edit_arguments": "run", "pretend": "run", "edit": "run", "fork": "run", "estimate": "run", "sample": "run",
-}  # fmt: skip
+    "earlier": "read",
+    "panel": "read",
+    "compare": "read",
+    "say": "talk",
+    "withdraw": "talk",
+    "answer": "talk",
+    "approve": "talk",
+    "deny": "talk",
+    "stop": "talk",
+    "resolve": "run",
+    "rule": "run",
+    "raise": "run",
+    "resume": "run",
+    "retry": "run",
+    "cancel": "run",
+    "edit_arguments": "run",
+    "pretend": "run",
+    "edit": "run",
+    "fork": "run",
+    "estimate": "run",
+    "sample": "run",
+}
 
 Follower = TypeVar("Follower", RunViews, LiveRuns)
 ViewName = Literal["card", "dashboard"]
@@ -128,19 +145,27 @@ class Pages:
         """Execute a view's action or query, and return the reply."""
         if message.part:
             return await self._query(run, message)
-        if message.type in ("estimate", "sample"):
-            return await sample(await handle(self._book, run), message.model_dump())
         if message.type == "compare":
-            fork = (await storage.require(self._book.core.connection, run)).snapshot.fork
-            comparison = await compare_tries(await handle(self._book, run), fork and fork.of)
-            return {**chat_display.done(message.id), "comparison": comparison._repr_html_()}  # pyright: ignore[reportPrivateUsage]
+            return await self._compare(run, message)
+        target = await handle(self._book, run)
+        if message.type in ("estimate", "sample"):
+            return await sample(target, message.model_dump())
         if message.type in ("edit", "fork"):
-            return await edit_or_fork(await handle(self._book, run), message.model_dump(), by)
-        if await act(await handle(self._book, run), message.model_dump(), by):
+            return await edit_or_fork(target, message.model_dump(), by)
+        if await act(target, message.model_dump(), by):
             for runs in self._dashboards.open.values():
                 runs.settled(run)
             return chat_display.done(message.id)
         return await self._query(run, message)
+
+    async def _compare(self, run: str, message: ViewMessage) -> Message:
+        current = await storage.require(self._book.core.connection, run)
+        fork = current.snapshot.fork
+        original = fork.of if fork else None
+        target = await handle(self._book, run)
+        comparison = await compare_tries(target, original)
+        html = comparison._repr_html_()  # pyright: ignore[reportPrivateUsage]
+        return {**chat_display.done(message.id), "comparison": html}
 
     async def _query(self, run: str, message: ViewMessage) -> Message:
         await handle(self._book, run)
@@ -204,9 +229,10 @@ def page_caller(book: TheBook, caller: MayRead) -> dict[str, object]:
     """Return the caller's name and permissions, and what the form can start. Sub-agents are left out."""
     may = sorted(filter(caller.may, set(_RIGHTS.values())))
     agents = book.agents() if caller.may("run") and caller.run is None else {}
-    registered = list(book.core.worker.known.registered.values())
-    tools = (tool for agent in registered if isinstance(agent, BaseAgent) for tool in agent.tools)
-    sub_agents = {tool.agent.name for tool in tools if isinstance(tool, SubAgent)}
+    sub_agents: set[str] = set()
+    for agent in list(book.core.worker.known.registered.values()):
+        if isinstance(agent, BaseAgent):
+            sub_agents.update(tool.agent.name for tool in agent.tools if isinstance(tool, SubAgent))
     agents = {name: kind for name, kind in agents.items() if name not in sub_agents}
     return {"name": caller.name, "run": caller.run, "may": may, "agents": agents}
 
@@ -219,7 +245,9 @@ async def page_stream(book: TheBook, pages: ThePages, watched: Annotated[Watched
 
 
 async def _page_events(book: Book, pages: Pages, watched: Watched) -> Chunks:
-    loop, unsent, changed = asyncio.get_running_loop(), deque[tuple[float, ViewName, Message]](), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    unsent: deque[tuple[float, ViewName, Message]] = deque()
+    changed = asyncio.Event()
 
     def put(view: ViewName, message: Message) -> None:
         if unsent and time.monotonic() - unsent[0][0] > _BEHIND_SECONDS:
@@ -235,7 +263,8 @@ async def _page_events(book: Book, pages: Pages, watched: Watched) -> Chunks:
     try:
         while not showing.done():
             if unsent:
-                yield encode_event(unsent.popleft()[1:])
+                _, view, message = unsent.popleft()
+                yield encode_event((view, message))
             else:
                 changed.clear()
                 await changed.wait()
@@ -276,7 +305,9 @@ async def page_calls(run: str, book: TheBook, _: MayRead) -> list[tuple[str, str
         (call.position, f"{visible(call.position)} · {call.kind} {visible(call.name)} · {call.status}")
         for call in calls
     ]
-    return [*options, ("", "the end of the run")] if info.ended else options
+    if info.ended:
+        options.append(("", "the end of the run"))
+    return options
 
 
 @router.post("/page/messages")

@@ -85,7 +85,8 @@ class Refused(Exception):
 
     def __init__(self, status: int, code: str, detail: str, hint: str = "") -> None:
         super().__init__(f"{detail} {hint}".strip())
-        detail, hint = printable(redacted(detail)), printable(redacted(hint))
+        detail = printable(redacted(detail))
+        hint = printable(redacted(hint))
         self.problem = Problem(status=status, title=HTTPStatus(status).phrase, code=code, detail=detail, hint=hint)
 
 
@@ -116,7 +117,7 @@ def problem_of(error: Exception) -> Problem:
         case _ if isinstance(error, _SERVER_FAULTS):
             return problem_of(errors.JournalUnavailable(f"The book's server is unavailable: {error}"))
         case RequestValidationError():
-            faults = "; ".join(f"{'.'.join(map(str, fault['loc']))}: {fault['msg']}" for fault in error.errors()[:10])
+            faults = _describe_faults(error)
             return Refused(422, "invalid_request", faults, "See /docs for this request's schema.").problem
         case HTTPException():
             status = error.status_code
@@ -126,25 +127,38 @@ def problem_of(error: Exception) -> Problem:
             return Refused(500, "internal_error", "Internal gateway error.", "See the gateway's log.").problem
 
 
+def _describe_faults(error: RequestValidationError) -> str:
+    faults: list[str] = []
+    for fault in error.errors()[:10]:
+        location = ".".join(map(str, fault["loc"]))
+        faults.append(f"{location}: {fault['msg']}")
+    return "; ".join(faults)
+
+
 def for_end_user(error: Exception, thread: str | None = None) -> Problem:
     """Return a problem with a fixed text and a reference, and log the details under that reference.
 
     No part of the error's own text is passed on, because it may name source code, paths, servers or other agents.
     """
-    problem, hint = problem_of(error), ""
+    problem = problem_of(error)
+    hint = ""
     if problem.status != 401:  # anyone could fill the log with these
         hint = f"Reference: {secrets.token_hex(4)}"
         where = f" in run {thread}" if thread else ""
         details = one_message(f"{problem.code}{where}: {problem.detail} {problem.hint}")
-        log.warning("%s · %s", hint, details, exc_info=error if problem.code == "internal_error" else None)
-    detail = _FOR_END_USERS.get("unavailable" if problem.status == 503 else problem.code, "Something went wrong.")
+        unexpected = error if problem.code == "internal_error" else None
+        log.warning("%s · %s", hint, details, exc_info=unexpected)
+    code = "unavailable" if problem.status == 503 else problem.code
+    detail = _FOR_END_USERS.get(code, "Something went wrong.")
     return problem.model_copy(update={"detail": detail, "hint": hint})
 
 
 def response_to(error: Exception, scope: Scope) -> JSONResponse:
-    caller, path = scope.get(CALLER), scope["path"].removeprefix(scope.get("root_path", ""))
+    caller = scope.get(CALLER)
+    path = scope["path"].removeprefix(scope.get("root_path", ""))
     if path.startswith("/agui/") or (caller and caller.is_customer):
-        problem = for_end_user(error, caller and caller.run)
+        thread = caller.run if caller else None
+        problem = for_end_user(error, thread)
     else:
         problem = problem_of(error)
     headers = error.headers if isinstance(error, HTTPException) else _HEADERS.get(problem.status)
@@ -155,9 +169,8 @@ def answer_with_problems(app: FastAPI) -> None:
     """Install the exception handlers, and document their responses in OpenAPI."""
 
     async def handle(request: Request, error: Exception) -> JSONResponse:
-        if (
-            app.state.book.core.service.closing
-        ):  # after a 409, a worker would drop a task that another gateway can serve
+        # After a 409, a worker would drop a task that another gateway can serve.
+        if app.state.book.core.service.closing:
             error = stopping()
         elif isinstance(error, HTTPException) and error.status_code == 413:  # raised by Starlette's body limit
             error = too_large(app.state.max_body)
@@ -179,25 +192,31 @@ def _with_problems(document: dict[str, Any]) -> dict[str, Any]:
     schemas["Problem"] = Problem.model_json_schema()
     for name in ("HTTPValidationError", "ValidationError"):
         schemas.pop(name, None)
-    content = {MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}}
     for path, methods in document["paths"].items():
         for method, operation in methods.items():
-            responses, closed, has_body = operation["responses"], "security" in operation, "requestBody" in operation
-            for status, applies, meaning in (
-                ("400", True, "The body is not JSON, or the `Host` is not allowed."),
-                ("401", closed, "The token is missing, wrong, expired or revoked."),
-                ("403", closed, "The token does not allow this."),
-                ("404", "{" in path, "The resource does not exist."),
-                ("409", "{run}" in path, "The run's stored data is damaged, or has a newer format."),
-                ("413", has_body, "The body is too large."),
-                ("422", responses.pop("422", None), "A value is invalid; `detail` names the field."),
-                ("503", closed, "The book is unavailable. Send the same request again."),
-                ("507", method != "get", "The book's store is full."),
-            ):
-                if applies:
-                    responses.setdefault(status, {"description": meaning})
-            operation["responses"] = {
-                status: response | {"content": content} if status >= "400" else response
-                for status, response in sorted(responses.items())
-            }
+            _document_problems(path, method, operation)
     return document
+
+
+def _document_problems(path: str, method: str, operation: dict[str, Any]) -> None:
+    responses = operation["responses"]
+    needs_token = "security" in operation
+    has_body = "requestBody" in operation
+    is_validated = bool(responses.pop("422", None))
+    for status, applies, meaning in (
+        ("400", True, "The body is not JSON, or the `Host` is not allowed."),
+        ("401", needs_token, "The token is missing, wrong, expired or revoked."),
+        ("403", needs_token, "The token does not allow this."),
+        ("404", "{" in path, "The resource does not exist."),
+        ("409", "{run}" in path, "The run's stored data is damaged, or has a newer format."),
+        ("413", has_body, "The body is too large."),
+        ("422", is_validated, "A value is invalid; `detail` names the field."),
+        ("503", needs_token, "The book is unavailable. Send the same request again."),
+        ("507", method != "get", "The book's store is full."),
+    ):
+        if applies:
+            responses.setdefault(status, {"description": meaning})
+    for status, response in responses.items():
+        if status >= "400":
+            response["content"] = {MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}}
+    operation["responses"] = dict(sorted(responses.items()))

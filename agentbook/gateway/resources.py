@@ -45,7 +45,8 @@ async def start(book: Book, request: bodies.StartRequest, *, typed: bool = False
         typed: A person or an assistant typed the input, so a string that a workflow rejects is read as JSON.
     """
     run_input = request.input
-    if isinstance(flow := book.core.worker.known.registered.get(request.agent), WorkflowFunction):
+    flow = book.core.worker.known.registered.get(request.agent)
+    if isinstance(flow, WorkflowFunction):
         try:
             run_input = await run_in_threadpool(flow.input_from_json, run_input)
         except InvalidInput:
@@ -54,9 +55,15 @@ async def start(book: Book, request: bodies.StartRequest, *, typed: bool = False
             bodies.check_values(run_input.encode())
             return await start(book, request.model_copy(update={"input": json_or_text(run_input)}))
     run = await book.astart(
-        request.agent, run_input, run_id=request.run_id, conversation=request.conversation, saga=request.saga,
-        budget=_budget(request.budget), labels=request.labels, title=request.title,
-    )  # fmt: skip
+        request.agent,
+        run_input,
+        run_id=request.run_id,
+        conversation=request.conversation,
+        saga=request.saga,
+        budget=_budget(request.budget),
+        labels=request.labels,
+        title=request.title,
+    )
     return run.is_new
 
 
@@ -69,13 +76,18 @@ async def check_agent(book: Book, agent: str, run: str) -> None:
 
 async def fork(book: Book, run: str, request: bodies.ForkRequest) -> bool:
     """Start a fork as `Run.fork` does. Return False if it already existed."""
-    given = {name: getattr(request, name) for name in request.model_fields_set - {"agent", "budget"}}
-    change = ForkChange(**given, code=request.agent, budget=_budget(request.budget))
-    return (await execute(book, run, operations.fork, change, elsewhere=True)).value[1]
+    options = {name: getattr(request, name) for name in request.model_fields_set - {"agent", "budget"}}
+    change = ForkChange(**options, code=request.agent, budget=_budget(request.budget))
+    result = await execute(book, run, operations.fork, change, elsewhere=True)
+    _, is_new = result.value
+    return is_new
 
 
 def _budget(limits: bodies.BudgetLimits | None) -> Budget | None:
-    return Budget(**values) if limits and (values := limits.model_dump(exclude_none=True)) else None
+    if limits is None:
+        return None
+    values = limits.model_dump(exclude_none=True)
+    return Budget(**values) if values else None
 
 
 async def handle(book: Book, run: str) -> Run:
@@ -91,8 +103,10 @@ async def execute(book: Book, run: str, command: operations.Command[P, T], *args
 
 async def _load(connection: Connection, run: str) -> storage.Versioned:
     current = await storage.load(connection, check_any_run_id(run))
-    if current is None or current.snapshot.status == "purged":
-        raise RunNotFound(f"Run {run!r} not found in this book" + (": it was purged" if current else ""))
+    if current is None:
+        raise RunNotFound(f"Run {run!r} not found in this book")
+    if current.snapshot.status == "purged":
+        raise RunNotFound(f"Run {run!r} not found in this book: it was purged")
     return current
 
 
@@ -106,19 +120,25 @@ async def _state(connection: Connection, run: str, wait: float) -> RunState:
         with suppress(TimeoutError):
             await asyncio.wait_for(outcome.until_done_or_asking(connection, run), wait)
     current = await _load(connection, run)
-    shown, output = await inputs.effective_snapshot(connection, current.snapshot), None
+    shown = await inputs.effective_snapshot(connection, current.snapshot)
+    output = None
     if outcome.resting(current.snapshot) and await outcome.nothing_queued(connection, current.snapshot):
         output = await outcome.newest_answer(connection, current.snapshot, codec.plain)
     elif shown.status == "completed":
         output = await storage.output_of(connection, shown, codec.plain)
+    info = await outcome.info_now(connection, shown)
+    run_input = codec.plain(await unspilled(connection, run, shown.input))
+    pending_items: list[Pending] = []
+    if not shown.ended:
+        pending_items = [_pending(item) async for item in waiting_in(connection, current.snapshot)]
     return RunState(
-        **_summary(await outcome.info_now(connection, shown)),
+        **_summary(info),
         revision=current.seq,
         conversation=shown.conversation,
         step=bodies.StepState(name=shown.step_name, **dict(shown.step)),
-        input=codec.plain(await unspilled(connection, run, shown.input)),
+        input=run_input,
         output=output,
-        pending=[] if shown.ended else [_pending(item) async for item in waiting_in(connection, current.snapshot)],
+        pending=pending_items,
     )
 
 
@@ -127,9 +147,15 @@ def _summary(info: outcome.RunInfo) -> dict[str, Any]:
 
 
 async def runs(
-    book: Book, *, status: str | None = None, agent: str | None = None, label: str | None = None, limit: int = 50,
-    after: str | None = None, only: str | None = None,
-) -> RunPage:  # fmt: skip
+    book: Book,
+    *,
+    status: str | None = None,
+    agent: str | None = None,
+    label: str | None = None,
+    limit: int = 50,
+    after: str | None = None,
+    only: str | None = None,
+) -> RunPage:
     """Return a page of runs. If `only` is a run id, all other runs are excluded."""
 
     def wanted(run: RunSnapshot) -> bool:
@@ -138,7 +164,10 @@ async def runs(
 
     found = await book.core.service.acall(listed(book.core.connection, status, label, limit + 1, wanted))
     page = [bodies.RunSummary(**_summary(info)) for info in found[:limit]]
-    return RunPage(runs=page, next=f"{page[-1].created}_{page[-1].run_id}" if found[limit:] else None)
+    if len(found) <= limit:
+        return RunPage(runs=page, next=None)
+    last = page[-1]
+    return RunPage(runs=page, next=f"{last.created}_{last.run_id}")
 
 
 async def pending(book: Book, only: str | None = None) -> list[Pending]:
@@ -150,11 +179,21 @@ async def pending(book: Book, only: str | None = None) -> list[Pending]:
 def _pending(waiting: Waiting) -> Pending:
     where = _SETTLED_AT.get(waiting.kind, "resume").format(quote(waiting.subject, safe=""))
     return Pending(
-        kind=waiting.kind, run_id=waiting.run, subject=waiting.subject, path=f"/runs/{root_of(waiting.run)}/{where}",
-        name=waiting.name, since=waiting.since, until=waiting.until or None, prompt=waiting.prompt,
-        schema=waiting.schema, cause=waiting.cause, input=codec.plain(cast("Any", waiting.input)), key=waiting.key,
-        parameters=waiting.parameters, unknown=[_pending(call) for call in waiting.unknown],
-    )  # fmt: skip
+        kind=waiting.kind,
+        run_id=waiting.run,
+        subject=waiting.subject,
+        path=f"/runs/{root_of(waiting.run)}/{where}",
+        name=waiting.name,
+        since=waiting.since,
+        until=waiting.until or None,
+        prompt=waiting.prompt,
+        schema=waiting.schema,
+        cause=waiting.cause,
+        input=codec.plain(cast("Any", waiting.input)),
+        key=waiting.key,
+        parameters=waiting.parameters,
+        unknown=[_pending(call) for call in waiting.unknown],
+    )
 
 
 async def submit(book: Book, run: str, step: str | None, sent: bodies.InputRequest, by: str) -> tuple[InputState, bool]:
@@ -175,7 +214,8 @@ async def input_state(book: Book, run: str, step: str | None, request_id: str, w
 
 async def _input_state(book: Book, stored: inputs.StoredInput, *, differs: bool = False) -> InputState:
     content = codec.plain(await book.core.service.acall(inputs.content_of(book.core.connection, stored)))
-    fields = {"run_id": stored.run, "content": content, "state": "queued" if stored.unread else stored.state}
+    public_state = "queued" if stored.unread else stored.state
+    fields = {"run_id": stored.run, "content": content, "state": public_state}
     return InputState.model_validate({**dict(stored), **fields, "differs": differs})
 
 
@@ -191,13 +231,16 @@ async def journal(book: Book, run: str, step: str, first: int, limit: int) -> Jo
 async def _journal(connection: Connection, run: str, step: str, first: int, limit: int) -> JournalPage:
     await _load(connection, run)
     # Read this before the records: a run that ends in between has more of them.
-    ended = (await inputs.effective_snapshot(connection, (await inputs.place_of(connection, run, step))[0])).ended
+    snapshot, _ = await inputs.place_of(connection, run, step)
+    shown = await inputs.effective_snapshot(connection, snapshot)
     found = await read_journal(connection, run, step, start=max(first, 1), limit=limit + 1)
     page: list[bodies.JournalRecord] = []
     size = 0
     for stored in found[:limit]:
         record = await filled_to_show(connection, stored)
         page.append(bodies.JournalRecord(**bodies.record_json(record)))
-        if (size := size + len(record.encode())) > _PAGE_BYTES:
+        size += len(record.encode())
+        if size > _PAGE_BYTES:
             break
-    return JournalPage(records=page, next=page[-1].seq + 1 if page else first, ended=ended and len(page) == len(found))
+    next_seq = page[-1].seq + 1 if page else first
+    return JournalPage(records=page, next=next_seq, ended=shown.ended and len(page) == len(found))

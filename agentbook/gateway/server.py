@@ -47,8 +47,9 @@ def check_tls(host: str, public_urls: Sequence[str], certfile: Path | None, keyf
 
 
 def listen(host: str, port: int) -> socket.socket:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        listener = socket.create_server((host, port), family=family)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise ConfigError(
@@ -64,7 +65,10 @@ def listen(host: str, port: int) -> socket.socket:
 def url_of(host: str, listener: socket.socket, *, tls: bool) -> str:
     address, port = listener.getsockname()[:2]
     name = socket.gethostname() if address in ("0.0.0.0", "::") else host  # noqa: S104 - only compared
-    return f"{'https' if tls else 'http'}://{f'[{name}]' if ':' in name else name}:{port}"
+    if ":" in name:
+        name = f"[{name}]"
+    scheme = "https" if tls else "http"
+    return f"{scheme}://{name}:{port}"
 
 
 def _logged(app: ASGIApp, write: Callable[[str], None]) -> ASGIApp:
@@ -73,7 +77,8 @@ def _logged(app: ASGIApp, write: Callable[[str], None]) -> ASGIApp:
     async def logged(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             return await app(scope, receive, send)
-        started, status = time.monotonic(), None
+        started = time.monotonic()
+        status = None
 
         async def sending(message: Message) -> None:
             nonlocal status
@@ -83,12 +88,18 @@ def _logged(app: ASGIApp, write: Callable[[str], None]) -> ASGIApp:
         try:
             await app(scope, receive, sending)
         finally:
+            client = scope.get("client")
+            address = client[0] if client else None
+            caller = scope[CALLER].name if CALLER in scope else None
             entry = {
-                "time": timestamp(SystemClock().now()), "client": (scope.get("client") or [None])[0],
-                "caller": scope[CALLER].name if CALLER in scope else None, "method": scope["method"],
-                "path": masked(redacted(scope["path"])), "status": status,
+                "time": timestamp(SystemClock().now()),
+                "client": address,
+                "caller": caller,
+                "method": scope["method"],
+                "path": masked(redacted(scope["path"])),
+                "status": status,
                 "ms": round((time.monotonic() - started) * 1e3),
-            }  # fmt: skip
+            }
             write(json.dumps(entry))
 
     return logged
@@ -98,13 +109,22 @@ class Server(uvicorn.Server):
     """A uvicorn server that ends streams and long polls on shutdown, instead of waiting for them."""
 
     def __init__(
-        self, app: FastAPI, certfile: Path | None = None, keyfile: Path | None = None,
+        self,
+        app: FastAPI,
+        certfile: Path | None = None,
+        keyfile: Path | None = None,
         access_log: Callable[[str], None] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
+        served = app if access_log is None else _logged(app, access_log)
         config = uvicorn.Config(
-            app if access_log is None else _logged(app, access_log), ssl_certfile=certfile, ssl_keyfile=keyfile,
-            ws="none", server_header=False, log_level="warning", timeout_graceful_shutdown=_STOP_SECONDS,
-        )  # fmt: skip
+            served,
+            ssl_certfile=certfile,
+            ssl_keyfile=keyfile,
+            ws="none",
+            server_header=False,
+            log_level="warning",
+            timeout_graceful_shutdown=_STOP_SECONDS,
+        )
         super().__init__(config)
         self._stopping: asyncio.Event = app.state.stopping
 

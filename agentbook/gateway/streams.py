@@ -97,8 +97,10 @@ class _IfFollowing(APIRoute):
     """Matches only requests with ``follow=1``. Others fall through to the paginated route with the same path."""
 
     def matches(self, scope: Scope) -> tuple[Match, Scope]:
-        follows = QueryParams(scope.get("query_string", b"")).get("follow", "").lower() in ("1", "true")
-        return super().matches(scope) if follows else (Match.NONE, {})
+        query = QueryParams(scope.get("query_string", b""))
+        if query.get("follow", "").lower() not in ("1", "true"):
+            return Match.NONE, {}
+        return super().matches(scope)
 
 
 @router.get(f"{_JOURNAL}/events", response_class=Response, responses=_RESUMABLE)
@@ -126,7 +128,8 @@ async def _records(book: Book, run: str, first: int) -> Chunks:
         async for batch in batches:
             ready: list[bytes] = []
             for record in batch:
-                if large := references(record):
+                large = references(record)
+                if large:
                     record = await book.core.service.acall(filled_to_show(book.core.connection, record))
                 ready.append(encode_event(record_json(record), str(record.seq)))
                 if large:
@@ -148,7 +151,8 @@ async def follow_run(
     """Follow a run's events, like `run.stream()`. Streamed tokens have no id, and may have gaps."""
     seq, _dot, nth = last.partition(".")
     after = int(seq or 0), int(nth or 0)
-    if (await resources.state(book, run)).ended and last:
+    state = await resources.state(book, run)
+    if state.ended and last:
         async with aclosing(_events(book, run, after)) as rest:
             if await anext(rest, None) is None:
                 return Response(status_code=204)
@@ -157,7 +161,8 @@ async def follow_run(
 
 async def _events(book: Book, run: str, after: tuple[int, int]) -> Chunks:
     """Yield a run's events after the event id `after`: a record's sequence, and the event's index since that record."""
-    seq = nth = 0
+    seq = 0
+    nth = 0
     async with aclosing(event_stream.events(book, run, read=codec.plain)) as batches:
         async for batch in batches:
             ready: list[bytes] = []
@@ -165,16 +170,23 @@ async def _events(book: Book, run: str, after: tuple[int, int]) -> Chunks:
                 if event.kind == "token":
                     ready.append(encode_event(_json(event)))
                     continue
-                seq, nth = (seq, nth + 1) if event.seq is None or event.seq == seq else (event.seq, 0)
+                if event.seq is None or event.seq == seq:
+                    nth += 1
+                else:
+                    seq = event.seq
+                    nth = 0
                 if (seq, nth) > after:
-                    ready.append(encode_event(_json(event), f"{seq}.{nth}" if nth else str(seq)))
+                    event_id = f"{seq}.{nth}" if nth else str(seq)
+                    ready.append(encode_event(_json(event), event_id))
             if ready:
                 yield b"".join(ready)
 
 
 def _json(event: StreamEvent) -> dict[str, Any]:
     values = {name: getattr(event, name) for name in _FIELDS}
-    return values if event.seq is None else values | {"value": codec.plain(values["value"])}
+    if event.seq is not None:
+        values["value"] = codec.plain(values["value"])
+    return values
 
 
 async def _with_end(chunks: Chunks) -> Chunks:

@@ -27,7 +27,8 @@ Right = Literal["chat", "read", "talk", "run", "work"]
 CALLER = "agentbook.caller"
 """The ASGI scope key under which the guard stores the caller's `Grant`."""
 
-_PREFIX, _RANDOM_BYTES = "ab_", 24
+_PREFIX = "ab_"
+_RANDOM_BYTES = 24
 
 _INCLUDED: dict[str, set[Right]] = {
     "chat": {"chat"},
@@ -87,7 +88,10 @@ async def issue(connection: Connection, grant: Grant) -> str:
     token = _PREFIX + secrets.token_hex(_RANDOM_BYTES)
     subject = await _subject(connection, "grant", text_token(token))
     # The server deletes expired grants, which would otherwise accumulate with every customer's visit.
-    ttl = grant.expires and f"{max(0, int(_seconds_left(connection, grant))) + 60}s"
+    ttl = None
+    if grant.expires is not None:
+        lifetime = max(0, int(_seconds_left(connection, grant)))
+        ttl = f"{lifetime + 60}s"
     await connection.publish_decided(subject, grant.model_dump_json().encode(), ttl=ttl)
     return token
 
@@ -99,13 +103,15 @@ def masked(text: str) -> str:
 async def verify(connection: Connection, token: str) -> Grant | None:
     """Return a token's grant, or None if it has expired, was revoked, or belongs to another book."""
     data = await _read(connection, "grant", text_token(token))
-    grant = Grant.model_validate_json(data) if data else None
-    return grant if grant and _seconds_left(connection, grant) > 0 else None
+    if not data:
+        return None
+    grant = Grant.model_validate_json(data)
+    return grant if _seconds_left(connection, grant) > 0 else None
 
 
 async def until_invalid(connection: Connection, token: str) -> None:
     async with connection.notices(connection.names.revoked()) as revoked:
-        while (grant := await verify(connection, token)) is not None:
+        while grant := await verify(connection, token):
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(_seconds_left(connection, grant), _RECHECK_SECONDS)):
                     await revoked.wait()
@@ -113,12 +119,14 @@ async def until_invalid(connection: Connection, token: str) -> None:
 
 
 async def grants(connection: Connection) -> list[Grant]:
-    return [grant for grant in (await _stored(connection)).values() if _seconds_left(connection, grant) > 0]
+    stored = await _stored(connection)
+    return [grant for grant in stored.values() if _seconds_left(connection, grant) > 0]
 
 
 async def revoke(connection: Connection, name: str) -> list[Grant]:
     """Revoke every token of a name, and return their grants."""
-    found = {subject: grant for subject, grant in (await _stored(connection)).items() if grant.name == name}
+    stored = await _stored(connection)
+    found = {subject: grant for subject, grant in stored.items() if grant.name == name}
     for subject in found:
         await connection.publish_decided(subject, b"")  # a write, so that the revocation is as durable as the token
     await connection.send(connection.names.revoked(), b"")
@@ -127,10 +135,13 @@ async def revoke(connection: Connection, name: str) -> list[Grant]:
 
 async def signing_key(connection: Connection) -> bytes:
     """Return the secret with which all gateways of a book sign task ids."""
-    while not (key := await _read(connection, "key")):
+    while True:
+        key = await _read(connection, "key")
+        if key:
+            return key
         with suppress(WrongLastSequence):  # another gateway was first
-            await connection.publish_decided(await _subject(connection, "key"), secrets.token_bytes(32), expect=0)
-    return key
+            subject = await _subject(connection, "key")
+            await connection.publish_decided(subject, secrets.token_bytes(32), expect=0)
 
 
 async def _subject(connection: Connection, *path: str) -> str:
@@ -150,9 +161,11 @@ async def _read(connection: Connection, *path: str) -> bytes:
 
 async def _stored(connection: Connection) -> dict[str, Grant]:
     await ensure(connection, ACCESS)
-    every = connection.read(ACCESS, await _subject(connection, "grant", "*"))
-    return {message.subject: Grant.model_validate_json(message.data) async for message in every if message.data}
+    messages = connection.read(ACCESS, await _subject(connection, "grant", "*"))
+    return {message.subject: Grant.model_validate_json(message.data) async for message in messages if message.data}
 
 
 def _seconds_left(connection: Connection, grant: Grant) -> float:
-    return math.inf if grant.expires is None else (grant.expires - connection.server_clock.now()).total_seconds()
+    if grant.expires is None:
+        return math.inf
+    return (grant.expires - connection.server_clock.now()).total_seconds()

@@ -104,11 +104,14 @@ class TaskOver(Exception):
     """A remote worker no longer holds its task. `last` is the commit or pause with which that task ended, if any."""
 
     def __init__(
-        self, why: Literal["fenced", "cancelled", "waiting", "stale", "committed"], text: str,
+        self,
+        why: Literal["fenced", "cancelled", "waiting", "stale", "committed"],
+        text: str,
         last: Commit | Pause | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(text)
-        self.why, self.last = why, last
+        self.why = why
+        self.last = last
 
 
 class _NoCode(Handler[TaskContext]):
@@ -125,7 +128,8 @@ class RemoteExecution(Execution):
     def __init__(self, loops: Loops, ticket: Ticket, *, assigned: bool) -> None:
         delivery = loops.service.decode_delivery(ticket.delivery.encode())
         super().__init__(loops, loops.service.settings, ticket.worker, KnownCode(loops.book), delivery)
-        self.assigned = self._adopted = assigned
+        self.assigned = assigned
+        self._adopted = assigned
         self._ticket = ticket
         self._turn: RemoteTurn | None = None
         self._requests: asyncio.Queue[tuple[Work[Any], asyncio.Future[Any]]] = asyncio.Queue()
@@ -142,20 +146,24 @@ class RemoteExecution(Execution):
         return answer
 
     async def claimed(self) -> RemoteTurn:
-        self._turn = self._turn or await RemoteTurn.claim(self.context)
+        if self._turn is None:
+            self._turn = await RemoteTurn.claim(self.context)
         return self._turn
 
     async def fold(self) -> Fold:
         if self.context.claim is not None:
-            return (await self.context.journal()).writer.fold
-        task, cache = self.dispatch, self._loops.cache
+            journal = await self.context.journal()
+            return journal.writer.fold
+        task = self.dispatch
+        cache = self._loops.cache
         fold = await read_fold(self._loops.service, task.run, task.step, task.head, cache, task.journal_seq)
         cache.keep(task.run, task.step, fold)
         return fold
 
     async def assignment(self) -> Assignment:
         run = await storage.with_input(self._loops.service, self.context.task.snapshot)
-        task, fold = self.dispatch, await self.fold()
+        task = self.dispatch
+        fold = await self.fold()
         inputs = [placed for placed in placed_earlier(fold, task.attempt) if placed.iteration == task.iteration]
         return Assignment(self._ticket, task, codec.plain(run.input), plain_state(fold.state), run.conversation, inputs)
 
@@ -184,11 +192,14 @@ class RemoteExecution(Execution):
     async def _confirm(self, context: Turn) -> None:
         """Raise a signal if this holder is obsolete. The previous request may have gone to another gateway."""
         current = await storage.load(self._loops.service, self.run)
-        if current and (signal := superseded(current.snapshot, context.task.request, journaled=True)):
-            self._signal = signal
-            raise signal
+        if current is not None:
+            signal = superseded(current.snapshot, context.task.request, journaled=True)
+            if signal:
+                self._signal = signal
+                raise signal
         if context.claim is not None:
-            await (await context.journal()).writer.confirm_tail()
+            journal = await context.journal()
+            await journal.writer.confirm_tail()
             return
         try:
             check_delivery(context.task.request, await self.fold())
@@ -211,7 +222,8 @@ class RemoteExecution(Execution):
 
     async def _task(self, snapshot: RunSnapshot) -> TurnTask:
         # The input is not decoded: its classes need not be known here.
-        return replace(await super()._task(snapshot.model_copy(update={"input": None})), snapshot=snapshot)
+        task = await super()._task(snapshot.model_copy(update={"input": None}))
+        return replace(task, snapshot=snapshot)
 
     def _journal_request(self) -> JournalRequest:
         return replace(super()._journal_request(), remote=True, book="")
@@ -225,11 +237,29 @@ class RemoteExecution(Execution):
 
     async def _settle(self, settlement: Settlement) -> Settlement:
         """Never nak an assigned task: the worker may be running a tool, and can send the result to any gateway."""
-        kept = self.assigned and settlement is Settlement.NAK
-        return await super()._settle(Settlement.LEAVE if kept else settlement)
+        if self.assigned and settlement is Settlement.NAK:
+            settlement = Settlement.LEAVE
+        return await super()._settle(settlement)
 
 
 Work = Callable[[RemoteExecution], Awaitable[T]]
+
+
+@dataclass(slots=True)
+class _AttemptHistory:
+    """What the journal says about a task's attempt, as seen by one worker.
+
+    Attributes:
+        holder: The newest claim of any worker.
+        has_claimed: Whether this worker has written a claim.
+        own_end: The last commit or pause that this worker has written.
+        is_committed: Whether any worker has written a commit.
+    """
+
+    holder: Claim | None = None
+    has_claimed: bool = False
+    own_end: Commit | Pause | None = None
+    is_committed: bool = False
 
 
 class RemoteTasks:
@@ -237,7 +267,8 @@ class RemoteTasks:
 
     def __init__(self, worker: Worker, service_loop: asyncio.AbstractEventLoop) -> None:
         self._worker = worker
-        self._connection = service = worker.loops.service
+        service = worker.loops.service
+        self._connection = service
         self._loops = replace(worker.loops, user=service, user_loop=service_loop, cache=FoldCache(), waiting={})
         self._held: dict[Ticket, tuple[RemoteExecution, asyncio.Task[None]]] = {}
 
@@ -255,7 +286,8 @@ class RemoteTasks:
         chosen = None
         try:
             for ended in asyncio.as_completed(polls):
-                if chosen := await ended:
+                chosen = await ended
+                if chosen:
                     break
             return chosen
         finally:
@@ -275,15 +307,17 @@ class RemoteTasks:
         puller = await self._connection.pull(TASKS, f"w-{agent}")
         try:
             while found := await puller.fetch(1, max(end - now(), _SHORTEST_POLL)):
+                delivery = found[0]
                 try:
-                    Dispatch.decode(found[0].data)
+                    Dispatch.decode(delivery.data)
                 except (ValueError, FormatVersion) as error:
-                    log.warning("Leaving task %s for a gateway that can decode it: %s", found[0].subject, error)
+                    log.warning("Leaving task %s for a gateway that can decode it: %s", delivery.subject, error)
                     break
                 worker = f"{name} {secrets.token_hex(4)}"
-                ticket = Ticket(agent=agent, worker=worker, delivery=found[0].encode().decode(), ack_wait=ack_wait)
+                ticket = Ticket(agent=agent, worker=worker, delivery=delivery.encode().decode(), ack_wait=ack_wait)
                 taken.append(ticket)
-                if answer := await self._ask(ticket, RemoteExecution.assignment, assigned=False):
+                answer = await self._ask(ticket, RemoteExecution.assignment, assigned=False)
+                if answer:
                     return answer.result()
                 if now() > end + 1:
                     break  # the remaining tasks are for other workers
@@ -299,9 +333,11 @@ class RemoteTasks:
             JournalUnavailable: The worker must resend the request.
         """
         for _ in range(3):  # an execution that was here may have been overtaken by one elsewhere
-            if answer := await self._ask(ticket, work, assigned=True):
+            answer = await self._ask(ticket, work, assigned=True)
+            if answer:
                 return answer.result()
-            if over := await self._why_over(ticket):
+            over = await self._why_over(ticket)
+            if over:
                 raise over
         raise JournalUnavailable("Cannot claim the task's journal right now. Send the same request again.")
 
@@ -309,7 +345,8 @@ class RemoteTasks:
         """Record a call's result. If the task is over, an unsafe call's output is recorded as a late result."""
 
         async def work(execution: RemoteExecution) -> None:
-            await (await execution.claimed()).result(position, result)
+            turn = await execution.claimed()
+            await turn.result(position, result)
 
         try:
             await self.do(ticket, work)
@@ -319,11 +356,13 @@ class RemoteTasks:
             raise
 
     async def _record_late(self, ticket: Ticket, position: int, output: JsonValue) -> None:
-        task = Dispatch.decode(self._connection.decode_delivery(ticket.delivery.encode()).data)
+        delivery = self._connection.decode_delivery(ticket.delivery.encode())
+        task = Dispatch.decode(delivery.data)
         records = await read_journal(self._connection, task.run, task.step, start=(task.journal_seq or 0) + 1)
         claims = {record.claim for record in records if isinstance(record, Claim) and record.worker == ticket.worker}
         known = {record.intent for record in records if isinstance(record, ToolResult) and record.interrupted is None}
-        for intent in (record for record in records if isinstance(record, ToolIntent) and record.claim in claims):
+        intents = [record for record in records if isinstance(record, ToolIntent) and record.claim in claims]
+        for intent in intents:
             if intent.position == position and intent.replay == "unsafe" and intent.seq not in known:
                 place = Place(task.run, task.step, task.iteration, task.attempt)
                 ended = Writer(self._connection, place, intent.claim, Fold(), deadline=0, redactor=self._loops.redactor)
@@ -334,7 +373,8 @@ class RemoteTasks:
         """End a task. Repeating the same request has no effect. Raises the same errors as `do`."""
 
         async def work(execution: RemoteExecution) -> None:
-            await (await execution.claimed()).end(end)
+            turn = await execution.claimed()
+            await turn.end(end)
 
         try:
             await self.do(ticket, work)
@@ -344,16 +384,21 @@ class RemoteTasks:
 
     async def _is_repeat(self, end: TaskEnd, last: Commit | Pause) -> bool:
         if isinstance(last, Pause):
-            return isinstance(end, PauseTask) and last.reason == ("parked" if end.error else "requested")
+            if not isinstance(end, PauseTask):
+                return False
+            reason = "parked" if end.error else "requested"
+            return last.reason == reason
         if isinstance(end, CompleteTask) and last.action == "complete":
-            output = (await filled(self._connection, last)).model_dump(include={"output"})["output"]
+            commit = await filled(self._connection, last)
+            output = commit.model_dump(include={"output"})["output"]
             return codec.equal(output, self._loops.redactor.value(codec.encode(end.output)))
         return (type(end), last.action) in ((ContinueTask, "continue"), (FailTask, "fail"))
 
     async def _ask(self, ticket: Ticket, work: Work[T], *, assigned: bool) -> asyncio.Future[T] | None:
         if ticket not in self._held:
             execution = RemoteExecution(self._loops, ticket, assigned=assigned)
-            self._held[ticket] = execution, (running := self._worker.host(execution, handed=assigned))
+            running = self._worker.host(execution, handed=assigned)
+            self._held[ticket] = (execution, running)
             running.add_done_callback(lambda _: self._held.pop(ticket))
         execution, running = self._held[ticket]
         answer = execution.ask(work)
@@ -371,24 +416,19 @@ class RemoteTasks:
         current = await storage.load(self._connection, task.run)
         if current is None:
             return TaskOver("stale", f"Run {task.run} no longer exists.")
-        run, step, attempt = current.snapshot, current.snapshot.shown.step, (task.iteration, task.attempt)
-        holder = own = commit = None
-        claimed = False
-        for record in await read_journal(self._connection, task.run, task.step, start=(task.journal_seq or 0) + 1):
-            if (record.iteration, record.attempt) != attempt:
-                continue
-            if isinstance(record, Claim):
-                holder, claimed = record, claimed or record.worker == ticket.worker
-            elif isinstance(record, Commit | Pause):
-                own = record if holder and holder.worker == ticket.worker else own
-                commit = record if isinstance(record, Commit) else commit
+        run = current.snapshot
+        step = run.shown.step
+        attempt = (task.iteration, task.attempt)
+        history = await self._read_attempt(task, ticket.worker)
+        holder = history.holder
+        own = history.own_end
         if run.cancelled:
             return TaskOver("cancelled", f"Run {run.run} was cancelled.", own)
         if isinstance(own, Pause) and own.reason != "requested":
             return TaskOver("waiting", f"Run {run.run} needs an operator: {own.cause or 'a call awaits approval'}", own)
-        if own or commit:
+        if own or history.is_committed:
             return TaskOver("committed", f"This task of run {run.run} has already ended.", own)
-        replaced = holder is not None and holder.dispatch > task.dispatch and not claimed
+        replaced = holder is not None and holder.dispatch > task.dispatch and not history.has_claimed
         if run.ended or replaced or (step.iteration, step.attempt) > attempt:
             return TaskOver("stale", f"Run {run.run} has continued without this task.")
         if holder and (holder.dispatch, holder.delivery) > (task.dispatch, delivery.delivered):
@@ -396,3 +436,20 @@ class RemoteTasks:
         if step.status != "running":
             return TaskOver("waiting", f"Run {run.run} needs an operator: {step.halt}")
         return None
+
+    async def _read_attempt(self, task: Dispatch, worker: str) -> _AttemptHistory:
+        history = _AttemptHistory()
+        start = (task.journal_seq or 0) + 1
+        for record in await read_journal(self._connection, task.run, task.step, start=start):
+            if (record.iteration, record.attempt) != (task.iteration, task.attempt):
+                continue
+            if isinstance(record, Claim):
+                history.holder = record
+                if record.worker == worker:
+                    history.has_claimed = True
+            elif isinstance(record, Commit | Pause):
+                if history.holder and history.holder.worker == worker:
+                    history.own_end = record
+                if isinstance(record, Commit):
+                    history.is_committed = True
+        return history

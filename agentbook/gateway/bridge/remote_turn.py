@@ -204,7 +204,9 @@ class PauseTask(_Waits):
 
     @model_validator(mode="after")
     def _has_a_reason(self) -> Self:
-        if (self.delay is None and self.until is None and not self.until_input) == (self.error is None):
+        has_wait = self.delay is not None or self.until is not None or bool(self.until_input)
+        has_error = self.error is not None
+        if has_wait == has_error:
             raise ValueError("A pause needs either error, or at least one of delay, until and until_input.")
         return self
 
@@ -223,8 +225,11 @@ class RemoteTurn:
 
     def __init__(self, context: Turn, journal: TurnJournal, since: int) -> None:
         """Use `RemoteTurn.claim`. `since` is the sequence of the worker's first claim, via any gateway."""
-        self._context, self._journal, self._since = context, journal, since
-        self._writer, self._fold = journal.writer, journal.writer.fold
+        self._context = context
+        self._journal = journal
+        self._since = since
+        self._writer = journal.writer
+        self._fold = journal.writer.fold
         self._calls = self._fold.attempt(context.attempt).calls
         self._moved = since != self._writer.claimed_at
         self._made = len(self._calls) if self._moved else 0
@@ -241,7 +246,8 @@ class RemoteTurn:
         if first.in_place:
             start = (context.task.request.accepted or 0) + 1
             records = await read_journal(context.connection, context.run, context.step, start=start)
-            first = [r for r in records if isinstance(r, Claim) and not r.in_place and r.seq < first.seq][-1]
+            earlier_claims = [record for record in records if isinstance(record, Claim) and record.seq < first.seq]
+            first = [claim for claim in earlier_claims if not claim.in_place][-1]
         return cls(context, journal, first.seq)
 
     async def inputs(self, mode: Mode, position: int) -> list[InputPlaced]:
@@ -265,7 +271,8 @@ class RemoteTurn:
         parts = parts_of(request)
         use = await self._journal.admit_without_approval(NewCall("model", name, "safe", digest_of(parts)))
         try:
-            with (await self._context.tally(None)).request():
+            tally = await self._context.tally(None)
+            with tally.request():
                 self._asked[position] = name, parts
         except HaltSignal as used_up:
             raise await self._journal.block([used_up]) from None
@@ -283,15 +290,14 @@ class RemoteTurn:
         `concurrent` is True if earlier calls may still be in flight.
         """
         self._seek(first, len(calls), concurrent=concurrent)
-        runner, places = self._journal.runner, list(enumerate(map(_prepared, calls), first))
-        decisions = await runner.approvals.settle(places, [self._unless_own(d) for d in runner.identify(places)])
+        runner = self._journal.runner
+        places = list(enumerate(map(_prepared, calls), first))
+        identified = [self._unless_own(decision) for decision in runner.identify(places)]
+        decisions = await runner.approvals.settle(places, identified)
         if isinstance(decisions, Blocked):
             raise await self._journal.block(decisions.signals)
         decided = [(*place, decision) for place, decision in zip(places, decisions, strict=True)]
-        unresolved = [item for item in decided if isinstance(item[2], Unresolved) and not _is_duplicate(item[2].call)]
-        halts = [cast("Blocked", await runner.run(*item)) for item in unresolved]
-        if halts:
-            raise await self._journal.block([signal for halt in halts for signal in halt.signals])
+        await self._halt_if_unresolved(decided)
         instructions: list[Instruction] = []
         signals: list[Paused] = []
         for position, call, decision in decided:
@@ -305,6 +311,19 @@ class RemoteTurn:
         if signals and all(instruction.do != "run" for instruction in instructions):
             raise await self._journal.block(signals)
         return instructions
+
+    async def _halt_if_unresolved(self, decided: Sequence[tuple[int, PreparedCall, Settled]]) -> None:
+        unresolved: list[tuple[int, PreparedCall, Unresolved]] = []
+        for position, call, decision in decided:
+            if isinstance(decision, Unresolved) and not _is_duplicate(decision.call):
+                unresolved.append((position, call, decision))
+        if not unresolved:
+            return
+        signals: list[Paused] = []
+        for position, call, decision in unresolved:
+            halt = cast("Blocked", await self._journal.runner.run(position, call, decision))
+            signals += halt.signals
+        raise await self._journal.block(signals)
 
     async def _begin(self, position: int, call: PreparedCall, decision: Settled) -> Blocked | None:
         """Record a call's intent, and its result if the worker must not run it. Return `Blocked` if it must wait."""
@@ -321,9 +340,12 @@ class RemoteTurn:
 
     def _unless_own(self, decision: ToolDecision) -> ToolDecision:
         """Let a worker run a call whose intent it recorded itself: a repeated request means the reply was lost."""
-        if not isinstance(decision, Unresolved | Interrupted):
+        if isinstance(decision, Unresolved):
+            intent = decision.call.intent
+        elif isinstance(decision, Interrupted):
+            intent = self._fold.intents[decision.intent].intent
+        else:
             return decision
-        intent = (decision.call if isinstance(decision, Unresolved) else self._fold.intents[decision.intent]).intent
         if intent is None or intent.source is not None or intent.seq < self._since:
             return decision
         return RunAgain(intent.key, intent.seq)
@@ -332,7 +354,8 @@ class RemoteTurn:
         if call.result is not None:
             call = self._fold.intents[call.result.intent]  # a reused result belongs to an earlier attempt's call
         assert call.intent is not None
-        partial, result = [codec.plain(chunk) for chunk in call.partial], call.result
+        partial = [codec.plain(chunk) for chunk in call.partial]
+        result = call.result
         if result is None:
             key = call.intent.once.outside if call.intent.once else outside_key(self._writer.book, call.intent.key)
             return Instruction(do="run", key=key, partial=partial)
@@ -343,8 +366,10 @@ class RemoteTurn:
             why = "denied"
         elif call.resolution:
             why = "resolved"
+        elif _is_duplicate(call):
+            why = "duplicate"
         else:
-            why = "duplicate" if _is_duplicate(call) else "replayed"
+            why = "replayed"
         if result.error is not None:
             return Instruction(do="use", why=why, result=CallResult(error=_remote(result.error)))
         return Instruction(do="use", why=why, result=CallResult(output=codec.plain(result.output)))
@@ -362,7 +387,9 @@ class RemoteTurn:
         call = self._calls.get(position)
         if call is None:
             await self._reply(position, result)
-        elif (ended := call if isinstance(call, ModelResponse) else call.result) is None:
+            return
+        ended = call if isinstance(call, ModelResponse) else call.result
+        if ended is None:
             await self._tool_result(cast("PastCall", call), result)
         elif ended.seq < self._since:
             raise OutOfOrder(f"Call {position} has another worker's result. Ask about a call before you run it.")
@@ -396,7 +423,9 @@ class RemoteTurn:
             raise OutOfOrder(f"Call {position} has not started. Ask about a call before you run it.")
         self._seek(position, 1)
         name, parts = self._asked.get(position, ("model", []))
-        name, ms, request = result.model or name, self._ms(position), self._fold.request_fields(parts)
+        name = result.model or name
+        ms = self._ms(position)
+        request = self._fold.request_fields(parts)
         if result.error is not None:
             if self._asked.pop(position, None):
                 error = error_info(result.error.raised)
@@ -437,7 +466,8 @@ class RemoteTurn:
 
     async def records(self, start: int) -> tuple[list[Record], int]:
         """Return the records from `start` and the tail's sequence, for a worker that implements replay itself."""
-        context, self._made = self._context, max(self._made, len(self._calls))
+        context = self._context
+        self._made = max(self._made, len(self._calls))
         found = await read_journal(context.connection, context.run, context.step, start=start)
         return [await filled(context.connection, record) for record in found], self._writer.tail
 
@@ -454,18 +484,22 @@ class RemoteTurn:
         )
 
     async def _written_after(self, after: int) -> list[Record]:
-        return [record for record in (await self.records(after + 1))[0] if record.kind not in ("claim", "answer")]
+        records, _ = await self.records(after + 1)
+        return [record for record in records if record.kind not in ("claim", "answer")]
 
     async def _append(self, raw: RawRecord) -> None:
         if isinstance(raw, RawModel):
             if raw.position not in self._calls:
                 await self.model(raw.position, raw.model, None)
                 await self.result(raw.position, CallResult(output=raw.response))
-        elif isinstance(raw, RawIntent):
+            return
+        if isinstance(raw, RawIntent):
             await self.tools(raw.position, [raw], concurrent=True)
-        elif (call := self._fold.intents.get(raw.intent)) is None or not call.open:
+            return
+        call = self._fold.intents.get(raw.intent)
+        if call is None or not call.open:
             raise OutOfOrder(f"Record {raw.intent} is not the intent of an open call.")
-        elif isinstance(raw, RawPartial):
+        if isinstance(raw, RawPartial):
             await self.partial(call.position, len(call.partial), raw.output)
         else:
             await self._tool_result(call, raw)
@@ -474,7 +508,8 @@ class RemoteTurn:
         fields = raw.model_dump(include={"kind", "position", "intent", "name", "input", "output"})
         if isinstance(raw, RawModel):
             fields["response"] = _model_reply(raw.response).model_dump()
-        return codec.equal(self._writer.redactor.value(codec.encode(fields)), record.model_dump(include=set(fields)))
+        sent = self._writer.redactor.value(codec.encode(fields))
+        return codec.equal(sent, record.model_dump(include=set(fields)))
 
     async def end(self, end: TaskEnd) -> None:
         context = self._context
@@ -499,8 +534,9 @@ class RemoteTurn:
                 await context.halt(error.raised, f"{info.type}: {info.message}\n{advice}.", info)
             case PauseTask():
                 now = context.connection.clock.now()
+                until = now if end.delay == 0 else end.until
                 try:
-                    await context.pause(end.delay, now if end.delay == 0 else end.until, end.until_input)
+                    await context.pause(end.delay, until, end.until_input)
                 except InputsQueued:
                     await context.pause(until=now)
 
@@ -511,7 +547,10 @@ def plain_state(stored: JsonValue) -> JsonValue:
 
 def _with_values(state: JsonValue, convert: Callable[[JsonValue], JsonValue]) -> JsonValue:
     """Apply `convert` to the values in a checkpoint's messages, which an `Agent` expects to be serialized."""
-    if not isinstance(state, dict) or not isinstance(messages := state.get("messages"), list):
+    if not isinstance(state, dict):
+        return state
+    messages = state.get("messages")
+    if not isinstance(messages, list):
         return state
 
     def converted(message: JsonValue) -> JsonValue:
@@ -529,8 +568,9 @@ def _is_duplicate(call: PastCall) -> bool:
 
 def _prepared(call: _Call) -> PreparedCall:
     named = ToolCall(call.name, call.input, call.id)
-    once = call.once if isinstance(call, RemoteCall) else None
-    effect = None if once is None else functools.partial(effect_of_input, once, call.name)
+    effect = None
+    if isinstance(call, RemoteCall) and call.once is not None:
+        effect = functools.partial(effect_of_input, call.once, call.name)
     return PreparedCall(named, call.replay, _not_here, call.on_unknown, approve=call.approve, effect=effect)
 
 
@@ -547,7 +587,7 @@ def _model_reply(output: JsonValue) -> ModelReply:
         return ModelReply.model_validate(output)
     except ValidationError as error:
         fault = error.errors()[0]
+        location = ".".join(map(str, ("output", *fault["loc"])))
         raise ConfigError(
-            f"{'.'.join(map(str, ('output', *fault['loc'])))}: {fault['msg']}. "
-            "A model's reply is {text, tool_calls: [{id, name, input}], usage}"
+            f"{location}: {fault['msg']}. A model's reply is {{text, tool_calls: [{{id, name, input}}], usage}}"
         ) from None

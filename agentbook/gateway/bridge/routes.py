@@ -1,4 +1,4 @@
-"""The HTTP bridge for workers in any language (see reference/gateway.md). The logic is in `gateway/bridge/remote.py`."""
+"""The HTTP bridge for workers in any language (see reference/gateway.md). The logic is in `remote.py`."""
 
 import asyncio
 import hmac
@@ -144,8 +144,11 @@ class Bridge:
 
     async def signed(self, ticket: str, caller: Grant) -> str:
         """Return a task id that is valid only for this caller, at any gateway of the book."""
-        self._key = self._key or await self._book.core.service.acall(tokens.signing_key(self._book.core.connection))
-        return f"{ticket}.{hmac.digest(self._key, f'{ticket}.{caller.name}'.encode(), 'sha256')[:16].hex()}"
+        if not self._key:
+            self._key = await self._book.core.service.acall(tokens.signing_key(self._book.core.connection))
+        message = f"{ticket}.{caller.name}".encode()
+        signature = hmac.digest(self._key, message, "sha256")[:16]
+        return f"{ticket}.{signature.hex()}"
 
     async def answer(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the service loop, and translate its errors to the bridge's responses."""
@@ -153,7 +156,8 @@ class Bridge:
             async with asyncio.timeout(_LONGEST):
                 return await self._book.core.service.acall(self._provisioned(work))
         except TaskOver as over:
-            raise Refused(410 if over.why in ("stale", "committed") else 409, over.why, str(over), _DROP) from None
+            status = 410 if over.why in ("stale", "committed") else 409
+            raise Refused(status, over.why, str(over), _DROP) from None
         except (TimeoutError, ApiError, Undecided, JournalUnavailable) as error:
             detail = str(error) or "The book's server is not responding."
             raise Refused(503, "unavailable", detail, "Send the same request again.") from None
@@ -184,7 +188,8 @@ class HeldTask:
 
     async def claiming(self, work: Callable[[RemoteTurn], Awaitable[T]]) -> T:
         async def claimed(execution: RemoteExecution) -> T:
-            return await work(await execution.claimed())
+            turn = await execution.claimed()
+            return await work(turn)
 
         return await self.do(claimed)
 
@@ -194,7 +199,8 @@ class HeldTask:
 
 async def _held(task: str, caller: MayWork, bridge: TheBridge) -> HeldTask:
     packed = task.partition(".")[0]
-    if not hmac.compare_digest(task.encode(), (await bridge.signed(packed, caller)).encode()):
+    expected = await bridge.signed(packed, caller)
+    if not hmac.compare_digest(task.encode(), expected.encode()):
         raise Refused(404, "no_task", "No such task was assigned to this token.", _DROP)
     ticket = Ticket.model_validate_json(urlsafe_b64decode(packed + "=="))
     _require_agent(caller, ticket.agent)
@@ -227,15 +233,26 @@ async def poll_task(
     finally:
         polling.cancel()
         hung_up.cancel()
-    if not polling.done() or (assignment := polling.result()) is None:
+    assignment = polling.result() if polling.done() else None
+    if assignment is None:
         return Response(status_code=204)
-    ticket, task = assignment.ticket, assignment.dispatch
+    ticket = assignment.ticket
+    task = assignment.dispatch
+    packed = urlsafe_b64encode(ticket.model_dump_json().encode()).decode().rstrip("=")
     return RemoteTask(
-        id=await bridge.signed(urlsafe_b64encode(ticket.model_dump_json().encode()).decode().rstrip("="), caller),
-        agent=ticket.agent, run=task.run, step=task.step, iteration=task.iteration, attempt=task.attempt,
-        input=assignment.input, state=assignment.state, woken=task.woken, conversation=assignment.conversation,
-        inputs=_joined(assignment.inputs), heartbeat=ticket.ack_wait / 3,
-    )  # fmt: skip
+        id=await bridge.signed(packed, caller),
+        agent=ticket.agent,
+        run=task.run,
+        step=task.step,
+        iteration=task.iteration,
+        attempt=task.attempt,
+        input=assignment.input,
+        state=assignment.state,
+        woken=task.woken,
+        conversation=assignment.conversation,
+        inputs=_joined(assignment.inputs),
+        heartbeat=ticket.ack_wait / 3,
+    )
 
 
 @router.put("/{task}/calls/{n}/model", response_model_exclude_unset=True)
@@ -273,7 +290,9 @@ async def place_inputs(held: TheTask, body: InputsRequest, request: Request) -> 
 
     async def place(turn: RemoteTurn) -> list[InputPlaced]:
         # A worker that abandoned this request may have retried it elsewhere, and would never see more inputs.
-        return [] if hung_up.done() else await turn.inputs(body.mode, body.n)
+        if hung_up.done():
+            return []
+        return await turn.inputs(body.mode, body.n)
 
     try:
         return _joined(await held.claiming(place))
@@ -299,7 +318,8 @@ async def get_checkpoint(held: TheTask) -> TaskCheckpoint:
     async def read(execution: RemoteExecution) -> TaskCheckpoint:
         fold = await execution.fold()
         seq = fold.last_commit.seq if fold.last_commit else None
-        return TaskCheckpoint(state=plain_state(fold.state), source="journal" if seq else "none", seq=seq)
+        source = "journal" if seq else "none"
+        return TaskCheckpoint(state=plain_state(fold.state), source=source, seq=seq)
 
     return await held.do(read)
 
