@@ -80,8 +80,8 @@ GUARDS = (
     Guard(
         "claim: each delivery has a new claim identity",
         "durable/calls/claiming.py",
-        "connection, place, new_claim_id(), fold,",
-        'connection, place, f"{place.run:<8.8}".replace(" ", "0"), fold,',
+        "claim_id = new_claim_id()",
+        'claim_id = f"{place.run:<8.8}".replace(" ", "0")',
         "live/durable/journal/test_open.py::test_same_delivery_can_claim_again",
     ),
     Guard(

@@ -155,4 +155,6 @@ class AbandonedCalls:
 def needs_override(facts: Facts, name: str) -> bool:
     """Return whether a step may have had an effect, and the user has not allowed a call since it started."""
     is_duplicate = name in facts.steps and facts.steps[name].is_unserved_duplicate  # its owner has the effect
-    return (is_duplicate or may_have_effect(facts, name)) and facts.steps[name].start_record.seq > facts.added_at(None)
+    if not is_duplicate and not may_have_effect(facts, name):
+        return False
+    return facts.steps[name].start_record.seq > facts.added_at(None)

@@ -1,4 +1,4 @@
-"""`run.agent`: a step that executes an agent as a child run, and waits when it does (internals/calls.md, Sub-agents)."""
+"""`run.agent`: a step that executes an agent as a child run, and waits with it (internals/calls.md, Sub-agents)."""
 
 from __future__ import annotations
 
@@ -54,7 +54,8 @@ async def outcome(
         step = steps.facts.steps.get(call.name)
         if step is not None and step.final_record is None:
             # Release recorded results first: one may be the timeout that cancelled this call before.
-            await execution_of(caller).receive(step.error.seq if step.error else pausing.journal.writer.fold.upto + 1)
+            seq = step.error.seq if step.error else pausing.journal.writer.fold.upto + 1
+            await execution_of(caller).receive(seq)
         while True:
             ended = await steps.run(call)
             signal = ended.error

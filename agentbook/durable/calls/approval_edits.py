@@ -22,7 +22,9 @@ _JSON_TYPES = (str, int, float, bool, list, dict)
 def schema_of(function: Callable[..., object], arguments: Arguments = ((), {})) -> JsonValue:
     """Return the JSON Schema of the arguments that can be edited, or None if there are none."""
     types = _types(function, arguments)
-    return TypeAdapter(make_dataclass("Arguments", types.items())).json_schema() if types else None
+    if not types:
+        return None
+    return TypeAdapter(make_dataclass("Arguments", types.items())).json_schema()
 
 
 def with_changes(function: Callable[..., object], arguments: Arguments, changes: Mapping[str, JsonValue]) -> Arguments:
@@ -64,7 +66,7 @@ def _types(function: Callable[..., object], arguments: Arguments) -> dict[str, A
     """Return the type of each parameter that has a JSON form. Without an annotation, that is the type of its value."""
     try:
         signature = inspect.signature(function)
-        given = signature.bind_partial(*arguments[0], **arguments[1]).arguments
+        bound = signature.bind_partial(*arguments[0], **arguments[1]).arguments
     except (TypeError, ValueError):
         return {}
     hints: dict[str, Any] = {}
@@ -72,7 +74,7 @@ def _types(function: Callable[..., object], arguments: Arguments) -> dict[str, A
         hints = typing.get_type_hints(function, include_extras=True)
     types: dict[str, object] = {}
     for name, parameter in signature.parameters.items():
-        value: object = given.get(name, parameter.default)
+        value: object = bound.get(name, parameter.default)
         is_named = parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         if is_named and (name in hints or type(value) in _JSON_TYPES):
             with suppress(Exception):  # the type has no schema, as a client has none

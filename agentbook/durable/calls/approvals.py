@@ -175,13 +175,14 @@ class Approvals:
         value = recorded_input(self._journal.writer, prepared.call)
         # An idempotency key that has been used must keep its arguments.
         is_used = any(call.intent and call.intent.key == key for call in self._named.writer.fold.intents.values())
+        editable = None if is_used else Editable(value, prepared.parameters)
         await self._named.put_question(
             approval_requests.approval_id(key),
             approval_requests.approval_prompt(name, value, reason),
             approval_requests.APPROVAL_SCHEMA,
             digest=approval_requests.approval_digest(name, value),
             repeats=repeats,
-            editable=None if is_used else Editable(value, prepared.parameters),
+            editable=editable,
         )
 
     async def _answer(self, key: str) -> Answer | None:
@@ -198,8 +199,9 @@ class Approvals:
 def _for_gate(
     prepared: PreparedCall, key: str, approval: str | None = None, repeat_check: Callable[[], RepeatCheck] | None = None
 ) -> NewToolCall:
+    kind = "agent" if prepared.child else "tool"
     return NewToolCall(
-        kind="agent" if prepared.child else "tool",
+        kind=kind,
         name=prepared.call.name,
         replay=prepared.replay or "unsafe",
         input=prepared.call.input,

@@ -1,4 +1,4 @@
-"""How a worker claims a run: it reads the journal, checks its delivery, and writes a claim (internals/journal.md, Open).
+"""How a worker claims a run: read the journal, check the delivery, write a claim (internals/journal.md, Open).
 
 The claim is a compare-and-swap on the tail that was read. Its success proves that nothing was written meanwhile, and
 fences every earlier holder. The restart limit is enforced here too (`_enforce_restart_limit`).
@@ -114,7 +114,8 @@ async def open_journal(
         RunEnded, JournalTruncated: the run was purged, or required records are missing.
         JournalUnavailable: the server did not confirm the claim before the deadline.
     """
-    cache = FoldCache() if cache is None else cache
+    if cache is None:
+        cache = FoldCache()
     place = request.place
     expected = _expected_fold(request, cache)
     while True:
@@ -127,16 +128,24 @@ async def open_journal(
         same_worker = request.remote and before is not None and before.worker == request.worker
         if before is not None and same_delivery and not same_worker and held is not None and await held():
             raise fenced_by(before)
+        claim_id = new_claim_id()
         writer = Writer(
-            connection, place, new_claim_id(), fold, deadline=limits.append_deadline, redactor=redactor or Redactor(),
+            connection,
+            place,
+            claim_id,
+            fold,
+            deadline=limits.append_deadline,
+            redactor=redactor or Redactor(),
             parent=parent,
-        )  # fmt: skip
+        )
         if parent is not None:
             # Check the parent between reading the child's tail and claiming it. In the opposite order, a fenced holder
             # of the parent could fence its successor's child.
             await parent.confirm_tail()
-        began_in = request.began_in if parent is None else parent.book
-        book = (began_in or await connection.book_id()) if fold.head is None else ""
+        book = ""
+        if fold.head is None:
+            began_in = request.began_in if parent is None else parent.book
+            book = began_in or await connection.book_id()
         failpoint("before_claim", place.iteration)
         try:
             await writer.append_claim(_claim(request, fold, in_place=same_worker, book=book))
@@ -145,8 +154,7 @@ async def open_journal(
                 raise await writer.fenced_signal() from None
             continue
         failpoint("after_claim", place.iteration)
-        called = any(call.open and call.intent and call.intent.child for call in writer.fold.intents.values())
-        if not called and not writer.fold.facts.open_children():
+        if not _has_open_sub_agent(writer.fold):
             # An open sub-agent records its progress in its own journal, so consecutive claims here prove nothing.
             await _enforce_restart_limit(writer, limits.restart_limit)
         journal = TurnJournal(writer, max_calls=limits.max_calls, unknown_errors=connection.settings.unknown_errors)
@@ -155,6 +163,12 @@ async def open_journal(
             request.on_open(journal)
         await _close_earlier_attempts(writer, request)
         return journal
+
+
+def _has_open_sub_agent(fold: Fold) -> bool:
+    if any(call.open and call.intent and call.intent.child for call in fold.intents.values()):
+        return True
+    return bool(fold.facts.open_children())
 
 
 def _expected_fold(request: JournalRequest, cache: FoldCache) -> Fold | None:
@@ -174,7 +188,8 @@ async def reopen_journal(
     Return False if the code must be replayed instead, because records other than user decisions follow the pause.
     Raises as `open_journal`.
     """
-    writer, place = journal.writer, request.place
+    writer = journal.writer
+    place = request.place
     while True:
         writer.fold = await read_fold(connection, place.run, place.step, request.head, cache, request.accepted)
         if writer.fold.upto != paused and not await only_user_records_since(connection, place.run, place.step, paused):
@@ -192,7 +207,8 @@ async def reopen_journal(
 
 def check_delivery(request: JournalRequest, fold: Fold) -> None:
     """Reject an outdated delivery with `Stale`, `Committed` or `Fenced`, before anything is written."""
-    place, holder = request.place, fold.holder
+    place = request.place
+    holder = fold.holder
     if holder is None:
         return
     newest = (holder.iteration, holder.attempt)
@@ -215,17 +231,18 @@ def check_delivery(request: JournalRequest, fold: Fold) -> None:
 
 
 def _claim(request: JournalRequest, fold: Fold, *, in_place: bool, book: str = "") -> Claim:
+    last_commit = fold.last_commit.seq if fold.last_commit else None
     claim = Claim(
         worker=request.worker,
         dispatch=request.dispatch,
         delivery=request.delivery,
         code=request.code,
-        prev=fold.last_commit.seq if fold.last_commit else None,
+        prev=last_commit,
         head=fold.head,
     )
-    optional = {"forced": request.forced, "in_place": in_place, "book": book}
-    optional["process"] = request.process
-    optional["changed"] = "" if in_place else request.changed
+    optional = {"forced": request.forced, "in_place": in_place, "book": book, "process": request.process}
+    if not in_place:
+        optional["changed"] = request.changed
     return claim.model_copy(update={name: value for name, value in optional.items() if value})  # stored only if set
 
 
@@ -264,7 +281,8 @@ async def _close_earlier_attempts(writer: Writer, request: JournalRequest) -> No
     halted: list[Halted] = []
     for call in open_before(writer.fold, attempt):
         assert call.intent is not None
-        if (denied := denial_of(writer.fold.facts, call.intent)) is not None:
+        denied = denial_of(writer.fold.facts, call.intent)
+        if denied is not None:
             await append_result(writer, denied_result(call.position, call.intent.seq, denied), call.intent.name)
             continue
         unknown = "attempt ended"
@@ -274,15 +292,20 @@ async def _close_earlier_attempts(writer: Writer, request: JournalRequest) -> No
                 if verdict.outcome == "happened":
                     await append_result(writer, resolved_result(call), call.intent.name)
                 continue
-            if call.intent.on_unknown == "halt" if request.halting is None else call.intent.name in request.halting:
-                halted.append(Halted(call, f"{DIED}; {verdict}" if verdict else DIED))
+            detail = f"; {verdict}" if verdict else ""
+            halts = call.intent.on_unknown == "halt"
+            if request.halting is not None:
+                halts = call.intent.name in request.halting
+            if halts:
+                halted.append(Halted(call, DIED + detail))
                 continue
-            unknown = f"its holder died; {verdict}" if verdict else "its holder died"
+            unknown = f"its holder died{detail}"
         why = Interruption(partial=call.partial, cause=unknown)
         closing = ToolResult(position=call.position, intent=call.intent.seq, interrupted=why)
         await append_result(writer, closing, call.intent.name)
     if halted:
-        subjects, head = [call.subject for call in halted], writer.fold.head or 0
+        subjects = [call.subject for call in halted]
+        head = writer.fold.head or 0
         pause = await writer.append(Pause(reason="halt", subjects=subjects, cause=pause_cause(halted), head=head))
         raised = halt_signal(pause, halted[0].call, writer.fold.book)
         raised.together = tuple(unpaused_halt(halt) for halt in halted)

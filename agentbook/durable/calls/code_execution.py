@@ -131,7 +131,9 @@ class CodeExecution:
         self.since = since
         self.began = writer.fold.upto
         self.now = datetime.fromisoformat(writer.fold.began)
-        self.over = self.left = self.has_key = False
+        self.over = False
+        self.left = False
+        self.has_key = False
         self.raised: dict[int, RaisedError] = {}
         self.last_effect: StepAttempt | Question | Literal[False] | None = None
         self.retriable: set[str] | None = None
@@ -152,7 +154,8 @@ class CodeExecution:
         self._started_monotonic = time.monotonic()
         self._marks = tuple(sorted(recorded.marks(turn)))
         tried = datetime.fromisoformat(facts.tried_at) if facts.tried_at else self.now
-        self._tried = max(tried, self._marks[0].at if self._marks else self.now)
+        first_mark = self._marks[0].at if self._marks else self.now
+        self._tried = max(tried, first_mark)
         self._fired = {name.removeprefix(context.prefix): record.seq for name, record in recorded.fired.items()}
         self._cell: CellTasks | None = None
         self._within: dict[str, CodeTask] = {}
@@ -433,7 +436,9 @@ class _OwnRecords:
 
     def _owns(self, name: str) -> bool:
         name = name.removeprefix(f"approve:{self._keys}@").removeprefix(f"{self._keys}@")  # named after a step's key
-        return name.startswith(self._prefix) if self._prefix else not name.startswith((self._keys, "approve:"))
+        if self._prefix:
+            return name.startswith(self._prefix)
+        return not name.startswith((self._keys, "approve:"))
 
     def marks(self, turn: int) -> Iterator[TimeMark]:
         """Yield the instants at which earlier executions of a turn started calls and received results."""
@@ -441,12 +446,11 @@ class _OwnRecords:
         questions = self._own(facts.questions).values()
         timers = self._own(facts.timers).values()
         starts = (*(step.marker for step in self.steps.values()), *questions, *timers)
-        marks = [
-            TimeMark(datetime.fromisoformat(record.at), starts_call)
-            for starts_call, records in ((True, starts), (False, self.results))
-            for record in records
-            if record is not None and record.iteration == turn
-        ]
+        marks: list[TimeMark] = []
+        for starts_call, records in ((True, starts), (False, self.results)):
+            for record in records:
+                if record is not None and record.iteration == turn:
+                    marks.append(TimeMark(datetime.fromisoformat(record.at), starts_call))
         if not marks:
             return
         yield from marks

@@ -53,7 +53,8 @@ class Declared:
     def fingerprint(self) -> Fingerprint:
         builder = _FingerprintBuilder()
         parts = builder.part(self)
-        builder.found.code = codec.digest(parts if self.version is None else [parts, self.version])
+        versioned: JsonValue = parts if self.version is None else [parts, self.version]
+        builder.found.code = codec.digest(versioned)
         builder.found.origin = codec.digest(builder.origins)[:16]
         return builder.found
 
@@ -120,10 +121,11 @@ class _FingerprintBuilder:
         return self._other(part)
 
     def _other(self, part: object) -> JsonValue:
-        if isinstance(wrapper := part, functools.partial):
+        if isinstance(part, functools.partial):
+            wrapper = cast("functools.partial[object]", part)
             fixed = {**dict(enumerate(wrapper.args)), **wrapper.keywords}
             held = {str(name): self._held(f"partial {name}", value) for name, value in fixed.items()}
-            return [self.part(cast("object", wrapper.func)), held]
+            return [self.part(wrapper.func), held]
         if inspect.ismethod(part):
             return [self.part(part.__func__), self._held("self", part.__self__)]
         if inspect.isbuiltin(part):
@@ -131,19 +133,21 @@ class _FingerprintBuilder:
         return [source(part), self._held(type(part).__qualname__, part)]
 
     def _function(self, function: FunctionType) -> JsonValue:
-        code, module = function.__code__, function.__module__
+        code = function.__code__
+        module = function.__module__
         name = f"{module}.{code.co_qualname}"
-        text, used = _read(code, id(code)), compiled(code).globals
+        text = _read(code, id(code))
         if code.co_name != "<lambda>":
             self.found.sources[name] = text
-        self.origins.append(code.co_filename if module == "__main__" else module)
+        origin = code.co_filename if module == "__main__" else module
+        self.origins.append(origin)
         captured = captured_values(function).items()
         held = {variable: self._held(f"{name} {variable}", value) for variable, value in captured}
-        called = [
-            value
-            for value in (try_wrap_foreign(function.__globals__.get(variable)) for variable in used)
-            if isinstance(value, Declared) or (isinstance(value, FunctionType) and value.__module__ == module)
-        ]
+        called: list[object] = []
+        for variable in compiled(code).globals:
+            value = try_wrap_foreign(function.__globals__.get(variable))
+            if isinstance(value, Declared) or (isinstance(value, FunctionType) and value.__module__ == module):
+                called.append(value)
         return [text, held, self.part(called)]
 
     def _held(self, name: str, value: object) -> JsonValue:
@@ -174,8 +178,13 @@ def captured_values(function: FunctionType) -> dict[str, object]:
 
 def _plain_values(value: object) -> JsonValue:
     inner = cast("dict[object, object] | list[object]", getattr(value, "__dict__", value))
-    values = inner.values() if isinstance(inner, dict) else inner if type(inner) in (list, set, tuple) else ()
-    return [*sorted(ascii(item) for item in list(values) if isinstance(item, str | int))]
+    if isinstance(inner, dict):
+        values = list(inner.values())
+    elif type(inner) in (list, set, tuple):
+        values = list(inner)
+    else:
+        return []
+    return [*sorted(ascii(item) for item in values if isinstance(item, str | int))]
 
 
 def source(subject: object) -> JsonValue:
@@ -224,7 +233,8 @@ class Compiled(NamedTuple):
 
 
 def compiled(code: CodeType) -> Compiled:
-    if (known := _compiled.get(id(code))) is not None:
+    known = _compiled.get(id(code))
+    if known is not None:
         return known
     instructions = [op for op in dis.get_instructions(code) if op.opname not in ("NOP", "EXTENDED_ARG")]
     offsets = [op.offset for op in instructions]
@@ -246,9 +256,8 @@ def compiled(code: CodeType) -> Compiled:
         elif isinstance(argument, frozenset):
             argument = sorted(map(ascii, cast("frozenset[object]", argument)))  # its order differs between processes
         texts.append(f"{op.opname} {argument!a}")
-    found = _compiled[id(code)] = Compiled(
-        codec.digest(texts), sorted(used), frozenset(assigned), frozenset(attributes)
-    )
+    found = Compiled(codec.digest(texts), sorted(used), frozenset(assigned), frozenset(attributes))
+    _compiled[id(code)] = found
     weakref.finalize(code, _compiled.pop, id(code)).atexit = False
     return found
 

@@ -156,7 +156,8 @@ async def _reserve(writer: Writer, token: str, entry: Entry, previous: KeyState 
     if previous is not None and previous.status == "reserved" and previous.entry.after != writer.tail:
         raise _KeyTakenError  # the reservation was a sibling's, which has written its intent since
     entry = entry.model_copy(update={"after": writer.tail})
-    if not await effect_ledger.swap(writer.connection, token, entry, previous.seq if previous else 0):
+    expected = previous.seq if previous else 0
+    if not await effect_ledger.swap(writer.connection, token, entry, expected):
         raise _KeyTakenError
     failpoint("after_reservation", writer.place.iteration)
 

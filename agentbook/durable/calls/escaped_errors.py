@@ -29,7 +29,8 @@ async def note_escaped(writer: Writer, execution: CodeExecution, error: BaseExce
             continue
         handlers = _handlers(facts, execution, call, seq)
         stays_pinned = is_pinned and not _only_alerted(facts, execution, handlers)
-        await writer.append(Observed(escaped=seq, handled_by=handlers or [], after=[seq] if stays_pinned else []))
+        pinned = [seq] if stays_pinned else []
+        await writer.append(Observed(escaped=seq, handled_by=handlers or [], after=pinned))
         advice = advice or _advice(writer.place.run, call, step, stays_pinned=stays_pinned)
     return advice
 
@@ -64,8 +65,9 @@ def _advice(run: str, call: StepCall, step: NamedStep, *, stays_pinned: bool) ->
     retry = f"book.get({run!r}).retry({call.asked!r})"
     if step.outcome_unknown:
         resolve = f"Check whether it happened. If so: book.get({run!r}).resolve({step.key!r}, value=…)"
-        then = f"Then, unless the code has undone earlier steps: {retry}" if stays_pinned else "Then resume the run."
-        return f"{resolve}\n{then}"
+        if stays_pinned:
+            return f"{resolve}\nThen, unless the code has undone earlier steps: {retry}"
+        return f"{resolve}\nThen resume the run."
     if not stays_pinned:
         return ""
     return (

@@ -63,7 +63,9 @@ class ModelSlots:
     def _count(self, waiting: int, sending: int) -> None:
         self._waiting += waiting
         self._sending += sending
-        self._queued = self.seconds_queued, time.monotonic() if self._waiting and not self._sending else None
+        seconds = self.seconds_queued
+        since = time.monotonic() if self._waiting and not self._sending else None
+        self._queued = seconds, since
         if self._above is not None:
             self._above._count(waiting, sending)
 

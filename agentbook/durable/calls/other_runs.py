@@ -49,9 +49,11 @@ async def admit_run(other: str, *, read_only: bool = False) -> None:
 
     Raises as `WorkflowContext.step`.
     """
-    for task in () if read_only else _callers():
-        execution = execution_of(task)
-        if not (_cleans_up(execution) or other == _run_of(execution).id or other in execution.matched.runs):
+    if not read_only:
+        for task in _callers():
+            execution = execution_of(task)
+            if _cleans_up(execution) or other == _run_of(execution).id or other in execution.matched.runs:
+                continue
             await _admit_start(task, other)
     for execution, _ in calling_code():
         if _run_of(execution).id != other:
@@ -178,11 +180,12 @@ def note_outcome(other: str, *, is_known: bool) -> None:
     """Note whether the calling code has the outcome of an admitted run. Thread-safe."""
     for execution in map(execution_of, _callers()):
         step = execution.matched.runs.get(other)
-        if step:
-            calls = execution.abandoned
-            call_soon(
-                execution, partial(calls.forget, step) if is_known else partial(calls.abandon, [step], is_halt=True)
-            )
+        if not step:
+            continue
+        if is_known:
+            call_soon(execution, partial(execution.abandoned.forget, step))
+        else:
+            call_soon(execution, partial(execution.abandoned.abandon, [step], is_halt=True))
 
 
 @asynccontextmanager
@@ -260,7 +263,9 @@ def task_of_cell(block: CodeExecution) -> CodeTask:
 
 def _is_certain_failure(error: BaseException) -> bool:
     """Return True for a failure of a step or of a block's code. A run that has ended otherwise may have paid."""
-    return classify(error) != "unknown" and (isinstance(error, ToolError) or not isinstance(error, AgentbookError))
+    if classify(error) == "unknown":
+        return False
+    return isinstance(error, ToolError) or not isinstance(error, AgentbookError)
 
 
 def _cleans_up(execution: CodeExecution) -> bool:
@@ -319,10 +324,14 @@ async def as_code_of(run: WorkflowContext, work: Work) -> None:
     task = active_task.get()
 
     async def as_task() -> None:
-        with code_of(task) if task else nullcontext():
+        scope = code_of(task) if task else nullcontext()
+        with scope:
             await work()
 
-    await (work() if asyncio._get_running_loop() is run._loop else _on_loop(run, as_task))
+    if asyncio._get_running_loop() is run._loop:
+        await work()
+    else:
+        await _on_loop(run, as_task)
 
 
 @library

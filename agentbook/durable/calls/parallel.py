@@ -57,13 +57,23 @@ class TasksFailed(ExceptionGroup[Exception]):
 
     def derive(self, excs: Sequence[Exception], /) -> TasksFailed:  # pyright: ignore[reportIncompatibleMethodOverride] - it holds only `Exception`s
         """Return the group for a subset of the errors, as ``except*`` requires."""
-        names = {id(leaf): name for name, error in self.failed.items() for leaf in errors_in(error)}
-        return self.of(self.message, {names[id(errors_in(error)[0])]: error for error in excs}, self.values)
+        names: dict[int, str] = {}
+        for name, error in self.failed.items():
+            for leaf in errors_in(error):
+                names[id(leaf)] = name
+        failed: dict[str, Exception] = {}
+        for error in excs:
+            first_leaf = errors_in(error)[0]
+            failed[names[id(first_leaf)]] = error
+        return self.of(self.message, failed, self.values)
 
 
 async def run_all(steps: Steps, calls: Sequence[StepCall], limit: int | None) -> list[StepOutcome]:
     """Run every step to its end, at most `limit` at a time, and return the outcomes in call order."""
-    slots = asyncio.Semaphore(limit if limit is not None and limit > 0 else max(1, len(calls)))
+    size = max(1, len(calls))
+    if limit is not None and limit > 0:
+        size = limit
+    slots = asyncio.Semaphore(size)
 
     async def run_one(call: StepCall) -> StepOutcome:
         async with slots:
@@ -106,7 +116,10 @@ async def race(
             if winner is not None and call.replay == "safe" and not task.done():
                 running = steps.in_flight.get(call.name)
                 # If other callers also wait for the step, cancel only this race's wait.
-                task.cancel() if running is None or running.callers > 1 else running.cancel()
+                if running is None or running.callers > 1:
+                    task.cancel()
+                else:
+                    running.cancel()
         if tasks:
             await asyncio.wait(tasks)
         outcomes = [task.result() for task in tasks if not task.cancelled()]

@@ -175,10 +175,11 @@ class PauseCoordinator:
         try:
             # Calls that were created together with this one may not have started yet.
             await yield_to_loop()
-            polls = not any(isinstance(signal, ResumeHalt | HaltSignal) for signal in signals)
+            is_halt = any(isinstance(signal, ResumeHalt | HaltSignal) for signal in signals)
+            poll_interval = None if is_halt else _POLL
             while True:
                 try:
-                    async with asyncio.timeout(_POLL if polls else None):
+                    async with asyncio.timeout(poll_interval):
                         await self.idle()
                 except TimeoutError:
                     return None
@@ -290,7 +291,10 @@ class PauseCoordinator:
         return any(isinstance(signal, ResumeHalt) for signal in self._signals())
 
     def _signals(self) -> list[Paused]:
-        return [signal for blocked in self._blocked for signal in blocked.signals]
+        signals: list[Paused] = []
+        for blocked in self._blocked:
+            signals.extend(blocked.signals)
+        return signals
 
     async def _fires_soon(self) -> bool:
         """Wait for a timer of the code that is due sooner than a pause could be recorded. Return False if none is."""

@@ -72,12 +72,14 @@ class Provenance(NamedTuple):
         """Return whether a part is a number or flag that some function assigns. Such a value may differ in a replay."""
         if not part.startswith("variable ") or not isinstance(self.parts[part][0], int | float):
             return False
-        values = [value for module in self.modules for value in list(module.values())]
-        functions = (
-            vars(member).get("function") if issubclass(type(member), Declared) else member for member in values
-        )
         name = part.removeprefix("variable ")
-        return any(name in compiled(member.__code__).assigned for member in functions if type(member) is FunctionType)
+        for module in self.modules:
+            for member in list(module.values()):
+                if issubclass(type(member), Declared):
+                    member = vars(member).get("function")
+                if type(member) is FunctionType and name in compiled(member.__code__).assigned:
+                    return True
+        return False
 
 
 def provenance_of(subject: object, *, entries: bool = False, **more: object) -> Provenance:
@@ -135,10 +137,8 @@ class ChangeWarnings:
         if not changes:
             return
         # Without the variables: those of a cell's loop differ for each step.
-        key = (
-            changes,
-            *(_digest(name, *items) for name, items in now.parts.items() if not name.startswith("variable ")),
-        )
+        digests = [_digest(name, *items) for name, items in now.parts.items() if not name.startswith("variable ")]
+        key = (changes, *digests)
         if key not in self._warned:
             self._warned.add(key)
             warn(f"{what} returns a result that was recorded with other code (changed: {changes}). {advice}")
@@ -170,7 +170,10 @@ class _Walk:
         if subject is not function:
             state.append(type(cast("MethodType", subject).__self__))
         for cell in function.__closure__ or ():
-            state.append(None if cell == EMPTY_CELL else type(cast("object", cell.cell_contents)))
+            if cell == EMPTY_CELL:
+                state.append(None)
+            else:
+                state.append(type(cast("object", cell.cell_contents)))
         # Every step pays for this, so the loops are left to `map`.
         state += map(id, map(call, self._lookups))
         state += map(id, map(_code_of, self._functions))
@@ -201,7 +204,8 @@ class _Walk:
             code = compiled(function.__code__)
             modules.append(module)
             self._kept += function.__code__, function.__defaults__, function.__kwdefaults__
-            self._functions += [] if function is root else [function]
+            if function is not root:
+                self._functions.append(function)
             self._parts[part].append(code.digest)
             assigned |= code.assigned
             for name in code.globals:
@@ -231,19 +235,35 @@ class _Walk:
                 self.add(part, function)
         elif kind is ModuleType or kind is type:
             if reader is not None and _is_users(value):
-                members = vars(value)
-                for attribute in reader.__code__.co_names:
-                    if attribute in members and (attribute.isupper() or type(members[attribute]) is FunctionType):
-                        self._lookups.append(partial(members.get, attribute))
-                        self._read(part, attribute, members[attribute], None)
-        elif (constant := _constant(value)) is not None:
+                self._read_attributes(part, value, reader)
+        else:
+            self._read_object(part, name, value, reader)
+
+    def _read_attributes(self, part: str, holder: object, reader: FunctionType) -> None:
+        """Include the constants and functions of a module or class that `reader` names."""
+        members = vars(holder)
+        for attribute in reader.__code__.co_names:
+            if attribute in members and (attribute.isupper() or type(members[attribute]) is FunctionType):
+                self._lookups.append(partial(members.get, attribute))
+                self._read(part, attribute, members[attribute], None)
+
+    def _read_object(self, part: str, name: str, value: object, reader: FunctionType | None) -> None:
+        constant = _constant(value)
+        if constant is not None:
             self._kept.append(value)
             if not _is_secret(name):
                 self._parts.setdefault(f"variable {name}", []).append(constant)
-        elif kind is functools.partial or issubclass(type(value := try_wrap_foreign(value)), Declared):
+            return
+        kind = type(value)
+        if kind is functools.partial:
+            self.add(part, value)
+            return
+        value = try_wrap_foreign(value)
+        if issubclass(type(value), Declared):
             self.add(part, value)
         elif self._entries and reader is not None and (kind in (dict, SimpleNamespace) or _is_users(kind)):
-            members = cast("dict[object, object]", value if kind is dict else getattr(value, "__dict__", {}))
+            entries = value if kind is dict else getattr(value, "__dict__", {})
+            members = cast("dict[object, object]", entries)
             for key in _names_in(reader.__code__):
                 if type(members.get(key)) is str:
                     self._read(part, f"{name}.{key}", members[key], None)
@@ -266,15 +286,25 @@ def _contents(value: object) -> list[object]:
         return [cast("object", value.func)]
     if isinstance(value, BuiltinFunctionType):
         return [value.__qualname__]
-    first, owner = ([value.__func__], value.__self__) if isinstance(value, MethodType) else ([], value)
-    members = vars(type(owner)).values() if _is_users(type(owner)) else ()
-    return [*first, *(item for item in members if type(item) is FunctionType)]
+    functions: list[object] = []
+    owner = value
+    if isinstance(value, MethodType):
+        functions.append(value.__func__)
+        owner = value.__self__
+    if _is_users(type(owner)):
+        functions += [member for member in vars(type(owner)).values() if type(member) is FunctionType]
+    return functions
 
 
 def _names_in(code: CodeType) -> list[str]:
     """Return the attribute names and string constants of a function and its nested functions."""
-    nested = (name for inner in code.co_consts if type(inner) is CodeType for name in _names_in(inner))
-    return sorted({*code.co_names, *(text for text in code.co_consts if type(text) is str), *nested})
+    names = set(code.co_names)
+    for constant in code.co_consts:
+        if type(constant) is str:
+            names.add(constant)
+        elif type(constant) is CodeType:
+            names.update(_names_in(constant))
+    return sorted(names)
 
 
 def _constant(value: object) -> object:
@@ -289,16 +319,23 @@ def _constant(value: object) -> object:
         if len(members) > _MOST_ITEMS:
             return None
         items = [_constant(member) for member in members]
-        return tuple(sorted(items, key=ascii) if kind is frozenset else items)
+        if kind is frozenset:
+            items.sort(key=ascii)
+        return tuple(items)
     return None
 
 
 @functools.lru_cache(maxsize=1024)
 def _is_users(holder: object) -> bool:
-    module = vars(sys.modules.get(holder.__module__, sys) if isinstance(holder, type) else holder)
+    if isinstance(holder, type):
+        holder = sys.modules.get(holder.__module__, sys)
+    module = vars(holder)
     name = str(module.get("__name__"))
     file = module.get("__file__") or "<frozen"
-    return name == "__main__" or not (name.partition(".")[0] == "agentbook" or file.startswith(_LIBRARIES))
+    if name == "__main__":
+        return True
+    package = name.partition(".")[0]
+    return package != "agentbook" and not file.startswith(_LIBRARIES)
 
 
 @functools.lru_cache(maxsize=1024)

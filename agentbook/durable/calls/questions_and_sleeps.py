@@ -109,7 +109,7 @@ class QuestionsAndSleeps:
         """
         self._checks.not_inside("ask", name)
         json_schema = question_schema(name, schema)
-        caller = (step and step.caller) or self._caller()
+        caller = step.caller if step and step.caller else self._caller()
         execution = execution_of(caller)
         asked = name if raw else self._context.prefix + check_name("question", name)
         # One answer must not release two tasks, unless both wait for the approval of one call.
@@ -121,7 +121,8 @@ class QuestionsAndSleeps:
         metadata = {**caller_fields(id_, asked, caller), "after": execution.errors_to_pin(self._named.facts)}
         if step is not None:
             metadata["digest"] = step.digest
-        async with self._pausing.active_call() if step is None else nullcontext():
+        activity = self._pausing.active_call() if step is None else nullcontext()
+        async with activity:
             self._journal.check()
             answer = self._named.facts.answers.get(id_)
             if answer is None and id_ not in self._named.facts.closed:
@@ -150,12 +151,7 @@ class QuestionsAndSleeps:
                     raise  # another task still waits for the same answer
                 answer = await self._last_answer(id_)
                 if answer is None:
-                    self.note_cancelled(caller, id_)
-                    closed = self._named.facts.closed.get(id_)
-                    if self.mode != "in_place" and closed is not None:
-                        execution.mark_observed(closed.seq)
-                        # keep the order of a replay, in which closing takes no time
-                        await execution.receive(closed.seq, closed.at)
+                    await self._observe_cancellation(id_, caller, execution)
                     raise
                 await execution.receive(answer.seq, answer.at)
             finally:
@@ -163,13 +159,23 @@ class QuestionsAndSleeps:
                 execution.awaited.pop(id_, None)
             return answer if raw else answer_value(answer, schema)
 
+    async def _observe_cancellation(self, id_: str, caller: CodeTask, execution: CodeExecution) -> None:
+        self.note_cancelled(caller, id_)
+        closed = self._named.facts.closed.get(id_)
+        if self.mode != "in_place" and closed is not None:
+            execution.mark_observed(closed.seq)
+            # Keep the order of a replay, in which closing takes no time.
+            await execution.receive(closed.seq, closed.at)
+
     def _question_digest(self, asked: str, prompt: str, schema: JsonValue) -> str:
         """Return a question's digest, or that of a recorded question whose type has only gained optional fields."""
         redactor = self._journal.writer.redactor
         written = redactor.value(escape_surrogates(prompt))
         schema = redactor.value(schema)
         digest = question_digest(cast("str", written), schema)
-        for question in self._named.facts.questions.values() if (asked, digest) not in self._questions else ():
+        if (asked, digest) in self._questions:
+            return digest
+        for question in self._named.facts.questions.values():
             alike = (question.asked or question.id) == asked and redactor.text(question.prompt) == written
             if alike and is_compatible_schema(question.schema_, schema):
                 return question_digest(question.prompt, question.schema_)
@@ -195,7 +201,10 @@ class QuestionsAndSleeps:
             execution.timers.expire_next(caller)  # the original has waited in vain
         del facts
         await self._deliver_early(id_)
-        while (submitted := await self._context.answers(id_)) is None:
+        while True:
+            submitted = await self._context.answers(id_)
+            if submitted is not None:
+                break
             if self.mode != "pauses":
                 raise self._pending(id_)
             await self._pausing.wait(self._pending(id_))
@@ -214,9 +223,16 @@ class QuestionsAndSleeps:
 
     async def _write(self, id_: str, writing: Coroutine[object, object, T]) -> T:
         """Write a question's record even if a timeout fires meanwhile, because a replay may find the record anyway."""
-        task = self._writing[id_] = asyncio.create_task(writing)
-        # If the caller has gone, the error is dropped: the next write will fail in the same way.
-        task.add_done_callback(lambda _: (self._writing.pop(id_, None), task.cancelled() or task.exception()))
+        task = asyncio.create_task(writing)
+        self._writing[id_] = task
+
+        def forget(_: object) -> None:
+            self._writing.pop(id_, None)
+            # If the caller has gone, the error is dropped: the next write will fail in the same way.
+            if not task.cancelled():
+                task.exception()
+
+        task.add_done_callback(forget)
         return await asyncio.shield(task)
 
     def _pending(self, id_: str) -> QuestionPending:
@@ -232,9 +248,13 @@ class QuestionsAndSleeps:
         await self._deliver_early(id_)  # the timeout may have fired before the first look
         if self.mode == "in_place":
             submitted = await self._context.answer_so_far(id_)  # a cell closes it later, in `pin_cancelled_calls`
-        elif (submitted := await self._context.last_answer(id_)) is None:
-            await self._named.close_question(id_)
-        return submitted and await self._named.store_answer(id_, submitted.value, submitted.by, submitted.reason)
+        else:
+            submitted = await self._context.last_answer(id_)
+            if submitted is None:
+                await self._named.close_question(id_)
+        if submitted is None:
+            return None
+        return await self._named.store_answer(id_, submitted.value, submitted.by, submitted.reason)
 
     async def sleep(self, name: str, until: datetime, at: datetime) -> None:
         """Sleep until the recorded wake-up time, or else record `until`. `at` is the current time."""
@@ -402,7 +422,9 @@ def instant_after(name: str, seconds: float | timedelta, now: datetime) -> datet
         ) from None
     if length <= timedelta(0):
         return now
-    return checked_instant(name, now + length if length <= LONGEST_WAIT else now + 2 * LONGEST_WAIT, now)
+    if length > LONGEST_WAIT:
+        length = 2 * LONGEST_WAIT  # still refused below, but the sum cannot overflow
+    return checked_instant(name, now + length, now)
 
 
 def checked_instant(name: str, when: datetime, now: datetime) -> datetime:

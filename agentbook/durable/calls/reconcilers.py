@@ -29,9 +29,10 @@ from agentbook.durable.journal.workflow_records import NamedRecords
 def fence_argument(reconcile: Callable[..., object], fence: int) -> dict[str, object]:
     """Return the keyword argument that passes the fencing token to a reconciler, if it declares `fencing_token`."""
     try:
-        return {"fencing_token": fence} if "fencing_token" in inspect.signature(reconcile).parameters else {}
+        parameters = inspect.signature(reconcile).parameters
     except (TypeError, ValueError):
         return {}  # some built-in functions have no signature
+    return {"fencing_token": fence} if "fencing_token" in parameters else {}
 
 
 @dataclass(frozen=True, slots=True)

@@ -140,14 +140,20 @@ class _CellIndex:
 
     def alike(self, call: StepCall, first: int | None) -> set[str]:
         """Return the steps that a new call may be. An adapter's call is new until the block has replayed one."""
-        markers = [marker for feature in _features(call) for marker in self._by_feature.get(feature, ())]
+        markers: list[StepAttempt] = []
+        for feature in _features(call):
+            markers.extend(self._by_feature.get(feature, ()))
         if call.attached:
             markers = [marker for marker in markers if first and marker.seq > first]
         return {marker.name for marker in markers}
 
     def started_beside(self, calls: set[str | None]) -> set[str]:
         """Return the steps that started while the cell was waiting for one of `calls`."""
-        return {name for awaited, names in self._beside.items() if awaited in calls for name in names}
+        started: set[str] = set()
+        for awaited, names in self._beside.items():
+            if awaited in calls:
+                started.update(names)
+        return started
 
     def outages(self, calls: set[str | None]) -> Iterator[tuple[int, int]]:
         """Yield the sequences of the error and the later value of each safe step in `calls` that was retried."""
@@ -190,7 +196,7 @@ def _counts(facts: Facts, name: str) -> bool:
 
 def _features(call: StepCall) -> list[object]:
     """Return the keys under which `_CellIndex` has the steps that a call may be."""
-    role = call.described and call.described.role
+    role = call.described.role if call.described else None
     if role and role.kind != "tool":
         return []
     if role and call.attached:

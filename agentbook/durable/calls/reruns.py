@@ -33,7 +33,9 @@ def call_after(value: StepValue, call: StepCall, facts: Facts) -> str | None:
     last = execution.last_effect
     if not last or last.seq < value.seq:
         return None
-    return f"the question {last.id!r}" if isinstance(last, Question) else f"the unsafe step {last.name!r}"
+    if isinstance(last, Question):
+        return f"the question {last.id!r}"
+    return f"the unsafe step {last.name!r}"
 
 
 def warn_of_old_error(journal: TurnJournal, call: StepCall, seq: int, *, has_ended: bool) -> None:

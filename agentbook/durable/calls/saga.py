@@ -1,7 +1,8 @@
 """Sagas: groups of steps that are compensated in reverse order after a failure (internals/calls.md, Sagas).
 
-`durable/journal/saga_compensation.py` decides which calls are compensated, and this module runs the compensations. Each one is
-recorded after it returns, so an interrupted rollback resumes where it stopped, and may run its last compensation again.
+`durable/journal/saga_compensation.py` decides which calls are compensated, and this module runs the compensations.
+Each one is recorded after it returns, so an interrupted rollback resumes where it stopped, and may run its last
+compensation again.
 """
 
 from __future__ import annotations
@@ -256,9 +257,11 @@ class Sagas:
     def open(self) -> bool:
         """True while a saga would need a rollback if the run failed or were cancelled."""
         facts = self.named.facts
-        started = {saga for step in facts.steps.values() for saga in step.sagas}
-        remaining = started.union(self.known) - {name for name, known in self.known.items() if known.over}
-        return not all(saga_compensation.saga_has_ended(facts, name) for name in remaining)
+        started = set(self.known)
+        for step in facts.steps.values():
+            started.update(step.sagas)
+        over = {name for name, known in self.known.items() if known.over}
+        return not all(saga_compensation.saga_has_ended(facts, name) for name in started - over)
 
     def _enclosing(self) -> list[str]:
         facts = self.named.facts
@@ -369,7 +372,7 @@ class Sagas:
         undoing = self.context.undoing
         rolls_back = undoing is not None or saga in facts.failed
         cancelled_by_code = isinstance(error, asyncio.CancelledError) and is_cancelled() and self.pausing.is_active
-        if not (cancelled_by_code or (_continues_rollback(error) if rolls_back else error is None or _fails(error))):
+        if not cancelled_by_code and not _ends_saga(error, rolls_back=rolls_back):
             return
         if self.checks.ended and not rolls_back:
             return
@@ -380,7 +383,9 @@ class Sagas:
             await self.named.store_value_once(saga, None, saga)
             await self._over(saga)
             return
-        cause = undoing or (error_info(error) if error is not None else None)
+        cause = undoing
+        if cause is None and error is not None:
+            cause = error_info(error)
         async with self.pausing.active_call():
             result = await shielded(self._undo(saga, cause), self.journal.check)
             while await self._waited_for(result):
@@ -453,14 +458,14 @@ class Sagas:
                 assert agent is not None, "the step is a `run.agent`"
                 assert agents is not None, "the run has not ended"
                 await agents().roll_back(planned.child, agent, self.named.facts.failed[saga].cause)
-                return any(
-                    summary.uncompensated or summary.unknown for summary in await agents().summaries(planned.child)
-                )
+                summaries = await agents().summaries(planned.child)
+                return any(summary.uncompensated or summary.unknown for summary in summaries)
             function, takes_value = known.undos[planned.start.name]
             step = known.steps[planned.start.name]
             function = substituted(function, step, self.context.prefix, "undo")
             value = codec.decode(planned.value, step.returns)
-            await call_function(function, (value,) if takes_value else (), {})
+            arguments = (value,) if takes_value else ()
+            await call_function(function, arguments, {})
             return False
 
         def halted(planned: CallToUndo) -> Halted:
@@ -470,7 +475,9 @@ class Sagas:
 
         async def reconcile(planned: CallToUndo) -> Record | None:
             call = known.steps.get(planned.start.name)
-            return None if call is None or call.options.reconcile is None else await self.steps.reconcile(call)
+            if call is None or call.options.reconcile is None:
+                return None
+            return await self.steps.reconcile(call)
 
         try:
             return await compensate_all(self.journal, self.named, plan, undo, halted=halted, reconcile=reconcile)
@@ -508,8 +515,10 @@ class Sagas:
         compensated = [(facts.compensated[planned.start.seq].seq, planned.subject) for planned in done]
         uncompensated = list(result.subjects("uncompensated"))
         unknown = list(result.subjects("unknown"))
-        for child in (planned.child for planned in result.calls if planned.child is not None):
-            for summary in await agents().summaries(child) if agents else ():
+        for planned in result.calls:
+            if planned.child is None or not agents:
+                continue
+            for summary in await agents().summaries(planned.child):
                 compensated += summary.undone
                 uncompensated += summary.uncompensated
                 unknown += summary.unknown
@@ -535,6 +544,13 @@ class Sagas:
 def _fails(error: BaseException) -> bool:
     """Return whether an exception fails its saga. A shutdown, a cancellation or a lost claim does not."""
     return isinstance(error, Exception) and not isinstance(error, _RESUMABLE)
+
+
+def _ends_saga(error: BaseException | None, *, rolls_back: bool) -> bool:
+    """Return whether a saga ends when its block exits with `error`. Otherwise it stays open, to be resumed."""
+    if rolls_back:
+        return _continues_rollback(error)
+    return error is None or _fails(error)
 
 
 def _continues_rollback(error: BaseException | None) -> bool:

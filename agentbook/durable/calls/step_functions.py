@@ -506,7 +506,9 @@ def shown_input(call: StepCall) -> JsonValue:
     try:
         return codec.encode(call.input, "input")
     except ValueNotJournalable:
-        return {"args": [_text(value) for value in call.args], "kwargs": {k: _text(v) for k, v in call.kwargs.items()}}
+        args: JsonValue = [_text(value) for value in call.args]
+        kwargs: JsonValue = {name: _text(value) for name, value in call.kwargs.items()}
+        return {"args": args, "kwargs": kwargs}
 
 
 def shown_arguments(call: StepCall, redactor: Redactor) -> str:
@@ -528,14 +530,17 @@ def named_arguments(call: StepCall, redactor: Redactor) -> JsonValue:
 
     if call.described is not None and call.described.role.kind == "tool":
         return codec.plain(redactor.value(call.described.input))
-    function, given, named = _unwrapped(call.function, call.args, call.kwargs)
-    args = [*map(readable, given)]
+    function, positional, named = _unwrapped(call.function, call.args, call.kwargs)
+    args = [readable(value) for value in positional]
     kwargs = {name: readable(value) for name, value in named.items()}
     try:
         bound = inspect.signature(function).bind_partial(*args, **kwargs).arguments
     except (TypeError, ValueError):
         bound = {"args": args, **kwargs}
-    return cast("JsonValue", {name: [*value] if type(value) is tuple else value for name, value in bound.items()})
+    for name, value in bound.items():
+        if type(value) is tuple:  # the values of `*args`
+            bound[name] = [*value]
+    return cast("JsonValue", bound)
 
 
 def editable(call: StepCall, redactor: Redactor) -> Editable | None:
@@ -581,8 +586,8 @@ def is_argument(call: StepCall, returned: object) -> bool:
     """Return whether a function has returned one of its mutable arguments, alone or in a tuple."""
     parts = cast("tuple[object, ...]", returned) if isinstance(returned, tuple) else (returned,)
     values = (*call.args, *call.kwargs.values(), call.mutable.get("self"))
-    mutable = (arg for arg in values if not isinstance(arg, _SCALARS))
-    return any(arg is part for arg in mutable for part in parts)
+    mutable = {id(value) for value in values if not isinstance(value, _SCALARS)}
+    return any(id(part) in mutable for part in parts)
 
 
 def _digests(
@@ -663,7 +668,9 @@ async def call(
 
 
 def returns(function: Function) -> object:
-    return _returns(function if type(function) is types.FunctionType else routine_of(function))
+    if type(function) is types.FunctionType:
+        return _returns(function)
+    return _returns(routine_of(function))
 
 
 def routine_of(function: object) -> Any:

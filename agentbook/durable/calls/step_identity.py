@@ -117,7 +117,9 @@ def _variables(function: Callable[..., object], in_cell: bool) -> dict[str, obje
     """Return the values that a callable captures: `self`, defaults, closure variables and, in a cell, globals."""
     if not isinstance(function, types.FunctionType):
         owner: object = getattr(function, "__self__", function)
-        return {} if isinstance(owner, types.ModuleType | type) or inspect.isroutine(owner) else {"self": owner}
+        if isinstance(owner, types.ModuleType | type) or inspect.isroutine(owner):
+            return {}
+        return {"self": owner}
     is_local = "<" in function.__qualname__
     if not is_local and not (in_cell and function.__defaults__):
         return {}  # it captures nothing, unless a cell's loop redefines it with other defaults
@@ -161,9 +163,14 @@ def _assigned_by(function: object) -> frozenset[str]:
 
 @functools.lru_cache(maxsize=256)
 def _assigned_by_methods(kind: type) -> frozenset[str]:
-    members = (member for base in kind.__mro__ if base is not BaseModel for member in vars(base).items())
-    methods = (inspect.unwrap(member) for name, member in members if inspect.isfunction(member) and name not in _MAKERS)
-    return frozenset[str]().union(*map(_assigned_by, methods))
+    assigned: set[str] = set()
+    for base in kind.__mro__:
+        if base is BaseModel:
+            continue
+        for name, member in vars(base).items():
+            if inspect.isfunction(member) and name not in _MAKERS:
+                assigned.update(_assigned_by(inspect.unwrap(member)))
+    return frozenset(assigned)
 
 
 def is_same(one: object, other: object) -> bool:

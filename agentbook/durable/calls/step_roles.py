@@ -88,10 +88,13 @@ def step_span(
     """Return the span of a step. A step with a role gets the span that the same call has in an `Agent`."""
     if described is None:
         return tracing.span(f"step {name}", {"agentbook.replay": replay}, redact)
-    role, more = described.role, {"agentbook.call": name, "agentbook.replay": replay}
+    role = described.role
+    attributes = {"agentbook.call": name, "agentbook.replay": replay}
     if role.kind == "model":
-        return tracing.model_span(role.name, more, redact)
-    return tracing.tool_span(role.name, role.call_id or name, more, redact) if role.kind == "tool" else tracing.NO_SPAN
+        return tracing.model_span(role.name, attributes, redact)
+    if role.kind == "tool":
+        return tracing.tool_span(role.name, role.call_id or name, attributes, redact)
+    return tracing.NO_SPAN
 
 
 def model_step(function: Callable[P, T], model: str, sent: Callable[..., object] | None = None) -> Callable[P, T]:

@@ -456,7 +456,8 @@ class DurableStep(DurableCall[StepOutcome]):
             return await use.outcome()
 
         is_failure = use.error is not None and not isinstance(use.error, OutcomeUnknown)
-        call = call.with_options(timeout=None, unknown_on=None, failed_on=BaseException if is_failure else None)
+        failed_on = BaseException if is_failure else None
+        call = call.with_options(timeout=None, unknown_on=None, failed_on=failed_on)
         call = call.with_metadata(source=use.source)
         self.call = call._replace(function=deliver)
 

@@ -343,6 +343,7 @@ class DurableToolCall(DurableCall[ToolOutcome | Blocked]):
             inside = self._journal.inside(self._key, self._name, self._replay)
         if self._may_not_repeat:
             self._on_late = partial(self._journal.late_result, intent)
+        once = intent.once.outside if intent.once else ""
         return Binding(
             run=writer.place.run,
             iteration=writer.place.iteration,
@@ -354,7 +355,7 @@ class DurableToolCall(DurableCall[ToolOutcome | Blocked]):
             book=writer.book,
             fence=lambda: writer.claimed_at,
             on_late=self._on_late,
-            once=intent.once.outside if intent.once else "",
+            once=once,
         )
 
     async def _emit(self, intent: int, chunk: object) -> None:

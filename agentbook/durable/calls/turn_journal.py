@@ -285,9 +285,8 @@ class TurnJournal:
     def unmatched_tool(self, step: str) -> str | None:
         """Return an unsafe tool call of this turn that the code has not made yet, and that `step` must wait for."""
         fold = self.writer.fold
-        calls = [
-            call for call in fold.attempt(self.writer.place.attempt).tool_calls() if call.position >= self.position
-        ]
+        attempt = fold.attempt(self.writer.place.attempt)
+        calls = [call for call in attempt.tool_calls() if call.position >= self.position]
         # A new attempt may make other calls. But changed code may also have turned a tool call into this step.
         calls += [call for call in fold.unmatched_calls() if call.intent and call.intent.seq < fold.facts.code_changed]
         for call in calls:

@@ -221,7 +221,8 @@ class WorkflowContext:
         """
         if self._context.turn is not None:
             inside = running_steps(self._journal)
-            self._context.turn.preview(text, inside[-1] if inside else "")
+            step = inside[-1] if inside else ""
+            self._context.turn.preview(text, step)
 
     @property
     def fencing_token(self) -> int:
@@ -370,8 +371,10 @@ class WorkflowContext:
             ...         await trip.do("hotel", hotel.book, flight, undo=hotel.cancel)
         """
         asked = check_name("saga", name)
-        time = self._execution.current_task.count(("saga", asked))
-        return Saga(self._sagas, f"{asked}·{time + 1}" if time else asked)
+        earlier_sagas = self._execution.current_task.count(("saga", asked))
+        if earlier_sagas:
+            return Saga(self._sagas, f"{asked}·{earlier_sagas + 1}")
+        return Saga(self._sagas, asked)
 
     async def parallel(self, *tasks: Task, limit: int | None = None, return_exceptions: bool = False) -> list[object]:
         """Run steps concurrently, wait for all of them, and return their results in the order of `tasks`.
@@ -396,10 +399,13 @@ class WorkflowContext:
             ends = await self._outcomes(caller, calls, lambda: parallel.run_all(self._steps, calls, limit))
             if not return_exceptions or not all(isinstance(end.error, Exception | None) for end in ends):
                 parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
-            return [
-                self._steps.value(call) if end.error is None else end.error
-                for call, end in zip(calls, ends, strict=True)
-            ]
+            results: list[object] = []
+            for call, end in zip(calls, ends, strict=True):
+                if end.error is None:
+                    results.append(self._steps.value(call))
+                else:
+                    results.append(end.error)
+            return results
 
     async def first_completed(self, name: str, *tasks: Task) -> Completed:
         """Run steps concurrently, and return the `name` and `value` of the first to succeed.
@@ -726,7 +732,8 @@ class WorkflowContext:
         if self._in_cell and calls and calls[0].blocks_caller:
             execution.order.release(last.seq)  # the cell's other tasks cannot run first
         elif last.seq:
-            await execution.receive(last.seq, last.at, self._delivers_results if shielded else None)
+            keeps_waiting = self._delivers_results if shielded else None
+            await execution.receive(last.seq, last.at, keeps_waiting)
         for call in calls:
             if call.options.replay == "unsafe":
                 self._note_finished(execution, call)
@@ -897,7 +904,8 @@ class WorkflowContext:
         if alone:
             timer.fire()
             return
-        firing = self._firing[timer.name] = asyncio.create_task(self._fire(timer))
+        firing = asyncio.create_task(self._fire(timer))
+        self._firing[timer.name] = firing
         firing.add_done_callback(lambda _: self._firing.pop(timer.name))
 
     async def _fire(self, timer: CodeTimer) -> None:

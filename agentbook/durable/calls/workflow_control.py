@@ -41,13 +41,23 @@ class WorkflowControl:
         The exception is a step that a block which is still running has called: that block may be about to fall back.
         """
         self.run._changes.reset()
-        # A run that has ended retries nothing, so its code receives the recorded errors.
         writer = self.run._journal.writer
         steps = self.run._named.facts.steps
-        running = self.run._blocks = [block for block in self.run._blocks if not block.left or len(block.tasks) > 1]
-        called = (steps[name] for block in running for name in block.matched.requests if name in steps)
-        since = min((step.error.seq - 1 for step in called if step.error is not None), default=writer.fold.upto)
-        execution = CodeExecution(writer, self.run._context, since=0 if self.run._checks.ended else since)
+        running = [block for block in self.run._blocks if not block.left or len(block.tasks) > 1]
+        self.run._blocks = running
+        errors: list[int] = []
+        for block in running:
+            for name in block.matched.requests:
+                step = steps.get(name)
+                if step is not None and step.error is not None:
+                    errors.append(step.error.seq)
+        if self.run._checks.ended:
+            since = 0  # a run that has ended retries nothing, so its code receives the recorded errors
+        elif errors:
+            since = min(errors) - 1
+        else:
+            since = writer.fold.upto
+        execution = CodeExecution(writer, self.run._context, since=since)
         running.append(execution)
         execution.run = self.run
         return execution
@@ -143,17 +153,17 @@ class WorkflowControl:
             await self.run._pausing.ended()
         root = self.run._main.root
         abandoned = self.run._main.abandoned
-        for start in self.run._main.matched.runs.values() if self.run._context.prefix else ():
-            abandoned.forget(start)  # a tool may start a job, and only report its status to the model
+        if self.run._context.prefix:
+            for start in self.run._main.matched.runs.values():
+                abandoned.forget(start)  # a tool may start a job, and only report its status to the model
         while then:
             found = abandoned.blocking(self.run._named.facts, root)
             if not found or found.may_arrive:
                 break
             async with self.run._pausing.active_call():
                 step = self.run._named.facts.steps.get(found.step)
-                await self.run._refuse(
-                    mismatches.mismatch(self.run.id, found.step, then, abandoned=True, step=step), root
-                )
+                mismatch = mismatches.mismatch(self.run.id, found.step, then, abandoned=True, step=step)
+                await self.run._refuse(mismatch, root)
         self.run._main.over = True
 
     async def note_escaped(self, error: BaseException, block: CodeExecution | None = None) -> str:
@@ -225,7 +235,8 @@ class ToolContext:
                 await self._control.cancel()
             else:
                 await self._control.note_skipped_steps()
-            await self._control.idle(ends=False, then="" if cancel else "next reply")
+            then = "" if cancel else "next reply"
+            await self._control.idle(ends=False, then=then)
             self._control.pausing.close()
         self._over = True
 

@@ -2,7 +2,8 @@
 
 An approval is a question with the id ``approve:{key}`` and a digest of the tool name and exact arguments, so approving
 one call never approves another. Its answer is true, false, ``{"arguments": changes}`` or ``{"value": result}``. An
-intent holds the approved arguments, and is matched by the requested ones. `durable/calls/approvals.py` asks for approvals.
+intent holds the approved arguments, and is matched by the requested ones. `durable/calls/approvals.py` asks for
+approvals.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ def approval_id(key: str) -> str:
 
 
 def key_of_approval(question: str) -> str | None:
-    return question.removeprefix(APPROVAL_PREFIX) if question.startswith(APPROVAL_PREFIX) else None
+    if not question.startswith(APPROVAL_PREFIX):
+        return None
+    return question.removeprefix(APPROVAL_PREFIX)
 
 
 def approval_digest(name: str, value: JsonValue) -> str:
@@ -48,13 +51,19 @@ def approval_digest(name: str, value: JsonValue) -> str:
 
 def approval_question(facts: Facts, key: str, name: str, value: JsonValue) -> Question | None:
     question = facts.questions.get(approval_id(key))
-    return question if question is not None and question.digest == approval_digest(name, value) else None
+    if question is None or question.digest != approval_digest(name, value):
+        return None
+    return question
 
 
 def verdict(value: JsonValue) -> Literal["approved", "supplied", "denied"]:
     """Classify the answer to an approval. Only ``approved`` lets the call run."""
     fields = list(value) if isinstance(value, dict) else None
-    return "approved" if value is True or fields == ["arguments"] else "supplied" if fields == ["value"] else "denied"
+    if value is True or fields == ["arguments"]:
+        return "approved"
+    if fields == ["value"]:
+        return "supplied"
+    return "denied"
 
 
 def changed_arguments(answer: Answer | None) -> dict[str, JsonValue]:
@@ -76,8 +85,11 @@ def supplied_value(answer: Answer) -> object:
 
 def denial(facts: Facts, key: str, name: str, value: JsonValue) -> Answer | None:
     answer = facts.answers.get(approval_id(key))
-    is_denied = answer is not None and verdict(answer.value) == "denied"
-    return answer if is_denied and approval_question(facts, key, name, value) is not None else None
+    if answer is None or verdict(answer.value) != "denied":
+        return None
+    if approval_question(facts, key, name, value) is None:
+        return None
+    return answer
 
 
 def denial_of(facts: Facts, intent: ToolIntent) -> Answer | None:
@@ -97,22 +109,26 @@ def approval_prompt(name: str, value: JsonValue, reason: str = "") -> str:
     A short call takes one line. A longer one has a line for the reason and for each argument, with long values last.
     Line breaks and invisible characters are escaped, so a value can neither forge a line nor hide one.
     """
-    question, details = f"May {call_text(name, value)} run?", [reason] if reason else []
+    question = f"May {call_text(name, value)} run?"
+    details = [reason] if reason else []
     if len(question) > _LINE:
         question = f"May {name} run with these arguments?"
         details += argument_lines(value)
     elif reason and len(reason) <= _LINE:
-        question, details = f"{question} ({reason})", []
+        question = f"{question} ({reason})"
+        details = []
     return "\n  ".join(map(escape_invisible, [question, *details]))
 
 
 def call_in(prompt: str) -> str:
     """Return the call that an `approval_prompt` asks about, as ``name(argument=value)``."""
     question, *details = prompt.split("\n  ")
-    if short := re.match(r"May (.*\)) run\?", question):
+    short = re.match(r"May (.*\)) run\?", question)
+    if short:
         return short[1]
     name = question.removeprefix("May ").removesuffix(" run with these arguments?")
-    return f"{name}({', '.join(line for line in details if re.match(r'[^ =]+=', line))})"
+    arguments = ", ".join(line for line in details if re.match(r"[^ =]+=", line))
+    return f"{name}({arguments})"
 
 
 def name_in(prompt: str) -> str:
@@ -121,7 +137,9 @@ def name_in(prompt: str) -> str:
 
 
 def argument_lines(value: JsonValue) -> list[str]:
-    lines = [line for key, item in _arguments(value) for line in _argument_lines(key, item)]
+    lines: list[str] = []
+    for key, item in _arguments(value):
+        lines += _argument_lines(key, item)
     return sorted(lines, key=lambda line: len(line) > _LINE)
 
 
@@ -132,17 +150,27 @@ def call_text(name: str, value: JsonValue) -> str:
 def _arguments(value: JsonValue) -> list[tuple[str, JsonValue]]:
     """Return a call's argument names and values. Unusual names are quoted, so they cannot imitate other arguments."""
     arguments = value if isinstance(value, dict) else {"input": value}
-    return [(key if key.isidentifier() else _json(key), item) for key, item in arguments.items()]
+    return [(_argument_name(key), item) for key, item in arguments.items()]
+
+
+def _argument_name(key: str) -> str:
+    return key if key.isidentifier() else _json(key)
 
 
 def _argument_lines(path: str, value: JsonValue) -> list[str]:
     """Format an argument as ``path=value`` lines. Split a long structure, so that no member is hidden by a long one."""
     text = _json(value)
-    if len(text) > _LINE and isinstance(value, dict):
-        return [line for key, item in _arguments(value) for line in _argument_lines(f"{path}.{key}", item)]
-    if len(text) > _LINE and isinstance(value, list) and any(isinstance(v, str | dict | list) for v in value):
-        return [line for index, item in enumerate(value) for line in _argument_lines(f"{path}[{index}]", item)]
-    return [f"{path}={text}"]
+    is_long = len(text) > _LINE
+    lines: list[str] = []
+    if is_long and isinstance(value, dict):
+        for key, item in _arguments(value):
+            lines += _argument_lines(f"{path}.{key}", item)
+    elif is_long and isinstance(value, list) and any(isinstance(item, str | dict | list) for item in value):
+        for index, item in enumerate(value):
+            lines += _argument_lines(f"{path}[{index}]", item)
+    else:
+        lines.append(f"{path}={text}")
+    return lines
 
 
 def _json(value: JsonValue) -> str:

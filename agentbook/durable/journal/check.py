@@ -64,7 +64,10 @@ class Violation:
     records: tuple[Record, ...]
 
     def __str__(self) -> str:
-        return one_message(f"{f'record {self.seq}: ' if self.seq else ''}{self.rule}: {self.text}")
+        message = f"{self.rule}: {self.text}"
+        if self.seq:
+            message = f"record {self.seq}: {message}"
+        return one_message(message)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +97,9 @@ def check(records: Sequence[Record], *, turns: int | None = None, settled: bool 
         settled: False if the last event may not be accepted yet, or if the run was ended externally. The journal may
             then be one commit ahead of the engine.
     """
-    found = [violation for rule in _RULES for violation in rule(records)]
+    found: list[Violation] = []
+    for rule in _RULES:
+        found.extend(rule(records))
     if turns is not None:
         found += _turns(records, turns, settled)
     return CheckReport(len(records), tuple(sorted(found, key=lambda violation: violation.seq)))
@@ -102,9 +107,13 @@ def check(records: Sequence[Record], *, turns: int | None = None, settled: bool 
 
 def combined(audits: Sequence[tuple[CheckReport, list[Record]]]) -> CheckReport:
     """Merge the audits of the journals of a run tree, and check the rule that spans them."""
-    violations = [violation for report, _ in audits for violation in report.violations]
+    violations: list[Violation] = []
+    merged: list[Record] = []
+    for report, records in audits:
+        violations.extend(report.violations)
+        merged.extend(records)
     if len(audits) > 1:
-        merged = sorted((record for _, records in audits for record in records), key=lambda record: record.seq)
+        merged.sort(key=lambda record: record.seq)
         violations += [violation for violation in repetitions(merged) if violation not in violations]
     return CheckReport(sum(report.records for report, _ in audits), tuple(violations))
 
@@ -117,7 +126,10 @@ def _violation(rule: str, text: str, *records: Record | None) -> Violation:
 
 def _head(records: Sequence[Record]) -> Iterator[Violation]:
     rule = "head present"
-    if not records or isinstance(first := records[0], Purged):
+    if not records:
+        return
+    first = records[0]
+    if isinstance(first, Purged):
         return  # a purged journal has only its tombstone
     if not isinstance(first, Claim) or first.head is not None:
         named = first.head if isinstance(first, Claim) else "unknown"
@@ -143,9 +155,12 @@ def _fence(records: Sequence[Record]) -> Iterator[Violation]:
     ended: Record | None = None
     for record in records:
         if record.kind in FENCING and (fence is None or record.claim != fence.claim):
-            fence, ended = record, None
+            fence = record
+            ended = None
         elif fence is None or record.claim != fence.claim:
-            by = f"fenced by claim {fence.claim[:8]} at record {fence.seq}" if fence else "no claim precedes it"
+            by = "no claim precedes it"
+            if fence:
+                by = f"fenced by claim {fence.claim[:8]} at record {fence.seq}"
             yield _violation("no record after the fence", f"claim {record.claim[:8]}: {by}", fence, record)
         elif ended is not None:
             text = f"its writer ended with the {ended.kind} at record {ended.seq}"
@@ -163,7 +178,8 @@ def _dispatches(records: Sequence[Record]) -> Iterator[Violation]:
             if claim is not None and paused is not None and record.dispatch <= claim.dispatch:
                 text = f"dispatch {record.dispatch} was paused at record {paused.seq}"
                 yield _violation("a pause ends its dispatch", text, paused, record)
-            claim, paused = record, None
+            claim = record
+            paused = None
         elif isinstance(record, Pause):
             paused = record
 
@@ -187,9 +203,10 @@ def _commits(records: Sequence[Record]) -> Iterator[Violation]:
         # A call that was reported to the model as unknown can be resolved after its turn has ended.
         if ended is not None and not isinstance(record, Resolution):
             text = f"turn {record.iteration + 1} already ended with the commit at record {ended.seq}"
-            again = isinstance(record, Commit) and record.advancing
-            rule = "one advancing commit per turn" if again else "no record in a committed turn"
-            yield _violation(rule, text, ended, record)
+            if isinstance(record, Commit) and record.advancing:
+                yield _violation("one advancing commit per turn", text, ended, record)
+            else:
+                yield _violation("no record in a committed turn", text, ended, record)
         if not isinstance(record, Commit):
             continue
         attempt = (record.iteration, record.attempt)
@@ -206,9 +223,9 @@ def _iterations(records: Sequence[Record]) -> Iterator[Violation]:
     last: Commit | None = None
     for record in records:
         if isinstance(record, Claim):
-            named, actual = record.prev, last.seq if last else None
-            if named != actual:
-                text = f"the claim's last commit is {named}, but the journal's is {actual}"
+            actual = last.seq if last else None
+            if record.prev != actual:
+                text = f"the claim's last commit is {record.prev}, but the journal's is {actual}"
                 yield _violation("claims name the last commit", text, last, record)
             expected = 0 if last is None else last.iteration + 1
             if record.iteration != expected:
@@ -226,7 +243,8 @@ def _answers(records: Sequence[Record]) -> Iterator[Violation]:
             intents[record.seq] = record
         if not isinstance(record, ToolResult) or record.reused is not None:
             continue
-        intent, before = intents.get(record.intent), results.setdefault(record.intent, record)
+        intent = intents.get(record.intent)
+        before = results.setdefault(record.intent, record)
         if intent is None:
             text = f"it refers to record {record.intent}, which is not an intent"
             yield _violation("every result has an intent", text, record)
@@ -309,7 +327,8 @@ def _reuse(records: Sequence[Record]) -> Iterator[Violation]:
         if record.reused is None:
             results[record.seq] = record
             continue
-        original, intent = results.get(record.reused), intents.get(record.intent)
+        original = results.get(record.reused)
+        intent = intents.get(record.intent)
         if original is None or intent is None or original.intent != record.intent:
             text = f"it reuses record {record.reused}, which is not a result of that call"
             yield _violation("a reused result exists in an earlier attempt", text, record)
@@ -334,7 +353,8 @@ def _states(records: Sequence[Record]) -> Iterator[Violation]:
         else:
             base = record.state.get("base") if isinstance(record.state, dict) else None
             if last is None or base != last.seq or record.snapshot != full:
-                actual = f"the last commit is {last and last.seq}, the last full state {full}"
+                last_seq = last.seq if last else None
+                actual = f"the last commit is {last_seq}, the last full state {full}"
                 text = f"it builds on record {base} and the full state {record.snapshot}; {actual}"
                 yield _violation("state builds on the last commit", text, last, record)
         last = record
@@ -371,7 +391,8 @@ def steps(records: Sequence[Record]) -> Iterator[Violation]:
             case StepValue():
                 yield from _value(record, values, newest.get(record.name))
             case StepError():
-                marker, safe = newest.get(record.name), record.args is not None
+                marker = newest.get(record.name)
+                safe = record.args is not None
                 if not safe and (marker is None or marker.ended is not None):
                     yield _no_marker(record, marker)
                 if marker is not None and not safe:
@@ -427,30 +448,40 @@ def facts(records: Sequence[Record]) -> Iterator[Violation]:
     tries = 0
     for record in records:
         needs: tuple[str, str] | None = None
-        tries += isinstance(record, Pause) and record.reason == "parked"
+        if isinstance(record, Pause) and record.reason == "parked":
+            tries += 1
         match record:
             case Timer():
-                rule, place = "each timer once", ("timer", record.name)
+                rule = "each timer once"
+                place = "timer", record.name
             case TimerFired():
                 # The code's own timers are set again in every turn and every retry.
-                of = record.name or f"code {record.code} of retry {record.iteration}.{record.attempt}.{tries}"
-                rule, place = "each timer fires once", ("fired", of)
-                needs = None if record.name is None else ("timer", record.name)
+                timer = record.name or f"code {record.code} of retry {record.iteration}.{record.attempt}.{tries}"
+                rule = "each timer fires once"
+                place = "fired", timer
+                if record.name is not None:
+                    needs = "timer", record.name
             case Question():
-                rule, place = "each question once", ("question", record.id)
+                rule = "each question once"
+                place = "question", record.id
             case Answer():
-                rule, place = "one answer per question", ("answer", record.id)
+                rule = "one answer per question"
+                place = "answer", record.id
                 needs = "question", record.id
             case QuestionClosed():
-                rule, place = "each question closed once", ("closed", record.id)
+                rule = "each question closed once"
+                place = "closed", record.id
                 needs = "question", record.id
             case SagaFailed():
-                rule, place = "a saga fails once", ("saga", record.saga or "")
+                rule = "a saga fails once"
+                place = "saga", record.saga or ""
             case _:
                 continue
         if needs is not None and needs not in first:
-            rule = f"every {'answer' if isinstance(record, Answer) else 'end'} has its {needs[0]}"
-            yield _violation(rule, f"there is no {needs[0]} {needs[1]!r} before it", record)
+            kind, name = needs
+            ending = "answer" if isinstance(record, Answer) else "end"
+            rule = f"every {ending} has its {kind}"
+            yield _violation(rule, f"there is no {kind} {name!r} before it", record)
         before = first.setdefault(place, record)
         if before is not record:
             yield _conflict(rule, record, before)
@@ -495,11 +526,14 @@ def pinned_errors(records: Sequence[Record]) -> Iterator[Violation]:
                 pinned_by.pop(escaped, None)
             case StepRuling(ruling="retried"):
                 retried.update(newest[name].seq for name in record.steps if name in newest)
-            case StepAttempt() | StepValue() if (error := newest.get(record.name)) is not None:
+            case StepAttempt() | StepValue() if record.name in newest:
+                error = newest[record.name]
                 if error.seq in pinned_by and error.seq not in retried:
                     text = f"its error at record {error.seq} is pinned by record {pinned_by[error.seq].seq}"
                     yield _violation("a step with a pinned error does not run again", text, error, record)
-        for seq in record.after if isinstance(record, StepAttempt | Question | StepRuling | Observed) else ():
+        if not isinstance(record, StepAttempt | Question | StepRuling | Observed):
+            continue
+        for seq in record.after:
             pinned_by.setdefault(seq, record)
             if seq not in errors:
                 text = f"it pins record {seq}, which is not an earlier error"
@@ -522,7 +556,8 @@ def rulings(records: Sequence[Record]) -> Iterator[Violation]:
                 retried = record.ruling == "retried"
                 for target in record.steps or [record.was or record.name]:
                     if target not in known or (retried and target in completed):
-                        text = f"no step {target!r} {'has failed' if retried else 'is recorded'} before it"
+                        expected = "has failed" if retried else "is recorded"
+                        text = f"no step {target!r} {expected} before it"
                         yield _violation("an override refers to a recorded step", text, record)
 
 
@@ -600,7 +635,10 @@ def approvals(records: Sequence[Record]) -> Iterator[Violation]:
                 questions.setdefault(record.id, record)
             case Answer():
                 answers.setdefault(record.id, record)
-            case ToolIntent() if (question := questions.get(f"approve:{record.key}")) is not None:
+            case ToolIntent():
+                question = questions.get(f"approve:{record.key}")
+                if question is None:
+                    continue
                 answer = answers.get(question.id)
                 if not _is_call_of(question, answer, record):
                     yield _violation(rule, "the approval was requested for a different call", question, record)
@@ -635,15 +673,21 @@ def repetitions(records: Sequence[Record]) -> Iterator[Violation]:
             case Resolution():
                 unknown.pop(record.of, None)
             case ToolIntent(replay="unsafe"):
-                reply, intents[record.seq] = reply_of[record.seq], record
+                reply = reply_of[record.seq]
+                intents[record.seq] = record
                 is_answered = record.source is not None  # its tool was not called, as for a duplicate of an effect key
                 exempt = is_answered or record.key in allowed or record.on_unknown == "tell_model"
-                for seq, result in () if exempt else unknown.items():
-                    later = reply_of[seq] != reply if result.run == record.run else result.seq < reply[-1]
+                allowed.add(record.key)
+                if exempt:
+                    continue
+                for seq, result in unknown.items():
+                    if result.run == record.run:
+                        later = reply_of[seq] != reply
+                    else:
+                        later = result.seq < reply[-1]
                     if later and intents[seq].name == record.name and (seq, reply) not in reuses:
                         text = f"{record.name} was started, but the outcome of its call at record {seq} is unknown"
                         yield _violation("no repetition without an approval", text, intents[seq], record)
-                allowed.add(record.key)
 
 
 def _replies(records: Sequence[Record]) -> dict[int, tuple[int, int, int]]:
@@ -658,9 +702,12 @@ def _replies(records: Sequence[Record]) -> dict[int, tuple[int, int, int]]:
 
 def _is_call_of(question: Question, answer: Answer | None, intent: ToolIntent) -> bool:
     """Return True if an intent is the call that was approved. Values in the object store are not compared."""
-    if any(map(is_blob, (intent.input, question.input, answer and answer.value))):
+    if is_blob(intent.input) or is_blob(question.input):
         return True
-    if not (changes := changed_arguments(answer)):
+    if answer is not None and is_blob(answer.value):
+        return True
+    changes = changed_arguments(answer)
+    if not changes:
         return question.digest == approval_digest(intent.name, intent.input)
     asked = codec.plain(question.input)
     is_as_approved = isinstance(asked, dict) and codec.equal(asked | changes, codec.plain(intent.input))
@@ -668,7 +715,27 @@ def _is_call_of(question: Question, answer: Answer | None, intent: ToolIntent) -
 
 
 _RULES: tuple[Callable[[Sequence[Record]], Iterable[Violation]], ...] = (
-    _head, _order, _fence, _dispatches, _numbers, _commits, _iterations, _answers, _open_intents, _inputs, _keys,
-    _reuse, _states, steps, facts, closed_questions, pinned_errors, rulings, replay_caught_up, undos, resolutions,
-    approvals, repetitions,
-)  # fmt: skip
+    _head,
+    _order,
+    _fence,
+    _dispatches,
+    _numbers,
+    _commits,
+    _iterations,
+    _answers,
+    _open_intents,
+    _inputs,
+    _keys,
+    _reuse,
+    _states,
+    steps,
+    facts,
+    closed_questions,
+    pinned_errors,
+    rulings,
+    replay_caught_up,
+    undos,
+    resolutions,
+    approvals,
+    repetitions,
+)

@@ -40,7 +40,10 @@ def store(
         snapshot: sequence of the last full state, or None.
         values: references to the values in the turn's records, by key.
     """
-    if base is None or snapshot is None or (grown := _find_append(old, new)) is None:
+    if base is None or snapshot is None:
+        return StoredState(new, None)
+    grown = _find_append(old, new)
+    if grown is None:
         return StoredState(new, None)
     at, appended = grown
     items = [with_references(item, values) for item in appended]
@@ -65,8 +68,11 @@ def restore(old: JsonValue, commit: Commit, records: Mapping[int, Record] = _NON
     at = str(delta["at"])
     if at == "" and isinstance(old, list):
         return [*old, *appended]
-    if isinstance(old, dict) and isinstance(grown := old.get(at[1:]), list):
-        return {**old, at[1:]: [*grown, *appended]}
+    if isinstance(old, dict):
+        key = at[1:]
+        items = old.get(key)
+        if isinstance(items, list):
+            return {**old, key: [*items, *appended]}
     raise JournalTruncated(
         f"The state of run {commit.run} at record {commit.seq} depends on record {delta['base']}, which is missing."
     )
@@ -74,13 +80,20 @@ def restore(old: JsonValue, commit: Commit, records: Mapping[int, Record] = _NON
 
 def records_used_by(commit: Commit) -> list[int]:
     """Return the sequences of the records whose values a commit's state refers to."""
-    items = () if commit.snapshot is None else cast("dict[str, list[JsonValue]]", commit.state)["append"]
-    return [seq for item in items for _, seq, _ in references_in(item)]
+    if commit.snapshot is None:
+        return []
+    delta = cast("dict[str, list[JsonValue]]", commit.state)
+    used: list[int] = []
+    for item in delta["append"]:
+        used.extend(seq for _, seq, _ in references_in(item))
+    return used
 
 
 def copied(value: JsonValue) -> JsonValue:
     """Return a deep copy, so that user code cannot mutate the state derived from the journal."""
-    return cast("JsonValue", from_json(to_json(value))) if isinstance(value, dict | list) else value
+    if not isinstance(value, dict | list):
+        return value
+    return cast("JsonValue", from_json(to_json(value)))
 
 
 def _find_append(old: JsonValue, new: JsonValue) -> tuple[str, list[JsonValue]] | None:
@@ -88,11 +101,16 @@ def _find_append(old: JsonValue, new: JsonValue) -> tuple[str, list[JsonValue]] 
     at = ""
     if isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys():
         changed = [key for key in new if not _is_same(old[key], new[key])]
-        # Represent an unchanged state as an empty append.
-        changed = changed or [key for key in new if isinstance(new[key], list)][:1]
+        if not changed:
+            # Represent an unchanged state as an empty append.
+            lists = [key for key in new if isinstance(new[key], list)]
+            changed = lists[:1]
         if len(changed) != 1:
             return None
-        at, old, new = f"/{changed[0]}", old[changed[0]], new[changed[0]]
+        key = changed[0]
+        at = f"/{key}"
+        old = old[key]
+        new = new[key]
     if isinstance(old, list) and isinstance(new, list) and _is_same(old, new[: len(old)]):
         return at, new[len(old) :]
     return None

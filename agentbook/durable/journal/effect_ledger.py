@@ -137,14 +137,18 @@ class KeyState:
 
 def call_key(intent: Start) -> str:
     """Return the key by which the user resolves a call."""
-    return intent.key if isinstance(intent, ToolIntent) else step_key(intent.run, intent.step, intent.name)
+    if isinstance(intent, ToolIntent):
+        return intent.key
+    return step_key(intent.run, intent.step, intent.name)
 
 
 def call_name(intent: Start) -> str:
     """Return the name of a call's tool or step, as written in the code."""
     if isinstance(intent, ToolIntent):
         return intent.name
-    return intent.role.name if intent.role else intent.asked or intent.name
+    if intent.role:
+        return intent.role.name
+    return intent.asked or intent.name
 
 
 def _owned_token(intent: Start) -> str | None:
@@ -276,7 +280,8 @@ async def _read_owner(connection: Connection, reserved: KeyState) -> KeyState:
     state = replace(state, outcome=await filled(connection, state.outcome))
     status = _status_of_value(_adapter_value(state))
     if entry.in_saga and not is_child:
-        is_provisional = not _saga_has_ended(intent.saga if isinstance(intent, StepAttempt) else None, records)
+        saga = intent.saga if isinstance(intent, StepAttempt) else None
+        is_provisional = not _saga_has_ended(saga, records)
     if status == "done" and is_provisional:
         status = "provisional"
     return replace(state, status=status)
@@ -328,7 +333,9 @@ def _apply(state: KeyState, intent: Start, record: Record) -> KeyState:
             # A remote worker's call stays in flight when another gateway claims in place for the same worker.
             is_takeover = isinstance(record, Claim) and not record.in_place
             holder_has_left = is_takeover or isinstance(record, Pause | Commit | Purged)
-            return replace(state, status="unknown") if state.status == "running" and holder_has_left else state
+            if state.status == "running" and holder_has_left:
+                return replace(state, status="unknown")
+            return state
 
 
 def _result_status(result: ToolResult) -> KeyStatus:
@@ -348,7 +355,9 @@ def _adapter_value(state: KeyState) -> dict[str, JsonValue] | None:
     if not is_adapter or not isinstance(state.outcome, StepValue | Resolution):
         return None
     value = state.outcome.value
-    return value if isinstance(value, dict) and "payload" in value else None
+    if isinstance(value, dict) and "payload" in value:
+        return value
+    return None
 
 
 def _status_of_value(adapter_value: dict[str, JsonValue] | None) -> KeyStatus:
@@ -411,14 +420,16 @@ async def audit_keys(connection: Connection, records: Sequence[Record]) -> Async
 
 async def _audit_intent(connection: Connection, token: str, intent: Start, after: int) -> str | None:
     previous: Stored | None = None
+    start = 1
     while True:
-        stored = await connection.next(JOURNAL, connection.names.once(token), previous.seq + 1 if previous else 1)
+        stored = await connection.next(JOURNAL, connection.names.once(token), start)
         if stored is None or stored.seq > intent.seq:
             return "which it had not reserved"
         entry = Entry.model_validate_json(stored.data)
         if (entry.claim, entry.after) == (intent.claim, after):
             break
         previous = stored
+        start = stored.seq + 1
     if previous is None:
         return None
     state = await _state_of(connection, token, previous)

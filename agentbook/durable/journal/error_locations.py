@@ -51,12 +51,14 @@ def remember_user_line() -> None:
 
 def with_cell_numbers(trace: str) -> str:
     """Replace cell file names in a traceback with cell numbers, which only this kernel knows."""
-    shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
-    name_of = getattr(getattr(shell, "compile", None), "format_code_name", None)  # missing in IPython 7
+    get_ipython = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)
+    compiler = getattr(get_ipython(), "compile", None)
+    name_of = getattr(compiler, "format_code_name", None)  # missing in IPython 7
     if name_of is None:
         return trace
     for file in {frame["file"] for frame in _FRAME.finditer(trace)}:
-        if number := re.search(r"In\[(\d+)]", str(name_of(file))):
+        number = re.search(r"In\[(\d+)]", str(name_of(file)))
+        if number:
             trace = trace.replace(f'"{file}"', f'"<ipython-input-{number[1]}>"')
     return trace
 
@@ -66,17 +68,23 @@ def place_in_user_code(error: ErrorInfo) -> str | None:
 
     In a notebook the format is ``cell [2], line 4, in answer: …``. Returns None if no frame is in user code.
     """
-    if (frame := _innermost(error)) is None:
+    frame = _innermost(error)
+    if frame is None:
         return None
-    return f"{_place(frame)}, in {frame['name']}" + (f": {frame['code']}" if frame["code"] else "")
+    place = f"{_place(frame)}, in {frame['name']}"
+    if frame["code"]:
+        place += f": {frame['code']}"
+    return place
 
 
 def describe_origin(error: ErrorInfo) -> str:
     """Return a sentence like ``brain() raised an AttributeError in cell [4], line 2.``, or "" without a user frame."""
-    if (frame := _innermost(error)) is None:
+    frame = _innermost(error)
+    if frame is None:
         return ""
     culprit = f"{frame['name']}()" if frame["name"].isidentifier() else "The code"
-    return f"{culprit} raised {'an' if error.type[:1] in 'AEIO' else 'a'} {error.type} in {_place(frame)}."
+    article = "an" if error.type[:1] in "AEIO" else "a"
+    return f"{culprit} raised {article} {error.type} in {_place(frame)}."
 
 
 def _innermost(error: ErrorInfo) -> re.Match[str] | None:
@@ -87,7 +95,8 @@ def _innermost(error: ErrorInfo) -> re.Match[str] | None:
 def _place(frame: re.Match[str]) -> str:
     if frame["file"] == "<dynamic-code>":  # cloudpickle's name for a cell that was sent to a child process
         return f"line {frame['line']}"
-    if (cell := _CELL.search(frame["file"])) is None:
+    cell = _CELL.search(frame["file"])
+    if cell is None:
         # Accept both path separators, because the journal may come from another operating system.
         return f"{PureWindowsPath(frame['file']).name}:{frame['line']}"
     return f"cell [{cell['number'] or '?'}], line {frame['line']}"

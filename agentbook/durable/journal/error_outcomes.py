@@ -28,14 +28,33 @@ ErrorTypes = type[BaseException] | tuple[type[BaseException], ...]
 
 UNKNOWN_ERRORS = frozenset(
     {
-        "aiohttp.ClientPayloadError", "anyio.BrokenResourceError", "anyio.EndOfStream", "botocore.HTTPClientError",
-        "botocore.IncompleteReadError", "concurrent.BrokenExecutor", "concurrent.CancelledError", "grpc.RpcError",
-        "http.client.HTTPException", "httpcore.ProtocolError", "httpcore2.ProtocolError", "psycopg.InterfaceError",
-        "psycopg.OperationalError", "psycopg2.InterfaceError", "psycopg2.OperationalError", "redis.InvalidResponse",
-        "requests.ChunkedEncodingError", "ssl.SSLError", "urllib.URLError", "urllib3.HTTPError", "zmq.Again",
-        "imaplib.IMAP4.abort", "_queue.Empty", "aiohttp.HttpProcessingError", "aiohttp.WSMessageTypeError",
+        "aiohttp.ClientPayloadError",
+        "anyio.BrokenResourceError",
+        "anyio.EndOfStream",
+        "botocore.HTTPClientError",
+        "botocore.IncompleteReadError",
+        "concurrent.BrokenExecutor",
+        "concurrent.CancelledError",
+        "grpc.RpcError",
+        "http.client.HTTPException",
+        "httpcore.ProtocolError",
+        "httpcore2.ProtocolError",
+        "psycopg.InterfaceError",
+        "psycopg.OperationalError",
+        "psycopg2.InterfaceError",
+        "psycopg2.OperationalError",
+        "redis.InvalidResponse",
+        "requests.ChunkedEncodingError",
+        "ssl.SSLError",
+        "urllib.URLError",
+        "urllib3.HTTPError",
+        "zmq.Again",
+        "imaplib.IMAP4.abort",
+        "_queue.Empty",
+        "aiohttp.HttpProcessingError",
+        "aiohttp.WSMessageTypeError",
     }
-)  # fmt: skip
+)
 """Transport errors whose names do not match `_TRANSPORT`. `Settings.unknown_errors` adds to them."""
 
 _TIMEOUT = re.compile("Time[Oo]ut|TIMEOUT|TimedOut|DeadlineExceeded")
@@ -103,11 +122,15 @@ def classify(
     def is_unknown(link: BaseException) -> bool:
         if isinstance(link, unknown_on or ()):
             return True
-        return not (is_overridden(link) or _is_refused(link)) and _is_interruption(link, unknown_errors)
+        if is_overridden(link) or _is_refused(link):
+            return False
+        return _is_interruption(link, unknown_errors)
 
     if any(map(is_unknown, _chain(error, stop_at=is_overridden))):
         return "unknown"
-    return "not_started" if _not_started(error) and not isinstance(error, failed_on or ()) else "failed"
+    if _not_started(error) and not isinstance(error, failed_on or ()):
+        return "not_started"
+    return "failed"
 
 
 def unlink_context(error: BaseException, unrelated: BaseException) -> None:
@@ -141,12 +164,14 @@ def _chain(error: BaseException, stop_at: Callable[[BaseException], bool] = lamb
     seen: set[int] = set()
     pending: list[BaseException | None] = [error]
     while pending:
-        if (link := pending.pop()) is not None and id(link) not in seen:
-            seen.add(id(link))
-            yield link
-            if not stop_at(link):
-                held = (value for _, value in _contents(link) if isinstance(value, BaseException))
-                pending += [link.__context__, *_wrapped(link), *held]
+        link = pending.pop()
+        if link is None or id(link) in seen:
+            continue
+        seen.add(id(link))
+        yield link
+        if not stop_at(link):
+            held = (value for _, value in _contents(link) if isinstance(value, BaseException))
+            pending += [link.__context__, *_wrapped(link), *held]
 
 
 def _contents(error: BaseException, depth: int = 4) -> Iterator[tuple[object, object]]:
@@ -160,15 +185,20 @@ def _contents(error: BaseException, depth: int = 4) -> Iterator[tuple[object, ob
         yield from level
         holders = {id(value): value for _, value in level if id(value) not in seen}
         seen.update(holders)
-        level = [field for holder in holders.values() for field in _fields(holder)]
+        level = []
+        for holder in holders.values():
+            level += _fields(holder)
 
 
 def _fields(holder: object) -> list[tuple[object, object]]:
     with suppress(Exception):  # it has no attributes, or is a proxy that may raise anything
         if isinstance(holder, list | tuple | set | deque):
             return list(enumerate(cast("Iterable[object]", holder)))
-        if not isinstance(holder, int | float | str | BaseException | ModuleType | type):
-            return list((cast("dict[object, object]", holder) if isinstance(holder, dict) else vars(holder)).items())
+        if isinstance(holder, int | float | str | BaseException | ModuleType | type):
+            return []
+        if isinstance(holder, dict):
+            return list(cast("dict[object, object]", holder).items())
+        return list(vars(holder).items())
     return []
 
 
@@ -184,7 +214,8 @@ def _members(error: BaseException) -> tuple[BaseException, ...]:
 
 
 def _not_started(error: BaseException) -> bool:
-    if members := _members(error):
+    members = _members(error)
+    if members:
         return all(map(_not_started, members))
     return isinstance(error, NotStarted) or _is_refused(error)
 
@@ -198,9 +229,12 @@ def _is_refused(error: BaseException, depth: int = 16) -> bool:
         return True
     if not (isinstance(error, OSError) or _is_transport(error) or _members(error)):
         return False
-    if not depth or _TIMEOUT.search(type(error).__name__) or not (wrapped := _wrapped(error)):
+    if not depth or _TIMEOUT.search(type(error).__name__):
         return False
-    return all(_is_refused(inner, depth - 1) for inner in {id(inner): inner for inner in wrapped}.values())
+    wrapped = {id(inner): inner for inner in _wrapped(error)}
+    if not wrapped:
+        return False
+    return all(_is_refused(inner, depth - 1) for inner in wrapped.values())
 
 
 def _is_transport(error: BaseException) -> bool:
@@ -212,7 +246,7 @@ def _is_transport(error: BaseException) -> bool:
 def _has_gateway_status(error: Exception) -> bool:
     """Return whether an error reports such a status. Each client keeps it in another attribute, or only in the text."""
     statuses = [value for name, value in _contents(error) if isinstance(name, str) and _STATUS_NAME.search(name)]
-    is_held = any(isinstance(each, int | str) and str(each) in _GATEWAY_STATUSES for each in statuses)
+    is_held = any(isinstance(status, int | str) and str(status) in _GATEWAY_STATUSES for status in statuses)
     is_named = _GATEWAY_TEXT.search(error_info(error).message) is not None
     return is_held or is_named or str(http_status(error)) in _GATEWAY_STATUSES
 

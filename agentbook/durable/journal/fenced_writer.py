@@ -565,12 +565,13 @@ class Writer:
 
     async def _find_fence(self) -> Fenced:
         tail = await self._connection.last(JOURNAL, self._subject)
-        if tail is not None:
-            async for stored in self._connection.read(JOURNAL, self._subject, start=self.tail + 1, upto=tail.seq):
-                record = decode(stored.data, stored.seq)
-                if record.claim != self.claim:
-                    return fenced_by(record)
-        return Fenced(self.place.run, "a newer claim", tail.seq if tail else 0, "unknown")
+        if tail is None:
+            return Fenced(self.place.run, "a newer claim", 0, "unknown")
+        async for stored in self._connection.read(JOURNAL, self._subject, start=self.tail + 1, upto=tail.seq):
+            record = decode(stored.data, stored.seq)
+            if record.claim != self.claim:
+                return fenced_by(record)
+        return Fenced(self.place.run, "a newer claim", tail.seq, "unknown")
 
 
 def fenced_by(record: Record) -> Fenced:

@@ -161,12 +161,14 @@ class Fold:
         if attempt == 1 or attempt not in self.attempts:
             return self.left_unmatched
         matched = {self.intent_of(call).key for call in self.attempts[attempt].tool_calls()}
-        return self.left_unmatched + [
-            call
-            for call in self.earlier_calls(attempt)
-            if (intent := call.intent) is not None and intent.key not in matched
-            if intent.replay == "unsafe" or intent.child is not None or intent.key in self.step_owners
-        ]
+        unmatched = list(self.left_unmatched)
+        for call in self.earlier_calls(attempt):
+            intent = call.intent
+            if intent is None or intent.key in matched:
+                continue
+            if intent.replay == "unsafe" or intent.child is not None or intent.key in self.step_owners:
+                unmatched.append(call)
+        return unmatched
 
     def has_unsafe_in_flight(self) -> bool:
         """Return whether the newest claim has an unsafe call in flight. Thread-safe."""
@@ -178,8 +180,10 @@ class Fold:
 
     def has_reacted(self, iteration: int, after: int = 0) -> bool:
         """Return whether a turn has a model reply or an unsafe call after the record with sequence `after`."""
-        calls = [call for attempt in self.attempts.values() for call in attempt.calls.values()]
-        records: list[Record | None] = [call.intent if isinstance(call, PastCall) else call for call in calls]
+        records: list[Record | None] = []
+        for attempt in self.attempts.values():
+            for call in attempt.calls.values():
+                records.append(call.intent if isinstance(call, PastCall) else call)
         for step in self.facts.steps.values():
             is_reply = step.value is not None and step.value.role is not None and step.value.role.kind == "model"
             records.append(step.value if is_reply else step.marker)
@@ -187,14 +191,17 @@ class Fold:
 
     def unread_inputs(self) -> list[str]:
         """Return the ids of inputs that can still be withdrawn: no model reply or unsafe call has followed them."""
-        placed = (record for attempt in self.attempts.values() for record in attempt.placed)
+        placed: list[InputPlaced] = []
+        for attempt in self.attempts.values():
+            placed += attempt.placed
         return [record.request_id for record in placed if not self.has_reacted(record.iteration, record.seq)]
 
     def add(self, record: Record, size: int = 0) -> None:
         """Update the state with the journal's next record. `size` is the record's stored size in bytes."""
         self.upto = record.seq
         if self.head is None:
-            self.head, self.began = record.seq, record.at
+            self.head = record.seq
+            self.began = record.at
         self.bytes_since_memo += size + _READ_OVERHEAD
         self.claims_in_row = self._claims_in_row(record)
         closed_by = self.closed_by
@@ -208,33 +215,40 @@ class Fold:
             self.attempts = {}
             self.intents = {}
         past = self.attempt(record.attempt)
+        if record.kind in ("step.attempt", "step.value"):
+            self._add_step(record)  # fast path for the most common records: class patterns are slow
+        elif isinstance(record, Claim):
+            self._add_claim(record, closed_by)
+        else:
+            self._add_to_attempt(record, past)
+
+    def _add_step(self, record: Record) -> None:
+        self.facts.add(record)
+        if type(record) is StepValue and record.role is not None:
+            self._note_parts(record)
+            self._note_values(record)
+            if record.role.kind == "model" and record.source is None:
+                self.spent += spent_by(record.role.usage)
+        elif type(record) is StepAttempt and (record.child or self.intents):
+            self._note_owner(record)
+
+    def _add_claim(self, record: Claim, closed_by: Record | None) -> None:
+        """Apply a claim. `closed_by` is the record that closed the previous claim, if any."""
+        follows_halt = type(closed_by) is Pause and closed_by.reason == "parked"
+        is_new_attempt = self.holder is not None and record.attempt > self.holder.attempt
+        if is_new_attempt:
+            self.facts.tried = record.seq
+        if follows_halt or is_new_attempt:
+            self.facts.tried_at = record.at
+        if self.holder is not None and record.code != self.holder.code:
+            self.facts.code_changed = record.seq
+        self.holder = record
+        self.book = self.book or record.book
+
+    def _add_to_attempt(self, record: Record, past: PastAttempt) -> None:
         match record:
-            case _ if record.kind in ("step.attempt", "step.value"):
-                self.facts.add(record)  # fast path for the most common records: class patterns are slow
-                if type(record) is StepValue and record.role is not None:
-                    self._note_parts(record)
-                    self._note_values(record)
-                    if record.role.kind == "model" and record.source is None:
-                        self.spent += spent_by(record.role.usage)
-                elif type(record) is StepAttempt and (record.child or self.intents):
-                    self._note_owner(record)
-            case Claim():
-                resumed = type(closed_by) is Pause and closed_by.reason == "parked"
-                if self.holder is not None and record.attempt > self.holder.attempt:
-                    self.facts.tried, resumed = record.seq, True
-                if resumed:
-                    self.facts.tried_at = record.at
-                if self.holder is not None and record.code != self.holder.code:
-                    self.facts.code_changed = record.seq
-                self.holder, self.book = record, self.book or record.book
             case ModelResponse():
-                past.calls[record.position] = record
-                if record.source is None:
-                    self.spent += spent_by(record.usage)
-                else:
-                    self.sources[call_key(record.run, record.step, record.iteration, record.position)] = record.source
-                self._note_parts(record)
-                self._note_values(record)
+                self._add_response(record, past)
             case StepError():
                 self._note_parts(record)
                 self.facts.add(record)
@@ -244,44 +258,72 @@ class Fold:
                 if record.response is not None:
                     self.spent += spent_by(record.usage)
             case ToolIntent():
-                call = PastCall(record.position, record)
-                past.calls[record.position] = call
-                self.intents[record.seq] = call
-                if record.source is not None:
-                    self.sources[record.key] = record.source
-                if record.child is not None:
-                    self.children.add(record.child)
+                self._add_intent(record, past)
             case ToolPartial():
                 self.intents[record.intent].partial.append(record.output)
-            case ToolResult(reused=None):
-                call = self.intents[record.intent]
-                call.result = record
-                self._note_values(record)
-                if leaves_unknown(record) and call.intent is not None and call.intent.child is None:
-                    self.unknown_calls[record.intent] = call
             case ToolResult():
-                past.calls[record.position] = PastCall(record.position, None, record)
+                self._add_result(record, past)
             case InputPlaced():
                 past.placed.append(record)
                 self.facts.add(record)
             case StepRuling(ruling="withdrawn"):
                 for attempt in self.attempts.values():
-                    attempt.placed = [each for each in attempt.placed if each.request_id != record.name]
+                    attempt.placed = [placed for placed in attempt.placed if placed.request_id != record.name]
                 self.facts.add(record)
-            case Resolution() if (call := self.intents.get(record.of) or self.unknown_calls.get(record.of)) is not None:
-                call.resolution = record
+            case Resolution():
+                self._add_resolution(record)
             case Pause():
-                self.closed_by = record
-                if record.mismatch is not None and record.mismatch.abandoned:
-                    self.facts.refused_fallbacks[record.mismatch.attempted] = record.mismatch.recorded
-                if record.reason == "parked":
-                    self.facts.tried = record.seq
-                    past.failed = []  # resuming takes a user action, so the model is called again
+                self._add_pause(record, past)
             case Commit():
                 self._commit(record, past)
             case _:
                 self.facts.add(record)
-                self.purged = self.purged or record.kind == "purged"
+                if record.kind == "purged":
+                    self.purged = True
+
+    def _add_response(self, record: ModelResponse, past: PastAttempt) -> None:
+        past.calls[record.position] = record
+        if record.source is None:
+            self.spent += spent_by(record.usage)
+        else:
+            key = call_key(record.run, record.step, record.iteration, record.position)
+            self.sources[key] = record.source
+        self._note_parts(record)
+        self._note_values(record)
+
+    def _add_intent(self, record: ToolIntent, past: PastAttempt) -> None:
+        call = PastCall(record.position, record)
+        past.calls[record.position] = call
+        self.intents[record.seq] = call
+        if record.source is not None:
+            self.sources[record.key] = record.source
+        if record.child is not None:
+            self.children.add(record.child)
+
+    def _add_result(self, record: ToolResult, past: PastAttempt) -> None:
+        if record.reused is not None:
+            past.calls[record.position] = PastCall(record.position, None, record)
+            return
+        call = self.intents[record.intent]
+        call.result = record
+        self._note_values(record)
+        if leaves_unknown(record) and call.intent is not None and call.intent.child is None:
+            self.unknown_calls[record.intent] = call
+
+    def _add_resolution(self, record: Resolution) -> None:
+        call = self.intents.get(record.of) or self.unknown_calls.get(record.of)
+        if call is None:
+            self.facts.add(record)  # it may resolve a step
+        else:
+            call.resolution = record
+
+    def _add_pause(self, record: Pause, past: PastAttempt) -> None:
+        self.closed_by = record
+        if record.mismatch is not None and record.mismatch.abandoned:
+            self.facts.refused_fallbacks[record.mismatch.attempted] = record.mismatch.recorded
+        if record.reason == "parked":
+            self.facts.tried = record.seq
+            past.failed = []  # resuming takes a user action, so the model is called again
 
     def request_fields(self, parts: Sequence[RequestPart]) -> dict[str, Any]:
         """Return the fields with which the next record stores a model request."""
@@ -328,11 +370,13 @@ class Fold:
             return
         self.last_commit = stripped
         self.below = record.below or self.below
-        self.answered = record.seq if record.reason == "answered" else self.answered
+        if record.reason == "answered":
+            self.answered = record.seq
         # The turn is over, so no later call can match its records.
         self.left_unmatched = self.unmatched_calls()
         if record.action != "abort":
-            self.state, self.snapshot = self.state_after(record), record.snapshot or record.seq
+            self.state = self.state_after(record)
+            self.snapshot = record.snapshot or record.seq
         self.attempts = {}
         self.intents = {}
 
@@ -345,12 +389,20 @@ class Fold:
 
     def state_after(self, commit: Commit) -> JsonValue:
         """Return the state that a commit of the current turn leaves. Raises as `restore` does."""
-        return commit.state if commit.snapshot is None else restore(self.state, commit, self._outcomes())
+        if commit.snapshot is None:
+            return commit.state
+        return restore(self.state, commit, self._outcomes())
 
     def _outcomes(self) -> dict[int, Record]:
-        calls = (call for attempt in self.attempts.values() for call in attempt.calls.values())
-        replies = (call for call in calls if isinstance(call, ModelResponse))
-        return {record.seq: record for record in (*replies, *(call.result for call in self.intents.values())) if record}
+        outcomes: dict[int, Record] = {}
+        for attempt in self.attempts.values():
+            for call in attempt.calls.values():
+                if isinstance(call, ModelResponse):
+                    outcomes[call.seq] = call
+        for call in self.intents.values():
+            if call.result is not None:
+                outcomes[call.result.seq] = call.result
+        return outcomes
 
 
 def fold(records: Iterable[Record]) -> Fold:
@@ -411,7 +463,9 @@ class PastCall:
     @property
     def is_unsafe(self) -> bool:
         """True if the call started as unsafe, or ended as interrupted because its tool is no longer declared safe."""
-        return bool((self.intent and self.intent.replay == "unsafe") or (self.result and self.result.interrupted))
+        if self.intent and self.intent.replay == "unsafe":
+            return True
+        return bool(self.result and self.result.interrupted)
 
     @property
     def is_reusable(self) -> bool:
@@ -434,7 +488,9 @@ class PastCall:
     def why_unknown(self) -> str:
         if self.result is not None and self.result.interrupted is not None:
             return self.result.interrupted.cause
-        return self.result.error.message if self.result is not None and self.result.error is not None else DIED
+        if self.result is not None and self.result.error is not None:
+            return self.result.error.message
+        return DIED
 
 
 def tool_calls_in(records: Iterable[Record]) -> dict[int, PastCall]:
@@ -499,8 +555,10 @@ class NamedStep:
         """The digest of the step's arguments, or None if it is not recorded or a rename is yet to be matched."""
         if self.renamed is not None:
             return self.matched_args
-        marker, value, error = self.marker, self.value, self.error
-        return (marker and marker.args) or (value and value.args) or (error and error.args) or None
+        for record in (self.marker, self.value, self.error):
+            if record is not None and record.args:
+                return record.args
+        return None
 
     @property
     def effect_key(self) -> EffectKey | None:
@@ -520,7 +578,9 @@ class NamedStep:
 
     @property
     def work(self) -> tuple[str | None, str | None]:
-        return self.args, self.marker.function if self.marker is not None else None
+        if self.marker is None:
+            return self.args, None
+        return self.args, self.marker.function
 
     @property
     def final_record(self) -> StepValue | Resolution | None:
@@ -528,7 +588,9 @@ class NamedStep:
         if self.value is not None:
             return self.value
         resolution = self.interruption or self.resolution
-        return resolution if resolution is not None and resolution.outcome != "did_not_happen" else None
+        if resolution is None or resolution.outcome == "did_not_happen":
+            return None
+        return resolution
 
     @property
     def outcome_unknown(self) -> bool:
@@ -554,7 +616,9 @@ class NamedStep:
     @property
     def open_child(self) -> str | None:
         """The id of the sub-agent that the step started, while the step is unfinished."""
-        return self.marker.child if self.marker and self.value is None and self.error is None else None
+        if self.marker and self.value is None and self.error is None:
+            return self.marker.child
+        return None
 
     @property
     def may_have_started(self) -> bool:
@@ -565,7 +629,9 @@ class NamedStep:
     @property
     def invokes_adapter(self) -> bool:
         """True for the unsafe step that holds the prompt of an adapter's agent. Its calls are the steps below it."""
-        role = self.marker and self.marker.role
+        if self.marker is None:
+            return False
+        role = self.marker.role
         return bool(role and role.agent and role.kind in ("prompt", "internal"))
 
     @property
@@ -588,7 +654,8 @@ class NamedStep:
     @property
     def start_record(self) -> StepAttempt | StepValue:
         """The record that identifies the step in a rollback: its intent, or its value if it ran as safe."""
-        marker, value = self.marker, self.value
+        marker = self.marker
+        value = self.value
         if marker is not None and (value is None or not (self.error or self.resolution)):
             return marker
         start = value or marker
@@ -669,7 +736,9 @@ class Facts:
             case StepAttempt():
                 self.pinned_errors.update(record.after)
                 step = self._step(record.name)
-                step.marker, step.error, step.resolution = record, None, None
+                step.marker = record
+                step.error = None
+                step.resolution = None
             case StepValue():
                 step = self._step(record.name)
                 if step.value is None or not step.value.seq or record.replaces:
@@ -682,14 +751,7 @@ class Facts:
             case StepSkipped():
                 self.skipped[record.identity] = record
             case Resolution():
-                for step in self.steps.values():
-                    if step.marker is None or step.marker.seq != record.of:
-                        continue
-                    if record.outcome == "unknown":
-                        step.interruption, self.has_interruption = record, True
-                    else:
-                        step.resolution = step.resolution or record
-                        self._drop_interruption(step)
+                self._resolve(record)
             case Timer():
                 self.timers.setdefault(record.name, record)
             case TimerFired():
@@ -716,11 +778,7 @@ class Facts:
                 self.matched[name] = record
                 self._step(name).matched_args = record.args
             case Observed(escaped=int() as error):
-                self.escaped[error] = record.handled_by or []
-                self.pinned_errors.discard(error)
-                self.pinned_errors.update(record.after)
-                for step in self.steps.values():
-                    self._drop_interruption(step)
+                self._note_escaped(record, error)
             case Observed():
                 self.pinned_errors.update(record.after)
             case InputPlaced() if record.before is not None:
@@ -731,6 +789,24 @@ class Facts:
                 self.edited = record
             case _:
                 pass
+
+    def _resolve(self, record: Resolution) -> None:
+        for step in self.steps.values():
+            if step.marker is None or step.marker.seq != record.of:
+                continue
+            if record.outcome == "unknown":
+                step.interruption = record
+                self.has_interruption = True
+            else:
+                step.resolution = step.resolution or record
+                self._drop_interruption(step)
+
+    def _note_escaped(self, record: Observed, error: int) -> None:
+        self.escaped[error] = record.handled_by or []
+        self.pinned_errors.discard(error)
+        self.pinned_errors.update(record.after)
+        for step in self.steps.values():
+            self._drop_interruption(step)
 
     def _drop_interruption(self, step: NamedStep) -> None:
         """Let a resolution replace an `OutcomeUnknown` that has left the code."""
@@ -747,13 +823,24 @@ class Facts:
 
     def records(self) -> list[Record]:
         """Return the underlying journal records in order. `Facts.of` rebuilds an equal object from them."""
-        steps = (record for step in self.steps.values() for record in step.records())
+        steps: list[Record] = []
+        for step in self.steps.values():
+            steps.extend(step.records())
         others = (
-            *self.timers.values(), *self.questions.values(), *self.answers.values(), *self.failed.values(),
-            *self.compensated.values(), *self.rulings, *self.closed.values(), *self.slept.values(),
-            *self.fired.values(), *self.placed, *filter(None, (self.stopped, self.edited)),
-            *self.matched.values(), *self.skipped.values(),
-        )  # fmt: skip
+            *self.timers.values(),
+            *self.questions.values(),
+            *self.answers.values(),
+            *self.failed.values(),
+            *self.compensated.values(),
+            *self.rulings,
+            *self.closed.values(),
+            *self.slept.values(),
+            *self.fired.values(),
+            *self.placed,
+            *filter(None, (self.stopped, self.edited)),
+            *self.matched.values(),
+            *self.skipped.values(),
+        )
         return sorted((*steps, *others), key=lambda record: record.seq)
 
     @classmethod
@@ -764,7 +851,7 @@ class Facts:
         return facts
 
     def open_children(self) -> list[str]:
-        return [child for step in self.steps.values() if (child := step.open_child) is not None]
+        return [step.open_child for step in self.steps.values() if step.open_child is not None]
 
     def is_compensated(self, seq: int) -> bool:
         """Return whether the call that started at `seq` has been compensated completely."""
@@ -772,12 +859,17 @@ class Facts:
         return undo is not None and undo.error is None and not undo.partial
 
     def by_key(self, key: str) -> NamedStep | None:
-        return next((step for step in self.steps.values() if step.marker is not None and step.key == key), None)
+        for step in self.steps.values():
+            if step.marker is not None and step.key == key:
+                return step
+        return None
 
     def added_at(self, name: str | None) -> int:
         """Return the sequence of the newest ``added`` override for `name` (None: any name), or 0."""
+        if not self.rulings:
+            return 0
         added = (ruling.seq for ruling in self.rulings if ruling.ruling == "added" and name in (None, ruling.name))
-        return max(added, default=0) if self.rulings else 0
+        return max(added, default=0)
 
     def excused_before(self, name: str, began: int = 0) -> int:
         """Return the sequence before which unmatched calls do not hold the calls `name`, because of ``added``; or 0.
@@ -788,7 +880,9 @@ class Facts:
         if not 0 < added < began:
             return added
         starts = (step.marker.seq for step in self.steps.values() if step.marker and step.asked == name)
-        return 0 if any(added < seq <= began for seq in starts) else added
+        if any(added < seq <= began for seq in starts):
+            return 0
+        return added
 
     def follows_retried_error(self, marker: StepAttempt) -> bool:
         """Return whether a step started between an error and the user's request to retry the failed step."""
@@ -800,15 +894,16 @@ class Facts:
         for name in sorted(self.steps, key=lambda name: (len(name), name)):  # `pay·9` before `pay·10`
             step = self.steps[name]
             is_separate_work = step.marker is not None and step.marker.repeat
-            last_tries[name if is_separate_work else (step.asked, step.args)] = name
+            work = name if is_separate_work else (step.asked, step.args)
+            last_tries[work] = name
         return [name for name in last_tries.values() if self.steps[name].has_failed]
 
     def is_removed(self, name: str) -> bool:
         """Return whether a ``removed`` override covers a step. It lapses if the code turns out to make the call."""
         step = self.steps[name]
         since = max(step.start_record.seq, self.matched.get(name, step.start_record).seq)
-        removals = (each for each in self.rulings if each.ruling == "removed" and each.name in (name, step.asked))
-        return any(each.seq > since for each in removals)
+        removals = (override for override in self.rulings if override.ruling == "removed")
+        return any(removal.name in (name, step.asked) and removal.seq > since for removal in removals)
 
     def is_rolling_back(self, sagas: Iterable[str]) -> bool:
         """Return whether one of these sagas has failed, so that none of its steps may start."""
@@ -817,8 +912,12 @@ class Facts:
     def unsafe_failure(self, name: str) -> StepError | None:
         """Return the error with which an unsafe step has failed, unless the user has asked to retry the step."""
         step = self.steps.get(name)
-        error = step.error if step and step.marker and not step.final_record else None
-        return error if error and error.outcome == "failed" and error.seq not in self.retried else None
+        if step is None or step.marker is None or step.final_record is not None:
+            return None
+        error = step.error
+        if error is None or error.outcome != "failed" or error.seq in self.retried:
+            return None
+        return error
 
     def replayed_outcome(self, name: str, tried: int, pinned_before: int) -> StepValue | Resolution | StepError | None:
         """Return the record that replay gives the code for a step, or None. The arguments are as for `seen_error`."""
@@ -837,13 +936,17 @@ class Facts:
             pinned_before: errors before this sequence count as pinned.
         """
         step = self.steps.get(name)
-        error = step.error if step is not None and step.final_record is None else None
-        if step is None or error is None or error.outcome == "unknown" or error.seq in self.retried:
+        if step is None or step.final_record is not None:
+            return None
+        error = step.error
+        if error is None or error.outcome == "unknown" or error.seq in self.retried:
             return None
         if error.raised is None:
             return None  # the step was interrupted, so the code never received this error
         is_pinned = error.seq in self.pinned_errors or error.seq < pinned_before or step.saga is not None
-        return error if is_pinned or error.seq > max(tried, self.tried) else None
+        if is_pinned or error.seq > max(tried, self.tried):
+            return error
+        return None
 
     def replays_timeout(self, record: TimerFired | QuestionClosed, iteration: int) -> bool:
         """Return whether replay must repeat a timeout of this turn: yes, unless a retry followed and it is unpinned."""
@@ -852,11 +955,12 @@ class Facts:
     def _rule(self, record: StepRuling) -> None:
         self.rulings.append(record)
         if record.ruling == "withdrawn":
-            self.placed = tuple(each for each in self.placed if each.request_id != record.name)
+            self.placed = tuple(placed for placed in self.placed if placed.request_id != record.name)
         self.pinned_errors.update(record.after)
         if record.ruling == "renamed" and record.was is not None:
             step = self._step(record.was)
-            step.renamed, step.matched_args = record.name, None
+            step.renamed = record.name
+            step.matched_args = None
         for name in record.steps:
             step = self._step(name)
             error = step.interruption or step.error

@@ -26,9 +26,20 @@ _SMALLEST_COMPRESSED = 64 * 1024
 Json = dict[str, Any]
 
 _PLAIN = (
-    "upto", "head", "began", "book", "fence", "claims_in_row", "iteration", "state", "snapshot",
-    "parts", "purged", "answered", "sources",
-)  # fmt: skip
+    "upto",
+    "head",
+    "began",
+    "book",
+    "fence",
+    "claims_in_row",
+    "iteration",
+    "state",
+    "snapshot",
+    "parts",
+    "purged",
+    "answered",
+    "sources",
+)
 """The fields of `Fold` that are plain JSON and need no conversion."""
 
 
@@ -58,7 +69,9 @@ def memo_name(step: str) -> str:
 
 async def compressed(data: bytes) -> bytes:
     """Compress a large memo, which mostly repeats the text of a conversation."""
-    return data if len(data) < _SMALLEST_COMPRESSED else await asyncio.to_thread(zlib.compress, data, 4)
+    if len(data) < _SMALLEST_COMPRESSED:
+        return data
+    return await asyncio.to_thread(zlib.compress, data, 4)
 
 
 def expanded(data: bytes) -> bytes:
@@ -85,6 +98,8 @@ def build(stored: Json) -> Memo | None:
 
 
 def _dump(fold: Fold) -> Json:
+    # A call of the current turn is stored among the intents, so its sequence is enough here.
+    unknown = [seq if seq in fold.intents else _call(call) for seq, call in fold.unknown_calls.items()]
     return {
         **{name: getattr(fold, name) for name in _PLAIN},
         "holder": _record(fold.holder),
@@ -100,7 +115,7 @@ def _dump(fold: Fold) -> Json:
         "code_changed": fold.facts.code_changed,
         "refused_fallbacks": fold.facts.refused_fallbacks,
         "intents": [_call(call) for call in fold.intents.values()],
-        "uncertain": [seq if seq in fold.intents else _call(call) for seq, call in fold.unknown_calls.items()],
+        "uncertain": unknown,
         "unmatched": [_call(call) for call in fold.left_unmatched],
         "step_owners": [_record(intent) for intent in fold.step_owners.values()],
         "children": sorted(fold.children),
@@ -114,10 +129,13 @@ def _load(stored: Json) -> Fold:
     unmatched = [_as_call(call) for call in stored["unmatched"]]
     facts = Facts.of(map(_as_record, stored["facts"]))
     # These are stored separately, because the records that they derive from may have been replaced in the facts.
-    facts.pinned_errors, facts.retried = set(stored["stood_on"]), dict(stored["retried"])
+    facts.pinned_errors = set(stored["stood_on"])
+    facts.retried = dict(stored["retried"])
     facts.escaped = dict(stored["escaped"])
-    facts.refused_fallbacks, facts.code_changed = stored["refused_fallbacks"], stored["code_changed"]
-    facts.tried, facts.tried_at = stored["tried"], stored["tried_at"]
+    facts.refused_fallbacks = stored["refused_fallbacks"]
+    facts.code_changed = stored["code_changed"]
+    facts.tried = stored["tried"]
+    facts.tried_at = stored["tried_at"]
     return Fold(
         **{name: stored[name] for name in _PLAIN},
         holder=_as_record(stored["holder"]),

@@ -65,11 +65,14 @@ def parts_of(request: object) -> list[RequestPart]:
     if isinstance(request, HasParts):
         return request.stored_parts()
     body = _as_json(request)
-    if not isinstance(body, dict):
-        body = cast("Any", {"messages": body if isinstance(body, list) else [{"role": "user", "content": body}]})
+    if isinstance(body, list):
+        body = cast("Any", {"messages": body})
+    elif not isinstance(body, dict):
+        body = cast("Any", {"messages": [{"role": "user", "content": body}]})
     rest = without_credentials(cast("dict[str, Any]", body))
     field = next((name for name in ("messages", "input", "contents") if isinstance(rest.get(name), list)), None)
-    messages, tools = rest.pop(field) if field else (), rest.pop("tools", None)
+    messages = rest.pop(field) if field else ()
+    tools = rest.pop("tools", None)
     return [RequestPart.of(part) for part in ({"body": rest, "field": field}, tools, *messages)]
 
 
@@ -92,7 +95,10 @@ def _as_json(value: object) -> Any:
 
 def digest_of(parts: Sequence[RequestPart]) -> str:
     """Return the SHA-256 that identifies a request in every process; empty without parts."""
-    return hashlib.sha256("".join([part.digest for part in parts]).encode()).hexdigest() if parts else ""
+    if not parts:
+        return ""
+    digests = "".join([part.digest for part in parts])
+    return hashlib.sha256(digests.encode()).hexdigest()
 
 
 def packed(parts: Sequence[RequestPart], numbers: Mapping[str, int], values: Values) -> dict[str, Any]:
@@ -101,13 +107,16 @@ def packed(parts: Sequence[RequestPart], numbers: Mapping[str, int], values: Val
     new: dict[str, JsonValue] = {}
     span = [-1, -1]
     for value, key, _ in parts:
-        if (number := numbers.get(key)) is None:
+        number = numbers.get(key)
+        if number is None:
             listed.append(key)
-            new[key], span = with_references(value, values), [-1, -1]
+            new[key] = with_references(value, values)
+            span = [-1, -1]
         elif number == span[1]:
             span[1] += 1
         else:
-            listed.append(span := [number, number + 1])
+            span = [number, number + 1]
+            listed.append(span)
     return {name: field for name, field in (("parts", listed), ("sent", new)) if field}
 
 
@@ -122,7 +131,9 @@ def with_references(item: JsonValue, values: Values) -> JsonValue:
 
 def references_in(item: JsonValue) -> Iterator[tuple[str, int, int]]:
     """Yield the name of each field that is a reference, with the record's sequence and the value's index."""
-    for name, field in item.items() if isinstance(item, dict) else ():
+    if not isinstance(item, dict):
+        return
+    for name, field in item.items():
         if isinstance(field, dict) and SAME in field:
             yield name, *cast("tuple[int, int]", field[SAME])
 
@@ -130,7 +141,8 @@ def references_in(item: JsonValue) -> Iterator[tuple[str, int, int]]:
 def resolved(item: JsonValue, records: Mapping[int, Record]) -> JsonValue:
     """Undo `with_references`. Raises `KeyError` with the sequence of a record that is missing or not loaded."""
     for name, seq, index in list(references_in(item)):
-        if is_blob((values := _shareable(records[seq]))[0]):
+        values = _shareable(records[seq])
+        if is_blob(values[0]):
             raise KeyError(seq)
         item = {**cast("dict[str, JsonValue]", item), name: values[index]}
     return item
@@ -149,7 +161,10 @@ def references_to(record: Record) -> Iterator[tuple[str, tuple[int, int]]]:
     for index, value in enumerate(_shareable(record)):
         if is_blob(value):
             return
-        if value and len(data := to_json(value)) >= _SHORTEST_SHARED:
+        if not value:
+            continue
+        data = to_json(value)
+        if len(data) >= _SHORTEST_SHARED:
             yield _key(data), (record.seq, index)
 
 

@@ -52,7 +52,8 @@ async def spill(connection: Connection, run: str, data: bytes, what: str) -> byt
         return data
     fields = cast("Json", from_json(data))
     if fields["kind"] == "question":  # its prompt is a string, which cannot hold a reference
-        fields["content"], fields["prompt"] = fields["prompt"], "(This question is stored as a large value.)"
+        fields["content"] = fields["prompt"]
+        fields["prompt"] = "(This question is stored as a large value.)"
     sizes = {name: len(to_json(fields[name])) for name in FIELDS if name in fields}
     for name in sorted(sizes, key=lambda name: -sizes[name]):
         if len(data) <= limit:
@@ -146,7 +147,8 @@ async def filled_to_show(connection: Connection, record: Record) -> Record:
 
 
 def filled_from(values: Mapping[str, bytes], record: R) -> R:
-    if not (blobs := _blobs(record)):
+    blobs = _blobs(record)
+    if not blobs:
         return record
     fields = cast("Json", from_json(record.encode()))
     for name, blob in blobs.items():

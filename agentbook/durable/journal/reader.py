@@ -69,7 +69,12 @@ class RunCache(Generic[K, V]):
 
     def put(self, key: K, value: V, *, waits: bool) -> None:
         self.pop(key)
-        entries, size = (self._waiting, _CACHED_WAITING) if waits else (self._working, self._size)
+        if waits:
+            entries = self._waiting
+            size = _CACHED_WAITING
+        else:
+            entries = self._working
+            size = self._size
         entries[key] = value
         if len(entries) > size:
             del entries[next(iter(entries))]
@@ -91,9 +96,13 @@ class FoldCache(RunCache[tuple[str, str], Fold]):
 
     def take_continued(self, run: str, step: str, commit: int | None) -> Fold | None:
         """Like `take`, but only for a fold that ends with the `commit` of a turn that another turn follows."""
-        last = fold.closed_by if (fold := self._working.get((run, step))) is not None else None
-        is_continued = isinstance(last, Commit) and (last.seq, last.action) == (commit, "continue")
-        return self.take(run, step, commit or 0) if is_continued else None
+        fold = self._working.get((run, step))
+        if fold is None:
+            return None
+        last = fold.closed_by
+        if isinstance(last, Commit) and last.seq == commit and last.action == "continue":
+            return self.take(run, step, last.seq)
+        return None
 
 
 async def read_fold(
@@ -128,7 +137,9 @@ async def read_fold(
         return cached
     stored_memo = await _newest_memo(connection, run, step)
     fold = await _from_memo(connection, subject, run, step, stored_memo, tail)
-    return fold if fold is not None else await _from_head(connection, subject, run, tail, head)
+    if fold is not None:
+        return fold
+    return await _from_head(connection, subject, run, tail, head)
 
 
 async def look_at_fold(
@@ -140,7 +151,7 @@ async def look_at_fold(
     """
     cache = _viewed.setdefault(connection, {})
     subject = connection.names.journal(run, step)
-    while (entry := cache.get(subject)) is not None:
+    while entry := cache.get(subject):
         fold, last = entry
         tail = await connection.last(JOURNAL, subject)
         if tail is None or tail.seq < max(last.seq, accepted or 0):
@@ -155,18 +166,24 @@ async def look_at_fold(
             return fold
     cache.pop(subject, None)
     fold = await read_fold(connection, run, step, head, FoldCache(), accepted)
-    long = len(fold.facts.steps) + len(fold.facts.questions) > _LONG
-    if long and (last := await connection.at(JOURNAL, fold.upto)) is not None:
-        cache[subject] = fold, last
+    if len(fold.facts.steps) + len(fold.facts.questions) > _LONG:
+        last = await connection.at(JOURNAL, fold.upto)
+        if last is not None:
+            cache[subject] = fold, last
     while len(cache) > _CACHED_VIEWED:
         del cache[next(iter(cache))]
     return fold
 
 
 async def read_journal(
-    connection: Connection, run: str, step: str, *, start: int = 1, limit: int | None = None,
+    connection: Connection,
+    run: str,
+    step: str,
+    *,
+    start: int = 1,
+    limit: int | None = None,
     matching: re.Pattern[bytes] | None = None,
-) -> list[Record]:  # fmt: skip
+) -> list[Record]:
     """Read a journal's records without claiming it, from sequence `start` to the tail, and at most `limit`.
 
     With `matching`, only the records whose JSON contains that pattern are decoded and returned.
@@ -176,7 +193,9 @@ async def read_journal(
     if tail is None or tail.seq < start:
         return []
     stored = await _read(connection, subject, tail, start, limit)
-    return await _decoded([message for message in stored if matching is None or matching.search(message.data)])
+    if matching is not None:
+        stored = [message for message in stored if matching.search(message.data)]
+    return await _decoded(stored)
 
 
 async def _decoded(stored: list[Stored]) -> list[Record]:
@@ -211,13 +230,13 @@ async def _newest_memo(connection: Connection, run: str, step: str) -> Stored | 
 
 async def read_memo(connection: Connection, run: str, step: str, stored_memo: Stored | None) -> fold_cache.Memo | None:
     data = b"" if stored_memo is None else fold_cache.expanded(stored_memo.data)
-    if (stored := fold_cache.parse(data)) is None:
+    stored = fold_cache.parse(data)
+    if stored is None:
         return None
     if is_blob(stored["fold"]):
         try:
-            data = fold_cache.expanded(
-                await fetch_value(connection, run, stored["fold"], name=fold_cache.memo_name(step))
-            )
+            blob = await fetch_value(connection, run, stored["fold"], name=fold_cache.memo_name(step))
+            data = fold_cache.expanded(blob)
         except JournalTruncated:
             return None  # the blob was replaced or is missing: read the journal instead
         stored["fold"] = from_json(data)
@@ -236,7 +255,9 @@ async def only_user_records_since(connection: Connection, run: str, step: str, p
 async def _from_head(connection: Connection, subject: str, run: str, tail: Stored, head: int | None) -> Fold:
     stored = await _read(connection, subject, tail, head or 1)
     first = decode(stored[0].data, stored[0].seq)
-    named = head if head is not None else first.head if isinstance(first, Claim) else None
+    named = head
+    if named is None and isinstance(first, Claim):
+        named = first.head
     if (named is not None and named != first.seq) or not isinstance(first, Claim):
         raise JournalTruncated(
             f"Journal head missing: run {run} started at record {named or 'unknown'}, but its first record is "
@@ -250,18 +271,22 @@ async def _from_head(connection: Connection, subject: str, run: str, tail: Store
 async def _add(connection: Connection, fold: Fold, stored: list[Stored], before: Record | None = None) -> None:
     records = await _decoded(stored)
     commits = [record for record in records if record.kind == "commit" and record.advancing]
-    last = commits[-1] if commits else None
-    full = (last.snapshot or last.seq) if last is not None else 0
-    done = last.iteration if last is not None else -1
+    last_full_state = 0
+    last_ended_turn = -1
+    if commits:
+        last = commits[-1]
+        last_full_state = last.snapshot or last.seq
+        last_ended_turn = last.iteration
     # A later full state replaces the earlier ones, so only the newer commits are loaded.
-    current = {each.seq: await filled(connection, each) for each in commits if each.seq >= full}
-    needed = {seq for commit in current.values() for seq in records_used_by(commit)}
-    needed |= {record.seq for record in records if record.iteration > done or isinstance(record, _KEPT)}
+    current = {commit.seq: await filled(connection, commit) for commit in commits if commit.seq >= last_full_state}
+    needed = {record.seq for record in records if record.iteration > last_ended_turn or isinstance(record, _KEPT)}
+    for commit in current.values():
+        needed.update(records_used_by(commit))
     for record, message in zip(records, stored, strict=True):
         if record.n and before is not None and (before.claim, before.n + 1) != (record.claim, record.n):
             raise JournalTruncated(f"Records of run {record.run} are missing before record {record.seq}. {_LOST}")
         before = record
-        if record.seq < full and isinstance(record, Commit):
+        if record.seq < last_full_state and isinstance(record, Commit):
             record = record.model_copy(update={"state": None, "snapshot": None})
         elif record.seq in current:
             record = current[record.seq]
@@ -305,7 +330,9 @@ async def audit(
         found = tuple(sorted((*missing, *report.violations), key=lambda violation: violation.seq))
         return CheckReport(report.records, found), records
     memo = await read_memo(connection, run, step, stored_memo)
-    found = () if memo is None else await asyncio.to_thread(_memo, records, memo.upto, memo.claim, memo.n, memo.fold)
+    if memo is None:
+        return CheckReport(report.records, ()), records
+    found = await asyncio.to_thread(_memo, records, memo.upto, memo.claim, memo.n, memo.fold)
     return CheckReport(report.records, found), records
 
 

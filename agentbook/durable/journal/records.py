@@ -162,9 +162,17 @@ class Envelope(Part, frozen=True):
         self, *, run: str, step: str, iteration: int, attempt: int, claim: str, n: int, at: str, seq: int = 0
     ) -> Self:
         envelope = {
-            "v": FORMAT_VERSION, "kind": self.kind, "run": run, "step": step,
-            "iteration": iteration, "attempt": attempt, "claim": claim, "n": n, "at": at, "seq": seq,
-        }  # fmt: skip
+            "v": FORMAT_VERSION,
+            "kind": self.kind,
+            "run": run,
+            "step": step,
+            "iteration": iteration,
+            "attempt": attempt,
+            "claim": claim,
+            "n": n,
+            "at": at,
+            "seq": seq,
+        }
         # Copy the way pickle does. `model_copy` is twice as slow, and this runs for every record.
         stamped = object.__new__(type(self))
         state = {"__dict__": self.__dict__ | envelope, "__pydantic_fields_set__": self.model_fields_set.union(envelope)}
@@ -662,9 +670,12 @@ class Mismatch(BaseModel, frozen=True):
     @property
     def rulings(self) -> dict[str, tuple[str, ...]]:
         """The overrides that can fix this mismatch: changes for `Run.override`, each with the step names to pass."""
-        added, removed = {"added": (self.attempted,)}, {"removed": (self.recorded,)}
-        if self.abandoned or not self.attempted:
-            return added if self.abandoned else removed
+        added = {"added": (self.attempted,)}
+        removed = {"removed": (self.recorded,)}
+        if self.abandoned:
+            return added
+        if not self.attempted:
+            return removed
         return {"renamed": (self.recorded, self.attempted), **added, **removed}
 
 
@@ -751,11 +762,35 @@ class Purged(Envelope, frozen=True):
 
 
 Record = (
-    Claim | ModelResponse | FailedRequest | ToolIntent | ToolPartial | ToolResult | InputPlaced | StepAttempt
-    | StepStarted | StepValue | StepError | Timer | TimerFired | Question | Answer | QuestionClosed
-    | SagaFailed | SagaCompensated | Pause | Resolution | StepRuling | StepAbandoned | Commit | Purged
-    | Stopped | HistoryEdited | Observed | StepSkipped
-)  # fmt: skip
+    Claim
+    | ModelResponse
+    | FailedRequest
+    | ToolIntent
+    | ToolPartial
+    | ToolResult
+    | InputPlaced
+    | StepAttempt
+    | StepStarted
+    | StepValue
+    | StepError
+    | Timer
+    | TimerFired
+    | Question
+    | Answer
+    | QuestionClosed
+    | SagaFailed
+    | SagaCompensated
+    | Pause
+    | Resolution
+    | StepRuling
+    | StepAbandoned
+    | Commit
+    | Purged
+    | Stopped
+    | HistoryEdited
+    | Observed
+    | StepSkipped
+)
 """Any record, discriminated by `kind`."""
 
 _MODELS: dict[object, type[Record]] = {model.model_fields["kind"].default: model for model in get_args(Record)}
@@ -789,7 +824,9 @@ class StepDraft:
 
 def step_record(kind: Literal["step.attempt", "step.value"], fields: dict[str, object]) -> Record | StepDraft:
     """Serialize `fields` into a `StepDraft`, or build the full model if they include a `Role`, which is not JSON."""
-    return _MODELS[kind].model_validate(fields) if "role" in fields else StepDraft(kind, to_json(fields))
+    if "role" in fields:
+        return _MODELS[kind].model_validate(fields)
+    return StepDraft(kind, to_json(fields))
 
 
 def usage_in(record: Record) -> dict[str, JsonValue] | None:
@@ -843,10 +880,10 @@ def _read(data: bytes, seq: int) -> Record:
     if fields.get("kind") not in RECORD_KINDS:
         raise FormatVersion(f"Record {seq} has the unknown kind {fields.get('kind')!r}. Upgrade agentbook.")
     missing = sorted(_ENVELOPE - fields.keys())
-    if missing or "seq" in fields:
-        raise JournalError(
-            f"Record {seq} is malformed: " + (f"no {', '.join(missing)}" if missing else "unexpected field 'seq'")
-        )
+    if missing:
+        raise JournalError(f"Record {seq} is malformed: no {', '.join(missing)}")
+    if "seq" in fields:
+        raise JournalError(f"Record {seq} is malformed: unexpected field 'seq'")
     return from_fields(fields, seq)
 
 
@@ -859,7 +896,9 @@ def from_fields(fields: dict[str, object], seq: int) -> Record:
 
 
 def _faults(error: ValidationError) -> str:
-    return "; ".join(
-        ": ".join(filter(None, (".".join(map(str, fault["loc"])), fault["msg"].removeprefix("Value error, "))))
-        for fault in error.errors(include_url=False, include_context=False, include_input=False)
-    )
+    faults: list[str] = []
+    for fault in error.errors(include_url=False, include_context=False, include_input=False):
+        location = ".".join(map(str, fault["loc"]))
+        message = fault["msg"].removeprefix("Value error, ")
+        faults.append(": ".join(part for part in (location, message) if part))
+    return "; ".join(faults)

@@ -32,11 +32,34 @@ SHORTEST = 6
 
 _STRUCTURAL_FIELDS = frozenset(
     {
-        "kind", "run", "step", "claim", "at", "name", "replay", "key", "action", "reason", "outcome", "mode",
-        "code", "request", "subjects", "id", "request_id", "inputs", "args", "wake_at", "wait", "classes",
-        "asked", "saga", "within", "parts",
+        "kind",
+        "run",
+        "step",
+        "claim",
+        "at",
+        "name",
+        "replay",
+        "key",
+        "action",
+        "reason",
+        "outcome",
+        "mode",
+        "code",
+        "request",
+        "subjects",
+        "id",
+        "request_id",
+        "inputs",
+        "args",
+        "wake_at",
+        "wait",
+        "classes",
+        "asked",
+        "saga",
+        "within",
+        "parts",
     }
-)  # fmt: skip
+)
 """Structural fields that identify records and calls. They hold no tool, model or user values."""
 
 _CODEC_FIELDS = frozenset({TAG, "class", "kind", "zone", "dtype", "unset", "factory", TYPES})
@@ -93,7 +116,10 @@ class Redactor:
         if '"base64"' not in text and not any(secret.may_be_in(text) for secret in self._secrets.values()):
             return data
         fields = cast("Fields", from_json(data))
-        clean = {name: value if name in _STRUCTURAL_FIELDS else self._walk(value) for name, value in fields.items()}
+        clean = dict(fields)
+        for name, value in fields.items():
+            if name not in _STRUCTURAL_FIELDS:
+                clean[name] = self._walk(value)
         return data if clean == fields else to_json(clean)
 
     def value(self, value: JsonValue) -> JsonValue:
@@ -104,7 +130,10 @@ class Redactor:
 
     def refuse_in_name(self, name: str) -> None:
         """Raise `ConfigError` if a name contains a secret. Names form keys, so they cannot be redacted."""
-        if len(name) >= SHORTEST and (redacted := self.text(name)) != name:
+        if len(name) < SHORTEST:
+            return
+        redacted = self.text(name)
+        if redacted != name:
             raise ConfigError(
                 f"The name {redacted!r} contains a secret, and names are stored unredacted. Remove the secret from it."
             )
@@ -129,12 +158,16 @@ class Redactor:
         return bool(self._secrets)
 
     def _text(self, text: str) -> str:
-        for secret in self._secrets.values() if len(text) >= SHORTEST else ():
+        if len(text) < SHORTEST:
+            return text
+        for secret in self._secrets.values():
             if secret.may_be_in(text):
                 # Skip existing placeholders: stored values are redacted again for comparison.
                 marks = "|".join(re.escape(known.mark) for known in self._secrets.values())
                 pieces = re.split(f"({marks})", text)
-                text = "".join(piece if n % 2 else secret.replaced(piece) for n, piece in enumerate(pieces))
+                for index in range(0, len(pieces), 2):  # the placeholders are at the odd indexes
+                    pieces[index] = secret.replaced(pieces[index])
+                text = "".join(pieces)
         return text
 
     def _walk(self, value: JsonValue) -> JsonValue:
@@ -145,7 +178,10 @@ class Redactor:
                 return [self._walk(item) for item in value]
             case dict():
                 # A conversation contains serialized values and is itself serialized, so the tag may be escaped.
-                if kind := value.get(TAG) or (value.get(f"${TAG}") in ("str", *_BINARY) and value[f"${TAG}"]):
+                kind = value.get(TAG)
+                if not kind and value.get(f"${TAG}") in ("str", *_BINARY):
+                    kind = value[f"${TAG}"]
+                if kind:
                     with contextlib.suppress(ValueError):  # user JSON that only resembles a serialized value
                         return self._redact_serialized(value, kind)
                 return {self._text(key): self._walk(item) for key, item in value.items()}
@@ -154,8 +190,11 @@ class Redactor:
 
     def _redact_serialized(self, stored: Fields, kind: JsonValue) -> JsonValue:
         """Redact a serialized non-JSON value in a way that keeps it decodable."""
-        if kind in ("UUID", "Decimal") and (redacted := self._walk(stored.get("value"))) != stored.get("value"):
-            return redacted
+        if kind in ("UUID", "Decimal"):
+            value = stored.get("value")
+            redacted = self._walk(value)
+            if redacted != value:
+                return redacted
         clean: Fields = {}
         is_tagged = TAG in stored  # otherwise it may be arbitrary JSON, and every part is redacted
         for key, item in stored.items():
@@ -164,23 +203,33 @@ class Redactor:
             elif is_tagged and key == "fields" and isinstance(item, dict):
                 clean[key] = {name: self._walk(field) for name, field in item.items()}
             elif key == "escaped" and kind == "str":
-                clean[key] = self._text(str(FROM_STORED["str"](stored))).encode("unicode_escape").decode()
+                text = str(FROM_STORED["str"](stored))
+                clean[key] = self._text(text).encode("unicode_escape").decode()
             elif key == "base64" and kind in _BINARY:
-                clean[key] = bytes_to_text(self._bytes(base64.b64decode(str(item), validate=True), stored.get("dtype")))
+                data = base64.b64decode(str(item), validate=True)
+                clean[key] = bytes_to_text(self._bytes(data, stored.get("dtype")))
+            elif is_tagged:
+                clean[key] = self._walk(item)
             else:
-                clean[key if is_tagged else self._text(key)] = self._walk(item)
+                clean[self._text(key)] = self._walk(item)
         return clean
 
     def _bytes(self, data: bytes, dtype: JsonValue) -> bytes:
         """Redact bytes. An array must keep its length, so its secrets are replaced with asterisks."""
-        encoding = ("utf-32-le", "surrogatepass") if str(dtype).startswith("<U") else ("utf-8", "surrogateescape")
+        encoding = "utf-8", "surrogateescape"
+        if str(dtype).startswith("<U"):
+            encoding = "utf-32-le", "surrogatepass"
         text = data.decode(*encoding)
         if dtype is None:
             return self._text(text).encode(*encoding)
+
+        def asterisks(found: re.Match[str]) -> str:
+            secret_size = len(found[0].encode(*encoding))
+            asterisk_size = len("*".encode(*encoding))
+            return "*" * (secret_size // asterisk_size)
+
         for secret in self._secrets.values():
-            text = secret.replaced(
-                text, lambda found: "*" * (len(found[0].encode(*encoding)) // len("*".encode(*encoding)))
-            )
+            text = secret.replaced(text, asterisks)
         return text.encode(*encoding)
 
 
@@ -192,10 +241,12 @@ class _Secret:
         data = self._secret.encode("utf-8", "surrogateescape")
         self._plain = [self._secret, data.hex(), data.hex().upper()]
         # Base64 has three encodings, depending on alignment. Drop the edge characters, which depend on neighbors.
-        self._base64 = [
-            base64.b64encode(bytes(before) + data).decode()[(before * 8 + 5) // 6 : (before + len(data)) * 8 // 6]
-            for before in range(3)
-        ]
+        self._base64: list[str] = []
+        for offset in range(3):
+            encoded = base64.b64encode(bytes(offset) + data).decode()
+            start = (offset * 8 + 5) // 6
+            end = (offset + len(data)) * 8 // 6
+            self._base64.append(encoded[start:end])
         # Substrings for a fast pre-check. Escaping never changes letters or digits, and a base64 line break can split
         # only one of two short pieces.
         self._probes = [_longest_word(text) for text in self._plain]
@@ -206,7 +257,9 @@ class _Secret:
         return any(map(text.__contains__, self._probes))
 
     def replaced(self, text: str, by: Callable[[re.Match[str]], str] | None = None) -> str:
-        return self._pattern.sub(by or (lambda _: self.mark), text) if self.may_be_in(text) else text
+        if not self.may_be_in(text):
+            return text
+        return self._pattern.sub(by or (lambda _: self.mark), text)
 
     def partial_match_length(self, text: str) -> int:
         first = max(0, len(text) - 12 * len(self._secret))
@@ -222,8 +275,7 @@ class _Secret:
         """For each encoding, the possible escapes of each character."""
         spellings = [[_escapes(character) for character in text] for text in self._plain]
         for text in self._base64:
-            first, *rest = [(*{"+": "-", "/": "_"}.get(character, ""), *_escapes(character)) for character in text]
-            spellings.append([first, *((*ways, f"\n{ways[-1]}", f"\r\n{ways[-1]}") for ways in rest)])
+            spellings.append(_base64_spelling(text))
         return spellings
 
     @functools.cached_property
@@ -243,25 +295,49 @@ def _longest_word(text: str) -> str:
     return max(re.split("[^A-Za-z0-9]", text), key=len)
 
 
+def _base64_spelling(text: str) -> list[tuple[str, ...]]:
+    """Return the ways to write each character of base64 text, which may be URL-safe or wrapped into lines."""
+    url_safe = {"+": "-", "/": "_"}
+    spelling: list[tuple[str, ...]] = []
+    for index, character in enumerate(text):
+        ways = _escapes(character)
+        if character in url_safe:
+            ways = (url_safe[character], *ways)
+        if index > 0:
+            ways = (*ways, f"\n{character}", f"\r\n{character}")
+        spelling.append(ways)
+    return spelling
+
+
 def _escapes(character: str) -> tuple[str, ...]:
     if character.isascii() and character.isalnum():
         return (character,)
-    data, number = character.encode("utf-8", "surrogateescape"), ord(character)
+    data = character.encode("utf-8", "surrogateescape")
+    number = ord(character)
     percent = "".join(f"%{byte:02X}" for byte in data)
     escaped = {json.dumps(character)[1:-1], ascii(character)[1:-1], repr(data)[2:-1], f"\\{character}"}
     escaped |= {f"\\u{number:04x}", f"\\u{number:04X}"}
-    ways = {percent, percent.lower(), percent.replace("%", "%25"), *(("+", "%2B") if character == " " else ())}
+    ways = {percent, percent.lower(), percent.replace("%", "%25")}
+    if character == " ":
+        ways |= {"+", "%2B"}
     ways |= {html.escape(character), f"&#{number};", f"&#x{number:X};", *escaped}
-    ways |= {twice for once in escaped for twice in (json.dumps(once)[1:-1], once.replace("\\", "\\\\"))}
+    for once in escaped:  # text may be escaped twice
+        ways.add(json.dumps(once)[1:-1])
+        ways.add(once.replace("\\", "\\\\"))
     return (*sorted(ways - {character}, key=len, reverse=True), character)
 
 
 def _ends_within(text: str, start: int, spelling: list[tuple[str, ...]]) -> bool:
     reached = {start}
     for ways in spelling:
-        if any(len(text) - at < len(way) and way.startswith(text[at:]) for at in reached for way in ways):
-            return True
-        reached = {at + len(way) for at in reached for way in ways if text.startswith(way, at)}
+        following: set[int] = set()
+        for at in reached:
+            for way in ways:
+                if len(text) - at < len(way) and way.startswith(text[at:]):
+                    return True
+                if text.startswith(way, at):
+                    following.add(at + len(way))
+        reached = following
         if not reached:
             break
     return False

@@ -100,8 +100,10 @@ class StepCheck(NamedTuple):
         """Return True if this step may do the work of an earlier tool call, and the user has not decided yet."""
         if not earlier.intent or earlier.status in ("unseen", "unmatched") or earlier.intent.on_unknown == "tell_model":
             return False
+        if earlier.status == "unknown":
+            return True
         since = (earlier.call.resolution or start_of(earlier.call)).seq
-        for other in recorded if earlier.status != "unknown" else ():
+        for other in recorded:
             # Every step that has started since has halted here first, except an agent and a step inside a tool.
             marker = other.marker
             if marker is None or marker.seq < since or marker.child or marker.name.startswith(f"{marker.run}."):
@@ -129,13 +131,19 @@ async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, F
         is_live = fold.closed_by is None and fold.holder is not None and fold.holder.seq >= held_since
         found.extend(_calls_in(fold, unmatched, is_live=is_live, is_replaced=all_calls is not None))
         approved.extend(_approved_in(fold))
-        replaced = fold.children if all_calls is not None else {call.intent and call.intent.child for call in unmatched}
-        for child in [item for item in fold.children if item in replaced or item not in fold.checked_children]:
+        replaced = fold.children
+        if all_calls is None:
+            replaced = {call.intent.child for call in unmatched if call.intent is not None}
+        children = [child for child in fold.children if child in replaced or child not in fold.checked_children]
+        for child in children:
             before = len(found), len(approved), fold.child_claims[child]
             child_fold = live.get(child) or await read_fold(connection, child, AGENT_STEP, None, FoldCache())
             # A stopped child changes only if the holder claims it again, which clears its cache entry.
             stopped = child_fold.holder is None or child_fold.closed_by is not None
-            await visit(child_fold, await _all_calls(connection, child) if child in replaced else None)
+            child_calls = None
+            if child in replaced:
+                child_calls = await _all_calls(connection, child)
+            await visit(child_fold, child_calls)
             if live and stopped and before == (len(found), len(approved), fold.child_claims[child]):
                 fold.checked_children.add(child)
 
@@ -150,9 +158,16 @@ def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool, is_re
     """Yield the unsafe calls in one journal that a new call could repeat. Omit running calls that are still awaited."""
     running = fold.fence if is_live else None
     replaced = {call.key: call for call in unmatched}
-    is_settled = not (replaced or fold.unknown_calls) and all(call.result for call in fold.intents.values())
+    yield from _tool_calls_in(fold, replaced, running)
+    yield from _steps_in(fold, replaced, running, is_replaced=is_replaced)
+
+
+def _tool_calls_in(fold: Fold, replaced: dict[str, PastCall], running: str | None) -> Iterator[EarlierCall]:
+    if not replaced and not fold.unknown_calls and all(call.result for call in fold.intents.values()):
+        return
     # A key has several intents if a call ran again after `did_not_happen`. Only the newest counts.
-    for key, call in () if is_settled else (replaced | {call.key: call for call in started_calls(fold)}).items():
+    newest = replaced | {call.key: call for call in started_calls(fold)}
+    for key, call in newest.items():
         intent = call.intent
         if intent is None or not call.is_unsafe or fold.facts.is_compensated(intent.seq):
             continue
@@ -163,6 +178,11 @@ def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool, is_re
             yield EarlierCall(call, intent, "unmatched")
         elif call.happened and intent.seq in fold.unknown_calls:
             yield EarlierCall(call, intent, "resolved")
+
+
+def _steps_in(
+    fold: Fold, replaced: dict[str, PastCall], running: str | None, *, is_replaced: bool
+) -> Iterator[EarlierCall]:
     for name, step in fold.facts.steps.items():
         if step.marker is None or step.marker.replay == "safe" or fold.facts.is_compensated(step.marker.seq):
             continue
@@ -183,7 +203,11 @@ def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool, is_re
 
 
 def _adapter_intent(step: NamedStep) -> ToolIntent | None:
-    if (marker := step.marker) is None or (role := marker.role) is None or role.on_unknown is None:
+    marker = step.marker
+    if marker is None:
+        return None
+    role = marker.role
+    if role is None or role.on_unknown is None:
         return None
     return ToolIntent(
         position=0, name=role.name, input=marker.input, key=step.key, replay="unsafe", on_unknown=role.on_unknown

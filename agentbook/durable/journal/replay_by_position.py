@@ -212,8 +212,11 @@ def siblings_by_id(past: Fold, attempt: int, position: int, call_id: str | None)
     Only calls with a different model-assigned id count. Any other call may be one that the handler is now retrying.
     """
     calls = past.attempt(attempt).calls
+    if not call_id:
+        return
     replies = (at for at in reversed(range(position)) if isinstance(calls.get(at), ModelResponse))
-    for at in range(next(replies, position) + 1, position) if call_id else ():
+    last_reply = next(replies, position)
+    for at in range(last_reply + 1, position):
         call = calls.get(at)
         if isinstance(call, PastCall) and call.intent is not None and call.intent.call_id not in (None, call_id):
             yield call.intent.key
@@ -266,7 +269,8 @@ def _key(past: Fold, attempt: int, position: int, name: str, value: JsonValue, b
             return key
     used = [_number(intent.key) for intent in earlier] + [_number(key) for key in (*taken, *asked)]
     first = past.attempts.get(1)
-    used += list(first.calls) if first is not None else []
+    if first is not None:
+        used.extend(first.calls)
     return call_key(run, step, iteration, max(used, default=-1) + 1)
 
 
@@ -291,7 +295,9 @@ def _matches(intent: ToolIntent, name: str, value: JsonValue) -> bool:
 
 def was_requested(intent: ToolIntent, value: JsonValue) -> bool:
     """Return True if `value` is the input that the model gave a call, whatever its approval has changed."""
-    return codec.equal(intent.input, value) if intent.requested is None else intent.requested == codec.digest(value)
+    if intent.requested is None:
+        return codec.equal(intent.input, value)
+    return intent.requested == codec.digest(value)
 
 
 def _describe(recorded: ModelResponse | PastCall) -> str:
@@ -304,7 +310,9 @@ def _describe(recorded: ModelResponse | PastCall) -> str:
 
 def _rendered(name: str, value: JsonValue) -> str:
     text = codec.canonical(value).decode("utf-8", "backslashreplace")
-    return f"tool {name}({text if len(text) <= 200 else text[:197] + '…'})"
+    if len(text) > 200:
+        text = text[:197] + "…"
+    return f"tool {name}({text})"
 
 
 def _mismatch(past: Fold, attempt: int, position: int, recorded: str, attempted: str) -> ReplayMismatch:

@@ -117,7 +117,9 @@ async def resolve(
         except TailMoved:
             continue
         assert isinstance(record, Resolution)
-        return record if halts_run and not open_halts(writer.fold) else None
+        if halts_run and not open_halts(writer.fold):
+            return record
+        return None
 
 
 async def rule(
@@ -148,7 +150,9 @@ async def rule(
 def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
     """Complete a user's override with the recorded step that it refers to. Raises `UsageError` if there is none."""
     if ruling.ruling == "withdrawn":
-        is_repeated = any((each.ruling, each.name) == ("withdrawn", ruling.name) for each in fold.facts.rulings)
+        is_repeated = any(
+            earlier.ruling == "withdrawn" and earlier.name == ruling.name for earlier in fold.facts.rulings
+        )
         if not is_repeated and ruling.name not in fold.unread_inputs():
             raise OperationRejected(f"Cannot withdraw input {ruling.name!r}: a model has read it.", "not_halted")
         return ruling
@@ -160,21 +164,30 @@ def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
             f"The run has halted at {refused.recorded!r}, a later call of {ruling.was!r}. Each call is renamed "
             f"separately: override('renamed', {refused.recorded!r}, {ruling.name!r})"
         )
-    if ruling.ruling in ("added", "removed") and refused is None and (halts := open_halts(fold)):
+    if ruling.ruling in ("added", "removed") and refused is None:
+        _refuse_while_unknown(fold)
+    if ruling.ruling == "added":
+        if refused is not None and refused.attempted == ruling.name and refused.after:
+            return ruling.model_copy(update={"after": refused.after})
+        return ruling
+    target = ruling.was or ruling.name
+    same = [name for name, step in fold.facts.steps.items() if target in (name, step.asked)]
+    if not same:
+        run = fold.holder.run if fold.holder else ""
+        raise UsageError(f"Run {run} has no recorded step {target!r}.")
+    if ruling.ruling == "retried":
+        return ruling.model_copy(update={"steps": _retriable(fold.facts, target, same)})
+    recorded = target if target in same else same[-1]
+    return ruling.model_copy(update={"was": recorded})
+
+
+def _refuse_while_unknown(fold: Fold) -> None:
+    halts = open_halts(fold)
+    if halts:
         raise UsageError(
             f"The run is halted because the outcome of {halts[0].subject} is unknown, not because its code has "
             "changed. Resolve it first: see book.pending()."
         )
-    if ruling.ruling == "added":
-        pins = refused is not None and refused.attempted == ruling.name and refused.after
-        return ruling.model_copy(update={"after": pins}) if pins else ruling
-    target = ruling.was or ruling.name
-    same = [name for name, step in fold.facts.steps.items() if target in (name, step.asked)]
-    if not same:
-        raise UsageError(f"Run {fold.holder.run if fold.holder else ''} has no recorded step {target!r}.")
-    if ruling.ruling == "retried":
-        return ruling.model_copy(update={"steps": _retriable(fold.facts, target, same)})
-    return ruling.model_copy(update={"was": target if target in same else same[-1]})
 
 
 def _retriable(facts: Facts, target: str, calls: Sequence[str]) -> list[str]:
@@ -205,9 +218,9 @@ async def resolve_as_holder(
     """
     stated = replace(stated, value=writer.redactor.value(stated.value))
     await writer.decide_pending()
-    step, run = writer.fold.facts.by_key(subject), writer.place.run
+    step = writer.fold.facts.by_key(subject)
     if step is None:
-        raise OperationRejected(f"Run {run} has no halted call {subject}", "not_halted")
+        raise OperationRejected(f"Run {writer.place.run} has no halted call {subject}", "not_halted")
     if step.resolution is not None:
         if not stated.same_as(step.resolution):
             raise _already_resolved(subject, step.resolution)
@@ -231,9 +244,12 @@ def _calls(fold: Fold, subject: str) -> list[Call]:
 
 
 def _is_unknown(calls: Sequence[Call]) -> bool:
-    if not calls or not (call := calls[-1]).outcome_unknown:
+    if not calls or not calls[-1].outcome_unknown:
         return False
-    return start_of(call).replay == "unsafe" if isinstance(call, NamedStep) else call.is_unsafe
+    call = calls[-1]
+    if isinstance(call, NamedStep):
+        return start_of(call).replay == "unsafe"
+    return call.is_unsafe
 
 
 def _last_resolution(calls: Sequence[Call]) -> Resolution | None:
@@ -272,10 +288,12 @@ def _already_ended(step: NamedStep, subject: str, others: str) -> OperationRejec
 
 
 def _already_resolved(subject: str, recorded: Resolution) -> OperationRejected:
-    error = recorded.error if recorded.outcome == "failed" else None
-    text = f": {error.type}: {error.message}" if error is not None else ""
-    if recorded.outcome == "happened":
-        text = f": {codec.canonical(recorded.value).decode('utf-8', 'backslashreplace')[:200]}"
+    text = ""
+    if recorded.outcome == "failed" and recorded.error is not None:
+        text = f": {recorded.error.type}: {recorded.error.message}"
+    elif recorded.outcome == "happened":
+        value = codec.canonical(recorded.value).decode("utf-8", "backslashreplace")
+        text = f": {value[:200]}"
     return OperationRejected(
         f"{subject} was already resolved by {recorded.by} at {recorded.at} as {recorded.outcome}{text}",
         "already_resolved",

@@ -141,12 +141,17 @@ def plan_saga(
     for step in sorted(steps, key=lambda step: step.start_record.seq, reverse=True):
         call = _of_step(step, facts, undoable)
         needs_code = call.status == "child" or (call.status == "uncompensated" and step.saga == saga)
-        plan.append(replace(call, status="missed") if needs_code and not known(call.start.name) else call)
+        if needs_code and not known(call.start.name):
+            call = replace(call, status="missed")
+        plan.append(call)
     return plan
 
 
 def open_sagas(facts: Facts) -> list[str]:
-    started = {saga: step.start_record.seq for step in facts.steps.values() for saga in step.sagas}
+    started: dict[str, int] = {}
+    for step in facts.steps.values():
+        for saga in step.sagas:
+            started[saga] = step.start_record.seq
     names = [name for name in started if not saga_has_ended(facts, name) and name not in facts.failed]
     return sorted(names, key=lambda name: started[name], reverse=True)
 
@@ -158,20 +163,24 @@ def saga_has_ended(facts: Facts, saga: str) -> bool:
 
 def summarize(records: Sequence[Record]) -> RollbackSummary:
     facts = Facts.of(records)
-    made = plan_run(records, lambda _: False) if None in facts.failed else []
-    for saga in facts.failed:
-        if saga is not None and None not in facts.failed:
-            made += plan_saga(facts, saga, lambda _: False)
+    made: list[CallToUndo] = []
+    if None in facts.failed:  # the whole run was rolled back
+        made = plan_run(records, lambda _: False)
+    else:
+        for saga in facts.failed:
+            if saga is not None:
+                made += plan_saga(facts, saga, lambda _: False)
     made = list({call.start.seq: call for call in made}.values())  # nested sagas share their calls
     undone = {call.start.seq: call.subject for call in made if call.status == "done" and call.child is None}
     stopped = [record.error for record in facts.compensated.values() if record.error is not None]
     order = sorted((record.seq, of) for of, record in facts.compensated.items() if of in undone)
+    last_error = stopped[-1] if stopped else None
     return RollbackSummary(
         cause=next((failed.cause for failed in facts.failed.values()), None),
         undone=tuple((seq, undone[of]) for seq, of in order),
         uncompensated=tuple(call.subject for call in made if call.status == "uncompensated"),
         unknown=tuple(call.subject for call in made if call.status == "unknown"),
-        error=stopped[-1] if stopped else None,
+        error=last_error,
     )
 
 
@@ -203,7 +212,9 @@ def _of_step(step: NamedStep, facts: Facts, undoable: Undoable) -> CallToUndo:
         return CallToUndo(step, "skip")
     if isinstance(start, StepAttempt) and start.child is not None:
         undo = facts.compensated.get(start.seq)
-        return CallToUndo(step, "child" if undo is None or undo.error is not None else "done")
+        if undo is None or undo.error is not None:
+            return CallToUndo(step, "child")
+        return CallToUndo(step, "done")
     # Prompt and internal steps have an intent and no effect, unless they stand for another run.
     is_marker = start.role is not None and start.role.kind in ("prompt", "internal") and OTHER_RUN not in step.asked
     safe = isinstance(start, StepValue) or is_marker
@@ -211,7 +222,11 @@ def _of_step(step: NamedStep, facts: Facts, undoable: Undoable) -> CallToUndo:
 
 
 def _ending(call: PastCall) -> Ending:
-    return "unknown" if call.outcome_unknown else "returned" if call.happened else "nothing"
+    if call.outcome_unknown:
+        return "unknown"
+    if call.happened:
+        return "returned"
+    return "nothing"
 
 
 def _is_end(step: NamedStep) -> bool:

@@ -65,14 +65,14 @@ def _text_and_trace(error: BaseException) -> tuple[str, str]:
     if members[0] is error:
         return sharing_advice(error) + as_written(error), "".join(traceback.format_exception(error, limit=-_FRAMES))
     # Sort bugs after declared failures, because a halt shows the last line of user code.
-    shown = [
-        error_info(member)
-        for member in sorted(members, key=lambda member: not isinstance(member, Failure))[-_GROUP_ERRORS:]
-    ]
+    ordered = sorted(members, key=lambda member: not isinstance(member, Failure))
+    shown = [error_info(member) for member in ordered[-_GROUP_ERRORS:]]
     texts = [f"{member.type}: {member.message}".removesuffix(": ") for member in shown]
     more = f", last {len(shown)} of {len(members)} errors" if len(members) > len(shown) else ""
-    traces = [*traceback.format_tb(error.__traceback__, limit=-_FRAMES), *(member.traceback or "" for member in shown)]
-    return f"{cast('BaseExceptionGroup', error).message}{more}: {'; '.join(texts)}", "".join(traces)
+    traces = traceback.format_tb(error.__traceback__, limit=-_FRAMES)
+    traces += [member.traceback or "" for member in shown]
+    title = cast("BaseExceptionGroup", error).message
+    return f"{title}{more}: {'; '.join(texts)}", "".join(traces)
 
 
 def sharing_advice(error: BaseException) -> str:
@@ -88,7 +88,10 @@ def errors_in(error: BaseException) -> list[BaseException]:
     if not isinstance(error, BaseExceptionGroup):
         return [error]
     group = cast("BaseExceptionGroup[BaseException]", error)  # pyright: ignore[reportUnnecessaryCast]
-    return [member for part in group.exceptions for member in errors_in(part)]
+    errors: list[BaseException] = []
+    for member in group.exceptions:
+        errors += errors_in(member)
+    return errors
 
 
 def resolved_result(past: PastCall) -> ToolResult:
@@ -105,7 +108,10 @@ def denied_result(position: int, intent: int, answer: Answer) -> ToolResult:
 
 
 def denial_text(answer: Answer) -> str:
-    return shortened(f"{answer.by or 'the user'} denied it" + (f": {answer.reason}" if answer.reason else ""))
+    text = f"{answer.by or 'the user'} denied it"
+    if answer.reason:
+        text += f": {answer.reason}"
+    return shortened(text)
 
 
 def cancelled_outcome(declared: Replay, partial: Sequence[JsonValue], by: str = "") -> dict[str, object]:
@@ -113,7 +119,8 @@ def cancelled_outcome(declared: Replay, partial: Sequence[JsonValue], by: str = 
     if declared == "safe":
         message = f"{by} cancelled it" if by else "the run was cancelled"
         return {"error": ErrorInfo(type="Cancelled", message=message)}
-    return {"interrupted": Interruption(partial=list(partial), cause=f"cancelled by {by}" if by else "cancelled")}
+    cause = f"cancelled by {by}" if by else "cancelled"
+    return {"interrupted": Interruption(partial=list(partial), cause=cause)}
 
 
 async def append_result(writer: Writer, result: ToolResult, name: str) -> ToolResult:
@@ -138,4 +145,6 @@ def shortened(text: str) -> str:
     """Truncate text for a record, noting how much was removed, and escape surrogates that JSON cannot carry."""
     text = text.encode("utf-8", "backslashreplace").decode()
     excess = len(text) - _ERROR_CHARACTERS
-    return text if excess <= 0 else f"{text[:_ERROR_CHARACTERS]} … ({excess:,} more characters)"
+    if excess <= 0:
+        return text
+    return f"{text[:_ERROR_CHARACTERS]} … ({excess:,} more characters)"

@@ -93,7 +93,9 @@ def _settle(found: dict[int, Start], call: tuple[str, str]) -> None:
 
 
 def _call(start: Start) -> tuple[str, str]:
-    return start.step, start.key if isinstance(start, ToolIntent) else start.name
+    if isinstance(start, ToolIntent):
+        return start.step, start.key
+    return start.step, start.name
 
 
 def pause_cause(halted: Sequence[Halted]) -> str:
@@ -113,7 +115,9 @@ def halt_pause(fold: Fold) -> Pause | None:
 def open_halts(fold: Fold, pause: Pause | None = None) -> list[ResumeHalt]:
     """Return the unresolved calls that halt this run, or that halt an ancestor if its `pause` record is given."""
     pause = pause or halt_pause(fold)
-    return [] if pause is None else [halt_signal(pause, call, fold.book) for call in _open(fold, pause)]
+    if pause is None:
+        return []
+    return [halt_signal(pause, call, fold.book) for call in _open(fold, pause)]
 
 
 def halt_signal(pause: Pause, call: Call, book: str) -> ResumeHalt:
@@ -131,21 +135,29 @@ def unpaused_halt(halted: Halted, *, brief: bool = False, book: str = "") -> Res
         brief: shorten the reason to one line, as in a pause.
         book: the book id that prefixes idempotency keys. Needed if the exception reaches the user.
     """
-    return _signal(start_of(halted.call).run, replace(halted, why=_line(halted.why)) if brief else halted, 0, book)
+    if brief:
+        halted = replace(halted, why=_line(halted.why))
+    return _signal(start_of(halted.call).run, halted, 0, book)
 
 
 def _signal(run: str, halted: Halted, seq: int, book: str) -> ResumeHalt:
-    call, start = halted.call, start_of(halted.call)
+    call = halted.call
+    start = start_of(call)
+    arguments = halted.input
+    if isinstance(start, ToolIntent) or start.role is not None:
+        arguments = start.input
+    partial = tuple(call.partial) if isinstance(call, PastCall) else ()
+    key = start.once.outside if start.once else outside_key(book, halted.subject)
     return ResumeHalt(
         run,
         halted.subject,
         _name(call),
         halted.why,
-        input=start.input if isinstance(start, ToolIntent) or start.role is not None else halted.input,
+        input=arguments,
         attempted_at=start.at,
-        partial=tuple(call.partial) if isinstance(call, PastCall) else (),
+        partial=partial,
         seq=seq,
-        key=start.once.outside if start.once else outside_key(book, halted.subject),
+        key=key,
     )
 
 

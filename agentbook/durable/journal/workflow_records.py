@@ -202,7 +202,8 @@ class NamedRecords:
         """Return the recorded question, or record this one. For an approval, `digest` is the digest of the call."""
         # A question from the run's code is always written to completion, so it cannot be pending. Checking for a
         # pending record would cost the question its place in the write order.
-        async with self._exclusive() if asked is None else self._lock:
+        lock = self._exclusive() if asked is None else self._lock
+        async with lock:
             existing = self.facts.questions.get(id)
             if existing is not None:
                 return existing
@@ -245,8 +246,9 @@ class NamedRecords:
         self, of: int, error: BaseException | None = None, *, partial: bool = False, skipped: bool = False
     ) -> SagaCompensated:
         """Record the success or error of a compensation. `of` is the sequence of the record that started the call."""
-        fields = _present(of=of, error=None if error is None else error_info(error), partial=partial or None)
-        return await self.writer.append(SagaCompensated.model_validate(fields | _present(skipped=skipped or None)))
+        failure = None if error is None else error_info(error)
+        fields = _present(of=of, error=failure, partial=partial or None, skipped=skipped or None)
+        return await self.writer.append(SagaCompensated.model_validate(fields))
 
 
 def _present(**fields: object) -> dict[str, object]:
