@@ -16,7 +16,7 @@ from agentbook.durable.calls.step_functions import StepCall
 from agentbook.durable.calls.step_tasks import StepOutcome, recorded_outcome
 from agentbook.durable.calls.steps import Steps
 from agentbook.durable.journal.tool_results import errors_in
-from agentbook.durable.journal.workflow_records import Asked, NamedRecords
+from agentbook.durable.journal.workflow_records import Metadata, NamedRecords
 
 
 class Completed(NamedTuple):
@@ -92,7 +92,7 @@ async def run_all(steps: Steps, calls: Sequence[StepCall], limit: int | None) ->
 
 
 async def race(
-    steps: Steps, named: NamedRecords, name: str, calls: Sequence[StepCall], asked: Asked
+    steps: Steps, named: NamedRecords, name: str, calls: Sequence[StepCall], metadata: Metadata
 ) -> list[StepOutcome]:
     """Run steps until one succeeds, record its name as the value of the step `name`, and return the outcomes.
 
@@ -109,7 +109,7 @@ async def race(
             pending = _still_running(await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED))
             first = next(iter(_with_value(steps, calls)), None)
             if first is not None:
-                record = await named.store_value_once(name, first, asked=asked)
+                record = await named.store_value_once(name, first, metadata=metadata)
                 winner = str(record.value)
                 break
         for task, call in zip(tasks, calls, strict=True):
@@ -132,7 +132,7 @@ async def in_order(
     name: str,
     calls: Sequence[StepCall],
     without_value: list[StepOutcome],
-    asked: Asked,
+    metadata: Metadata,
 ) -> AsyncIterator[StepCall]:
     """Run steps, and yield each as it succeeds, in journal order, so that a replay sees the same order.
 
@@ -157,7 +157,7 @@ async def in_order(
         raise
     without_value += [outcome for outcome in (task.result() for task in tasks) if outcome.record is None]
     if not without_value:
-        await named.store_value_once(name, list(yielded), asked=asked)
+        await named.store_value_once(name, list(yielded), metadata=metadata)
 
 
 def failures(outcomes: Sequence[StepOutcome]) -> list[BaseException]:

@@ -138,7 +138,7 @@ class QuestionsAndSleeps:
             try:
                 if id_ not in self._named.facts.questions:
                     question = self._named.put_question(
-                        id_, prompt, json_schema, asked=metadata, repeats=repeats, editable=editable
+                        id_, prompt, json_schema, metadata=metadata, repeats=repeats, editable=editable
                     )
                     await self._write(id_, question)
                 del metadata, json_schema, editable  # suspended code must not keep these alive

@@ -39,7 +39,7 @@ from agentbook.durable.journal.error_outcomes import ErrorTypes
 from agentbook.durable.journal.records import Answer, OnUnknown, Replay
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.repeated_calls import StepCheck
-from agentbook.durable.journal.workflow_records import Asked, Editable
+from agentbook.durable.journal.workflow_records import Editable, Metadata
 
 LONGEST_NAME = 200
 
@@ -68,7 +68,11 @@ _AWAITED = (collections.abc.Awaitable, collections.abc.Coroutine)
 
 
 class StepOptions(NamedTuple):
-    """The options of a step, which `WorkflowContext.step` documents. They travel together, as `StepCall.options`."""
+    """The options of a step, which `WorkflowContext.step` documents. They travel together, as `StepCall.options`.
+
+    `WorkflowContext.step`, `Task` and `Saga.do` name each option in their signatures and overloads, for editors. They
+    pass every other keyword to the step's function, so a new option takes its name away from those functions.
+    """
 
     replay: Replay = "unsafe"
     timeout: float | None = None
@@ -98,7 +102,10 @@ class StepOptions(NamedTuple):
         return self
 
     def stored(self) -> dict[str, object]:
-        """Return the fields for the step's first record: the intent of an unsafe step, or the outcome of a safe one."""
+        """Return the fields for the step's first record: the intent of an unsafe step, or the outcome of a safe one.
+
+        Records reject unknown fields. Declare each on `_StepRecord`, or on `StepAttempt` if only unsafe steps have it.
+        """
         fields: dict[str, object] = {}
         if self.repeat and self.replay == "unsafe":
             fields["repeat"] = True
@@ -234,7 +241,7 @@ class StepCall(NamedTuple):
     returns: object
     saga: str | None = None
     within: tuple[str, ...] = ()
-    metadata: Asked = MappingProxyType({})
+    metadata: Metadata = MappingProxyType({})
     mutable: Mapping[str, object] = MappingProxyType({})
     typed: JsonValue = None
     caller: CodeTask | None = None

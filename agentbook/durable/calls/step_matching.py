@@ -25,7 +25,7 @@ from agentbook.durable.calls.code_tasks import CodeTask
 from agentbook.durable.calls.replay_catch_up import may_have_effect
 from agentbook.durable.calls.step_functions import StepCall, check_returns, identity
 from agentbook.durable.calls.step_identity import ARGUMENT, is_same
-from agentbook.durable.journal.workflow_records import Asked, NamedRecords
+from agentbook.durable.journal.workflow_records import Metadata, NamedRecords
 
 
 class NameIndex:
@@ -219,7 +219,7 @@ class StepMatcher:
             execution.warn(message)  # such a loop may catch every exception
             raise ConfigError(message)
 
-    def match_group(self, asked: str, calls: Sequence[StepCall], task: CodeTask) -> tuple[str, Asked]:
+    def match_group(self, asked: str, calls: Sequence[StepCall], task: CodeTask) -> tuple[str, Metadata]:
         """Return the journal name and record fields for a `first_completed` or `as_completed` group of steps."""
         digest = codec.digest([[call.asked, call.digest] for call in calls])
         names = self._index.known(asked, digest)
@@ -358,7 +358,7 @@ class StepMatcher:
         return call.asked.removeprefix(self._prefix)
 
 
-def take_back(calls: Iterable[StepCall], task: CodeTask, group: tuple[str, Asked] | None = None) -> None:
+def take_back(calls: Iterable[StepCall], task: CodeTask, group: tuple[str, Metadata] | None = None) -> None:
     """Undo the matching of calls that returned no outcome, so that calling them again matches the same steps.
 
     Args:

@@ -716,7 +716,7 @@ class DurableStep(DurableCall[StepOutcome]):
             fields["made_by"] = call.made_by.stored
         if outcome != "unknown" and not self._running.cancelled:
             return await self._store_failure(error, outcome, fields)
-        await self._named.store_error(call.name, error, outcome, asked=fields)
+        await self._named.store_error(call.name, error, outcome, metadata=fields)
         if self._running.cancelled:
             return StepOutcome(error=error)
         return None
@@ -726,7 +726,7 @@ class DurableStep(DurableCall[StepOutcome]):
     ) -> StepOutcome:
         """Record an error that the code receives, in the form in which a replay will raise it."""
         raised = error_to_stored(error)
-        record = await self._named.store_error(self.call.name, error, outcome, raised=raised, asked=fields)
+        record = await self._named.store_error(self.call.name, error, outcome, raised=raised, metadata=fields)
         return StepOutcome(error=as_recorded(error, record), seq=record.seq, at=record.at)
 
     def _classify(self, error: BaseException, result: FunctionResult) -> ErrorOutcome:

@@ -72,7 +72,7 @@ from agentbook.durable.journal.error_outcomes import ErrorTypes
 from agentbook.durable.journal.fold import NamedStep
 from agentbook.durable.journal.records import Answer, Mismatch, Observed, Replay, StepAbandoned
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
-from agentbook.durable.journal.workflow_records import Asked, NamedRecords
+from agentbook.durable.journal.workflow_records import Metadata, NamedRecords
 
 T = TypeVar("T")
 
@@ -575,7 +575,7 @@ class WorkflowContext:
         caller: CodeTask,
         calls: Sequence[StepCall],
         run: Callable[[], Awaitable[list[StepOutcome]]],
-        group: tuple[str, Asked] | None = None,
+        group: tuple[str, Metadata] | None = None,
     ) -> list[StepOutcome]:
         """Run steps and return their outcomes in replay order. After a halt, try again once the run resumes."""
         execution = execution_of(caller)
@@ -621,7 +621,11 @@ class WorkflowContext:
         return [name for name in names if name in steps and steps[name].is_unserved_duplicate]
 
     async def _wait_if_blocked(
-        self, caller: CodeTask, calls: Sequence[StepCall], ends: Sequence[StepOutcome], group: tuple[str, Asked] | None
+        self,
+        caller: CodeTask,
+        calls: Sequence[StepCall],
+        ends: Sequence[StepOutcome],
+        group: tuple[str, Metadata] | None,
     ) -> bool:
         """Halt the run if a step has no outcome. Return True when the run resumes, or False if nothing was blocked.
 
@@ -862,7 +866,7 @@ class WorkflowContext:
         return [call.with_metadata(parallel=calls[0].name) for call in calls]
 
     async def _in_order(
-        self, name: str, calls: list[StepCall], metadata: Asked, caller: CodeTask
+        self, name: str, calls: list[StepCall], metadata: Metadata, caller: CodeTask
     ) -> AsyncIterator[Completed]:
         ends: list[StepOutcome] = []
         yielded: set[str] = set()

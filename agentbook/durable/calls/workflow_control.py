@@ -177,7 +177,7 @@ class WorkflowControl:
         writer = self.run._journal.writer
         for marker in list(self.run._main.unmatched.relevant_to(writer, "", None)):
             if marker.name + UNSEEN not in writer.fold.facts.steps:
-                await self.run._named.store_value(marker.name + UNSEEN, None, asked={"role": Role(kind="internal")})
+                await self.run._named.store_value(marker.name + UNSEEN, None, metadata={"role": Role(kind="internal")})
 
     async def drain(self) -> None:
         """Reject new calls, cancel blocked ones, and wait until every running step has finished and is recorded."""

@@ -681,9 +681,8 @@ def repetitions(records: Sequence[Record]) -> Iterator[Violation]:
                 if exempt:
                     continue
                 for seq, result in unknown.items():
-                    if result.run == record.run:
-                        later = reply_of[seq] != reply
-                    else:
+                    later = reply_of[seq] != reply
+                    if result.run != record.run:
                         later = result.seq < reply[-1]
                     if later and intents[seq].name == record.name and (seq, reply) not in reuses:
                         text = f"{record.name} was started, but the outcome of its call at record {seq} is unknown"

@@ -384,26 +384,34 @@ class _Named(Envelope, frozen=True):
         asked: the name that the code used, if it differs. Code may use a name several times.
         branch: the path of the task that made the call. Empty for the main task.
         fan_outs: for the outermost tasks of `branch`, the first call of their fan-out. Only views read it.
-        parallel: the first step of the `parallel`, `first_completed` or `as_completed` call that made this step. Only
-            views read it.
-        classes: the classes of a step's arguments with their fields, so that the step still matches after a class gains
-            a field.
         source: the interceptor that supplies the outcome instead of the function.
-        approved: the digest of the arguments that a step ran with, if its approval changed them.
-        replaces: the sequence of a safe step's earlier value, if a cell has executed the step again with edited code.
     """
 
     asked: str | None = None
     branch: list[int] = Field(default_factory=_no_numbers)
     fan_outs: list[str] | None = None
+    source: str | None = None
+
+
+class _StepRecord(_Named, frozen=True):
+    """The fields of a step's first record: the intent of an unsafe step, or the outcome of a safe one.
+
+    Attributes:
+        parallel: the first step of the `parallel`, `first_completed` or `as_completed` call that made this step. Only
+            views read it.
+        classes: the classes of a step's arguments with their fields, so that the step still matches after a class gains
+            a field.
+        approved: the digest of the arguments that a step ran with, if its approval changed them.
+        replaces: the sequence of a safe step's earlier value, if a cell has executed the step again with edited code.
+    """
+
     parallel: str | None = None
     classes: dict[str, list[str]] | None = None
-    source: str | None = None
     approved: str | None = None
     replaces: int | None = None
 
 
-class StepAttempt(_Named, frozen=True):
+class StepAttempt(_StepRecord, frozen=True):
     """The intent of an unsafe step, written before the step starts.
 
     Attributes:
@@ -449,7 +457,7 @@ class StepStarted(Envelope, frozen=True):
     input: JsonValue
 
 
-class StepValue(_Named, WithRequest, frozen=True):
+class StepValue(_StepRecord, WithRequest, frozen=True):
     """A step has returned.
 
     Attributes:
@@ -469,7 +477,7 @@ class StepValue(_Named, WithRequest, frozen=True):
     shown: JsonValue = None
 
 
-class StepError(_Named, WithRequest, frozen=True):
+class StepError(_StepRecord, WithRequest, frozen=True):
     """A step has raised an exception.
 
     Attributes:

@@ -40,7 +40,7 @@ from agentbook.durable.journal.tool_results import error_info, errors_in
 
 _FEW_ERRORS = 16
 
-Asked = Mapping[str, object]
+Metadata = Mapping[str, object]
 """Record fields that describe a step or question: its name in the code, arguments, task and observed errors."""
 
 
@@ -73,20 +73,20 @@ class NamedRecords:
         return self.writer.fold.facts
 
     async def mark_started(
-        self, name: str, asked: Asked, saga: str | None = None, before: Before = None
+        self, name: str, metadata: Metadata, saga: str | None = None, before: Before = None
     ) -> StepAttempt:
         """Write the intent of an unsafe step, before its function starts."""
-        errors = cast("list[int]", asked.get("after", []))
+        errors = cast("list[int]", metadata.get("after", []))
         if len(errors) <= _FEW_ERRORS:
-            return await self._append_intent(name, asked, saga, before)
+            return await self._append_intent(name, metadata, saga, before)
         # Concurrent steps follow the same errors. If each listed them all, the journal would grow quadratically.
         async with self._lock:
             unpinned = sorted(set(errors) - self.facts.pinned_errors)
-            return await self._append_intent(name, {**asked, "after": unpinned}, saga, before)
+            return await self._append_intent(name, {**metadata, "after": unpinned}, saga, before)
 
-    async def _append_intent(self, name: str, asked: Asked, saga: str | None, before: Before) -> StepAttempt:
+    async def _append_intent(self, name: str, metadata: Metadata, saga: str | None, before: Before) -> StepAttempt:
         record = await self.writer.append(
-            step_record("step.attempt", {"name": name, "replay": "unsafe", **asked, **_present(saga=saga)}),
+            step_record("step.attempt", {"name": name, "replay": "unsafe", **metadata, **_present(saga=saga)}),
             before=before,
         )
         assert isinstance(record, StepAttempt)
@@ -98,11 +98,11 @@ class NamedRecords:
         await self.writer.append(StepStarted.model_validate({"name": name, **start}), what=f"the input of step {name}")
 
     async def store_value(
-        self, name: str, value: JsonValue, saga: str | None = None, asked: Asked | None = None
+        self, name: str, value: JsonValue, saga: str | None = None, metadata: Metadata | None = None
     ) -> StepValue:
-        """Record a step's return value. Pass `asked` if the step has no intent."""
+        """Record a step's return value. Pass `metadata` if the step has no intent."""
         record = await self.writer.append(
-            step_record("step.value", {"name": name, "value": value, **(asked or {}), **_present(saga=saga)}),
+            step_record("step.value", {"name": name, "value": value, **(metadata or {}), **_present(saga=saga)}),
             what=f"the value of step {name}",
         )
         assert isinstance(record, StepValue)
@@ -110,14 +110,14 @@ class NamedRecords:
         return record
 
     async def store_value_once(
-        self, name: str, value: JsonValue, saga: str | None = None, asked: Asked | None = None
+        self, name: str, value: JsonValue, saga: str | None = None, metadata: Metadata | None = None
     ) -> StepValue:
         """Return the step's recorded value, or record this one."""
         async with self._exclusive():
             step = self.facts.steps.get(name)
             if step is not None and step.value is not None:
                 return step.value
-            return await self.store_value(name, value, saga, asked)
+            return await self.store_value(name, value, saga, metadata)
 
     async def store_error(
         self,
@@ -126,15 +126,15 @@ class NamedRecords:
         outcome: ErrorOutcome,
         *,
         raised: JsonValue = None,
-        asked: Asked | None = None,
+        metadata: Metadata | None = None,
     ) -> StepError:
         """Record a step's exception and the outcome that it implies.
 
         Args:
             raised: the serialized exception, if the code receives it.
-            asked: the call's description, if the step has no intent that holds it.
+            metadata: the call's description, if the step has no intent that holds it.
         """
-        fields = _present(name=name, error=error_info(error), outcome=outcome, raised=raised) | {**(asked or {})}
+        fields = _present(name=name, error=error_info(error), outcome=outcome, raised=raised) | {**(metadata or {})}
         return await self.writer.append(StepError.model_validate(fields))
 
     async def store_resolution(self, of: int, *, happened: bool, value: JsonValue, by: str) -> Resolution:
@@ -150,13 +150,15 @@ class NamedRecords:
         error = ErrorInfo(type="OutcomeUnknown", message=reason)
         return await self.writer.append(Resolution(of=of, outcome="unknown", error=error, by="agentbook"))
 
-    async def set_timer(self, name: str, wake_at: str, asked: Asked | None = None) -> Timer:
+    async def set_timer(self, name: str, wake_at: str, metadata: Metadata | None = None) -> Timer:
         """Return the recorded timer, or record this one, so that a resumed run keeps its deadline."""
         async with self._exclusive():
             existing = self.facts.timers.get(name)
             if existing is not None:
                 return existing
-            record = await self.writer.append(Timer.model_validate({"name": name, "wake_at": wake_at, **(asked or {})}))
+            record = await self.writer.append(
+                Timer.model_validate({"name": name, "wake_at": wake_at, **(metadata or {})})
+            )
         failpoint("after_timer", record.iteration, name)
         return record
 
@@ -195,19 +197,19 @@ class NamedRecords:
         schema: JsonValue,
         *,
         digest: str | None = None,
-        asked: Asked | None = None,
+        metadata: Metadata | None = None,
         repeats: Sequence[str] = (),
         editable: Editable | None = None,
     ) -> Question:
         """Return the recorded question, or record this one. For an approval, `digest` is the digest of the call."""
         # A question from the run's code is always written to completion, so it cannot be pending. Checking for a
         # pending record would cost the question its place in the write order.
-        lock = self._exclusive() if asked is None else self._lock
+        lock = self._exclusive() if metadata is None else self._lock
         async with lock:
             existing = self.facts.questions.get(id)
             if existing is not None:
                 return existing
-            fields: dict[str, object] = {"id": id, "prompt": prompt, "schema": schema, **(asked or {})}
+            fields: dict[str, object] = {"id": id, "prompt": prompt, "schema": schema, **(metadata or {})}
             fields |= _present(digest=digest, repeats=list(repeats) or None)
             if editable is not None:
                 fields |= editable._asdict()

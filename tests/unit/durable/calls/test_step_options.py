@@ -1,6 +1,7 @@
 """The public signatures name each of `StepOptions`, so that editors can show them."""
 
 import inspect
+import typing
 
 import pytest
 
@@ -13,6 +14,7 @@ from agentbook.durable.calls.step_functions import StepOptions
     ("function", "omitted"), [(WorkflowContext.step, ()), (Task, ()), (Saga.do, ("read_only", "on_unknown"))]
 )
 def test_a_signature_has_every_option_with_its_default(function, omitted):
-    defaults = {name: parameter.default for name, parameter in inspect.signature(function).parameters.items()}
     expected = {name: default for name, default in StepOptions()._asdict().items() if name not in omitted}
-    assert expected.items() <= defaults.items()
+    for variant in (function, *typing.get_overloads(function)):
+        defaults = {name: parameter.default for name, parameter in inspect.signature(variant).parameters.items()}
+        assert expected.items() <= defaults.items()
