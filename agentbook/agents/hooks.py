@@ -80,17 +80,13 @@ class Webhook:
     """
 
     def __init__(self, url: str, secret: str | None = None) -> None:
-        try:
-            parts = urlsplit(url)
-            valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
-        except ValueError:
-            parts = valid = None
-        if not (parts and valid and url.isascii() and url.isprintable() and " " not in url):
+        if not _is_http_url(url):
             raise ConfigError("Invalid webhook URL: expected https://HOST/PATH, in ASCII and without spaces.")
         try:
             self._key = base64.b64decode((secret or "").removeprefix("whsec_"), validate=True)
         except ValueError:
             raise ConfigError("Invalid webhook secret: expected base64, as from `openssl rand -base64 32`.") from None
+        parts = urlsplit(url)
         login, _, host = parts.netloc.rpartition("@")
         self._url = parts._replace(netloc=host).geturl()
         self._headers = {"Content-Type": "application/json", "User-Agent": "agentbook"}
@@ -101,12 +97,8 @@ class Webhook:
         """Post a notification. Raises `OSError` unless the receiver responds with a 2xx status."""
         from urllib import request
 
-        item, now = notification.item, str(int(SystemClock().now().timestamp()))
-        fields = {name: getattr(item, name) for name in ("kind", "subject", "name", "since", "prompt", "cause")}
-        body = json.dumps(
-            {"type": "run.pending", "id": notification.id, "text": str(notification), "url": notification.url}
-            | {"run_id": item.run, "agent": notification.agent, "until": item.until or None, **fields}
-        ).encode()
+        now = str(int(SystemClock().now().timestamp()))
+        body = _json_body(notification)
         headers = self._headers | {"webhook-id": notification.id, "webhook-timestamp": now}
         if self._key:
             signature = hmac.digest(self._key, f"{notification.id}.{now}.".encode() + body, "sha256")
@@ -120,12 +112,44 @@ class Webhook:
                 raise ConnectionError(f"the receiver responded with status {response.status}")
 
 
+def _is_http_url(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+        if parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0:
+            return False
+    except ValueError:
+        return False
+    return url.isascii() and url.isprintable() and " " not in url
+
+
+def _json_body(notification: Notification) -> bytes:
+    item = notification.item
+    fields = {
+        "type": "run.pending",
+        "id": notification.id,
+        "text": str(notification),
+        "url": notification.url,
+        "run_id": item.run,
+        "agent": notification.agent,
+        "until": item.until or None,
+        "kind": item.kind,
+        "subject": item.subject,
+        "name": item.name,
+        "since": item.since,
+        "prompt": item.prompt,
+        "cause": item.cause,
+    }
+    return json.dumps(fields).encode()
+
+
 class HookRunner:
     """Delivers notifications to one hook, one at a time, until `stop`. Create it on the service loop."""
 
     def __init__(self, loops: Loops, name: str, hook: Callable[[Notification], object]) -> None:
         self.hook = hook
-        self._loops, self._connection, self._name = loops, loops.service, name
+        self._loops = loops
+        self._connection = loops.service
+        self._name = name
         self._stopping = asyncio.Event()
         self._one_at_a_time = asyncio.Lock()
         self._task = asyncio.create_task(self._serve(), name=f"hook {name}")
@@ -156,27 +180,41 @@ class HookRunner:
                     delay = min(2 ** min(delivery.delivered - 1, 16), _MAX_BACKOFF)
                 elif waits_unannounced(run):
                     delay = _MAX_BACKOFF if await needs_caller(self._connection, run) else _POLL_SECONDS
-        await (delivery.ack() if delay is None else delivery.nak(delay))
+        if delay is None:
+            await delivery.ack()
+        else:
+            await delivery.nak(delay)
 
     async def _deliver(self, run: RunSnapshot, seq: int) -> bool:
         """Call the hook with each pending item that it has not accepted yet. Return whether it has accepted all."""
-        connection, redact = self._connection, self._loops.redactor.text
+        connection = self._connection
         pending = {await self._id_of(run, item): item async for item in waiting_in(connection, run)}
-        if not pending or (current := await storage.load(connection, run.run)) is None or current.seq != seq:
+        if not pending:
+            return True
+        current = await storage.load(connection, run.run)
+        if current is None or current.seq != seq:
             return True  # a newer snapshot has its own delivery
         subject = connection.names.memo(run.run, f"$hook-{self._name}")
         memo = await connection.last(MEMO, subject)
-        accepted = pending.keys() & set(memo.data.decode().split() if memo else ())
+        accepted: set[str] = set()
+        if memo:
+            accepted = pending.keys() & memo.data.decode().split()
         for id_, item in pending.items():
-            if id_ not in accepted:
-                address = await storage.gateway_address(connection)
-                url = f"{address.rstrip('/')}/#/runs/{run.run}" if address else None
-                (item,) = await with_positions(connection, [item])
-                item = replace(item, prompt=redact(item.prompt), cause=redact(item.cause))
-                if await self._call(Notification(id_, run.shown_type, url, item)):
-                    accepted.add(id_)
-                    await storage.store(connection, subject, " ".join(accepted).encode(), what="a sent notification")
+            if id_ in accepted:
+                continue
+            notification = await self._notification(id_, run, item)
+            if await self._call(notification):
+                accepted.add(id_)
+                await storage.store(connection, subject, " ".join(accepted).encode(), what="a sent notification")
         return len(accepted) == len(pending)
+
+    async def _notification(self, id_: str, run: RunSnapshot, item: Waiting) -> Notification:
+        address = await storage.gateway_address(self._connection)
+        url = f"{address.rstrip('/')}/#/runs/{run.run}" if address else None
+        (item,) = await with_positions(self._connection, [item])
+        redact = self._loops.redactor.text
+        item = replace(item, prompt=redact(item.prompt), cause=redact(item.cause))
+        return Notification(id_, run.shown_type, url, item)
 
     async def _id_of(self, run: RunSnapshot, item: Waiting) -> str:
         # A run that is resumed and halts again is news, but a question that stays open across dispatches is not.

@@ -12,8 +12,17 @@ from agentbook.agents.authoring.tools import Tool, tool
 from agentbook.agents.authoring.workflows import Handler, WorkflowFunction, handler, workflow
 
 __all__ = [
-    "Agent", "BaseAgent", "Handler", "Runnable", "SubAgent", "Tool", "WorkflowFunction",
-    "handler", "sub_agent", "tool", "workflow",
-]  # fmt: skip
+    "Agent",
+    "BaseAgent",
+    "Handler",
+    "Runnable",
+    "SubAgent",
+    "Tool",
+    "WorkflowFunction",
+    "handler",
+    "sub_agent",
+    "tool",
+    "workflow",
+]
 
 follow_autoreload()  # here, because a notebook may import definitions long before it opens a book

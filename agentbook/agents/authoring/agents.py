@@ -247,14 +247,7 @@ class Agent(BaseAgent):
             raise ConfigError(f"Agent {name}: history must be a function, not {history!r:.80}. See Agent.keep_recent.")
         if callable(tools):
             raise ConfigError(f"Agent {name}: tools must be a list. Write tools=[{function_name(tools)}].")
-        for entry in tools:
-            _check_tool(name, entry)
-        names = [entry.name for entry in tools]
-        duplicates = sorted({tool_name for tool_name in names if names.count(tool_name) > 1})
-        if duplicates:
-            raise ConfigError(
-                f"Agent {name} has two tools named {', '.join(duplicates)}. Rename one with @tool(name=…)."
-            )
+        names = _checked_tool_names(name, tools)
         if output_retries < 0:
             raise ConfigError(f"Agent {name}: output_retries must be 0 or more, not {output_retries}.")
         answer = None if output is None or output is str else Output(output, name)
@@ -264,12 +257,21 @@ class Agent(BaseAgent):
                 "@tool(name=…)."
             )
         fields = {
-            "output": answer, "output_retries": output_retries, "budget": budget, "version": check_version(version),
-            "history": history, "max_result_characters": max_result_characters,
-            "name": name, "model": as_model(model), "tools": tuple(tools),
-            "instructions": instructions, "retry": retry, "timeout": timeout, "max_concurrency": max_concurrency,
+            "output": answer,
+            "output_retries": output_retries,
+            "budget": budget,
+            "version": check_version(version),
+            "history": history,
+            "max_result_characters": max_result_characters,
+            "name": name,
+            "model": as_model(model),
+            "tools": tuple(tools),
+            "instructions": instructions,
+            "retry": retry,
+            "timeout": timeout,
+            "max_concurrency": max_concurrency,
             "loop": LoopBounds(max_iterations=max_iterations, max_duration=max_duration),
-        }  # fmt: skip
+        }
         for field, value in fields.items():
             object.__setattr__(self, field, value)
 
@@ -317,11 +319,15 @@ class Agent(BaseAgent):
         return self.model, *getattr(self.model, "fallback", ())
 
     def prepare(self, redactor: Redactor) -> None:
-        if isinstance(model := answering(self.model), RemoteModel):
+        model = answering(self.model)
+        if isinstance(model, RemoteModel):
             model.check()
-        if not isinstance(self.model, ScriptedModel):  # a custom model may read a provider's key itself
-            for name, secret in (self.model.secrets() if isinstance(self.model, RemoteModel) else keys()).items():
-                redactor.add(secret, name)
+        if isinstance(self.model, ScriptedModel):
+            return
+        # A custom model may read a provider's key itself.
+        secrets = self.model.secrets() if isinstance(self.model, RemoteModel) else keys()
+        for name, secret in secrets.items():
+            redactor.add(secret, name)
 
     @property
     def read_only(self) -> bool:
@@ -331,7 +337,9 @@ class Agent(BaseAgent):
     def specs(self) -> list[ToolSpec]:
         """Return the tool definitions for the model. With structured output, the last one is `final_answer`."""
         specs = [ToolSpec(entry.name, entry.description, entry.schema) for entry in self.tools]
-        return specs if self.output is None else [*specs, self.output.spec]
+        if self.output is not None:
+            specs.append(self.output.spec)
+        return specs
 
     @property
     def made_of(self) -> dict[str, object]:
@@ -341,10 +349,16 @@ class Agent(BaseAgent):
         elif type(model) is ScriptedModel:
             model = model.script
         output = None if self.output is None else codec.digest(self.output.spec.schema)
-        return {
-            "name": self.name, "model": [model, self.model.name], "instructions": self.instructions, "output": output,
-            "tools": list(self.tools), **({} if self.history is None else {"history": self.history}),
-        }  # fmt: skip
+        parts: dict[str, object] = {
+            "name": self.name,
+            "model": [model, self.model.name],
+            "instructions": self.instructions,
+            "output": output,
+            "tools": list(self.tools),
+        }
+        if self.history is not None:
+            parts["history"] = self.history
+        return parts
 
     @property
     def tool_code(self) -> Mapping[str, object]:
@@ -353,6 +367,16 @@ class Agent(BaseAgent):
     @property
     def model_settings(self) -> object:
         return getattr(self.model, "settings", None)
+
+
+def _checked_tool_names(agent: str, tools: Sequence[Tool[..., object]]) -> list[str]:
+    for entry in tools:
+        _check_tool(agent, entry)
+    names = [entry.name for entry in tools]
+    duplicates = sorted({name for name in names if names.count(name) > 1})
+    if duplicates:
+        raise ConfigError(f"Agent {agent} has two tools named {', '.join(duplicates)}. Rename one with @tool(name=…).")
+    return names
 
 
 def _check_tool(agent: str, entry: object) -> None:
@@ -437,10 +461,13 @@ class Output:
             schema = _inline_root_ref(self._adapter.json_schema())
         except PydanticUserError as error:
             raise ConfigError(f"Agent {agent}: output={annotation!r} has no JSON Schema: {error.message}") from error
-        if fault := output_type_error(annotation):
+        fault = output_type_error(annotation)
+        if fault:
             raise ConfigError(f"Agent {agent}: an output of type {annotation!r} cannot be stored: {fault}")
         self._wrapped = schema.get("type") != "object"
-        self.spec = ToolSpec(FINAL_ANSWER, _DESCRIPTION, _wrapped(schema) if self._wrapped else schema)
+        if self._wrapped:
+            schema = _wrapped(schema)
+        self.spec = ToolSpec(FINAL_ANSWER, _DESCRIPTION, schema)
 
     def read(self, value: JsonValue) -> object:
         if self._wrapped and isinstance(value, dict) and list(value) == [_ANSWER]:
@@ -457,7 +484,9 @@ class Output:
         except (ValueError, RecursionError):
             return text
         # "42" may be a number, or the expected string.
-        return text if not self._is_valid(value) and self._is_valid(text) else value
+        if not self._is_valid(value) and self._is_valid(text):
+            return text
+        return value
 
     def _is_valid(self, value: JsonValue) -> bool:
         try:
@@ -478,6 +507,11 @@ def _inline_root_ref(schema: dict[str, Any]) -> dict[str, JsonValue]:
 def _wrapped(schema: dict[str, JsonValue]) -> dict[str, JsonValue]:
     own = {name: value for name, value in schema.items() if name != "$defs"}
     whole: dict[str, JsonValue] = {
-        "type": "object", "properties": {_ANSWER: own}, "required": [_ANSWER], "additionalProperties": False,
-    }  # fmt: skip
-    return {**whole, "$defs": schema["$defs"]} if "$defs" in schema else whole
+        "type": "object",
+        "properties": {_ANSWER: own},
+        "required": [_ANSWER],
+        "additionalProperties": False,
+    }
+    if "$defs" in schema:
+        whole["$defs"] = schema["$defs"]
+    return whole

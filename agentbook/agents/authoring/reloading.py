@@ -46,16 +46,23 @@ class Reloader:
     def update(self, _: object = None) -> None:
         modules = [vars(module) for module in user_modules()]
         replaced = self._reloaded()
-        for namespace in [*modules, self._shell.user_ns] if replaced else ():
-            namespace.update({name: _renewed(value, replaced) for name, value in _definitions(namespace)})
-        self._seen = [(module, module.get("__spec__"), *found) for module in modules for found in _definitions(module)]
+        if replaced:
+            for namespace in [*modules, self._shell.user_ns]:
+                namespace.update({name: _renewed(value, replaced) for name, value in _definitions(namespace)})
+        self._seen = []
+        for module in modules:
+            for name, value in _definitions(module):
+                self._seen.append((module, module.get("__spec__"), name, value))
 
     def _reloaded(self) -> dict[int, Any]:
         """Return the new definitions by the id of their predecessor. One with two possible successors has none."""
-        known, successors = {id(old) for *_, old in self._seen}, dict[int, set[object]]()
+        known = {id(old) for *_, old in self._seen}
+        successors: dict[int, set[object]] = {}
         for module, spec, name, old in self._seen:
             # A reload gives a module a new spec. Any other assignment to its variables is the program's own business.
-            new = module.get(name) if module.get("__spec__") is not spec else old
+            if module.get("__spec__") is spec:
+                continue
+            new = module.get(name)
             if id(new) not in known and _is_definition(new) and _name(new) == _name(old):
                 successors.setdefault(id(old), set()).add(new)
         return {old: new.pop() for old, new in successors.items() if len(new) == 1}
@@ -63,7 +70,9 @@ class Reloader:
 
 def follow_autoreload() -> None:
     """Install a `Reloader` if this process is an IPython session."""
-    if (shell := getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()) is not None:
+    get_ipython = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)
+    shell = get_ipython()
+    if shell is not None:
         shell.events.register("post_run_cell", Reloader(shell).after_cell)
 
 
@@ -79,24 +88,31 @@ def _is_definition(value: object) -> bool:
 
 
 def _name(definition: Any) -> str:
-    is_class = isinstance(definition, type)
-    return f"{definition.__module__}:{definition.__qualname__}" if is_class else definition.name
+    if isinstance(definition, type):
+        return f"{definition.__module__}:{definition.__qualname__}"
+    return definition.name
 
 
 def _renewed(old: Any, replaced: dict[int, Any]) -> Any:
     """Return the reloaded form of a definition. An agent with reloaded tools is copied, and added to `replaced`."""
-    if id(old) not in replaced:
-        if isinstance(old, SubAgent) and (agent := _renewed(old.agent, replaced)) is not old.agent:
+    if id(old) in replaced:
+        return replaced[id(old)]
+    if isinstance(old, SubAgent):
+        agent = _renewed(old.agent, replaced)
+        if agent is not old.agent:
             replaced[id(old)] = _copy_with(old, agent=agent)
-        elif isinstance(old, Agent) and (tools := tuple(_renewed(tool, replaced) for tool in old.tools)) != old.tools:
+    elif isinstance(old, Agent):
+        tools = tuple(_renewed(tool, replaced) for tool in old.tools)
+        if tools != old.tools:
             replaced[id(old)] = _copy_with(old, tools=tools)
     return replaced.get(id(old), old)
 
 
 def _copy_with(old: Declared, **changes: object) -> Declared:
     new = copy.copy(old)
-    for name in [name for name in vars(new) if isinstance(getattr(type(new), name, None), cached_property)]:
-        del vars(new)[name]
+    for name in list(vars(new)):
+        if isinstance(getattr(type(new), name, None), cached_property):
+            del vars(new)[name]
     vars(new).update(changes)
     return new
 

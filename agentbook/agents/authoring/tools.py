@@ -48,7 +48,8 @@ _CHOOSE = (
 Approval = bool | Callable[..., object]
 """A bool, or a sync or async predicate of the named arguments or of the whole input."""
 
-RESULT, CALL = "result", "call"
+RESULT = "result"
+CALL = "call"
 
 Undo = Callable[..., object]
 """A sync or async compensation. Its parameters may be any of the tool's arguments, `result` and `call`."""
@@ -107,10 +108,13 @@ class Tool(Declared, Generic[P, R]):
         self.read_only = read_only
         self.reconcile = reconcile
         self.on_unknown: OnUnknown = on_unknown
-        self.description = inspect.cleandoc(description if description is not None else _docstring(function))
+        if description is None:
+            description = _docstring(function)
+        self.description = inspect.cleandoc(description)
         self.timeout = timeout
         self._signature = Signature(function, self.name)
-        if fault := result_type_error(returns(function)):
+        fault = result_type_error(returns(function))
+        if fault:
             raise ConfigError(
                 f"Tool {self.name}: its return type cannot be stored: {fault}. Change the return value and its "
                 "annotation."
@@ -135,10 +139,18 @@ class Tool(Declared, Generic[P, R]):
             return self.function.__qualname__
         # Validators cannot be pickled, so declare the tool again in the other process.
         declare = partial(
-            Tool, replay=self.replay, name=self.name, description=self.description, timeout=self.timeout,
-            on_unknown=self.on_unknown, approve=self._approve, reconcile=self.reconcile,
-            compensate=self.compensation and self.compensation.undo, read_only=self.read_only, once=self.once,
-        )  # fmt: skip
+            Tool,
+            replay=self.replay,
+            name=self.name,
+            description=self.description,
+            timeout=self.timeout,
+            on_unknown=self.on_unknown,
+            approve=self._approve,
+            reconcile=self.reconcile,
+            compensate=self._undo_function,
+            read_only=self.read_only,
+            once=self.once,
+        )
         return declare, (self.function,)
 
     def _is_importable(self) -> bool:
@@ -148,9 +160,12 @@ class Tool(Declared, Generic[P, R]):
         return module != "__main__" and getattr(sys.modules.get(module or ""), name, None) is self
 
     @property
+    def _undo_function(self) -> Undo | None:
+        return None if self.compensation is None else self.compensation.undo
+
+    @property
     def made_of(self) -> dict[str, object]:
-        undo = self.compensation.undo if self.compensation is not None else None
-        functions: list[object] = [self.function, self._approve, self.reconcile, undo]
+        functions: list[object] = [self.function, self._approve, self.reconcile, self._undo_function]
         if self.once is not None:
             functions.append(self.once)
         return {"name": [self.name, self.replay], "description": self.description, "code": functions}
@@ -321,13 +336,24 @@ def tool(
     if replay is None and once is not None:
         replay = "unsafe"
     if replay is None:
-        raise ConfigError(_CHOOSE.format(name=name or (function_name(function) if function else "the tool")))
+        if not name:
+            name = function_name(function) if function else "the tool"
+        raise ConfigError(_CHOOSE.format(name=name))
     if function is not None:
         raise ConfigError(f"tool() returns a decorator. Write tool(replay={replay!r})({function_name(function)}).")
     return partial(
-        Tool, replay=replay, name=name, description=description, timeout=timeout, on_unknown=on_unknown,
-        approve=approve, reconcile=reconcile, compensate=compensate, read_only=read_only, once=once,
-    )  # fmt: skip
+        Tool,
+        replay=replay,
+        name=name,
+        description=description,
+        timeout=timeout,
+        on_unknown=on_unknown,
+        approve=approve,
+        reconcile=reconcile,
+        compensate=compensate,
+        read_only=read_only,
+        once=once,
+    )
 
 
 def _checked_name(function: object, name: str | None) -> str:
@@ -472,8 +498,11 @@ class Signature:
         return self.validate(value)
 
     def bind(self, arguments: Mapping[str, object], call: ToolCall) -> tuple[list[object], dict[str, object]]:
-        keywords = {**arguments, CALL: call} if self.wants_call else dict(arguments)
-        return [keywords.pop(name) for name in self._positional], keywords
+        keywords = dict(arguments)
+        if self.wants_call:
+            keywords[CALL] = call
+        positional = [keywords.pop(name) for name in self._positional]
+        return positional, keywords
 
 
 def _parameters_of(function: Callable[..., object], prefix: str) -> dict[str, inspect.Parameter]:
@@ -522,9 +551,8 @@ def decoded(adapter: TypeAdapter[T], value: JsonValue, *, strict: bool = True) -
 
     Strict mode does no coercion: ``"5"`` is not a number, and 1 is not True. As in JSON Schema, 5.0 is an integer.
     """
-    return adapter.validate_json(
-        to_json(_integral_floats_to_int(escape_surrogates(value)), inf_nan_mode="constants"), strict=strict
-    )
+    normalized = _integral_floats_to_int(escape_surrogates(value))
+    return adapter.validate_json(to_json(normalized, inf_nan_mode="constants"), strict=strict)
 
 
 def faults(error: ValidationError, known: Sequence[str] = ()) -> str:
@@ -533,17 +561,22 @@ def faults(error: ValidationError, known: Sequence[str] = ()) -> str:
 
 
 def _fault(fault: Any, known: Sequence[str]) -> str:
-    where = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in fault["loc"]).lstrip(".")
+    path = [f"[{part}]" if isinstance(part, int) else f".{part}" for part in fault["loc"]]
+    where = "".join(path).lstrip(".")
     kind = str(fault["type"])
     if kind in ("missing", "missing_keyword_only_argument", "missing_argument"):
         return f"{where}: required field is missing"
     if kind in ("unexpected_keyword_argument", "extra_forbidden"):
-        valid = f" (valid fields: {', '.join(known)})" if known and len(fault["loc"]) == 1 else ""
-        return f"{where}: unknown field{valid}"
+        if known and len(fault["loc"]) == 1:
+            return f"{where}: unknown field (valid fields: {', '.join(known)})"
+        return f"{where}: unknown field"
     message = str(fault["msg"]).removeprefix("Value error, ")
     actual = to_json(fault["input"], inf_nan_mode="constants", fallback=repr).decode("utf-8", "replace")
-    shown = actual if len(actual) <= _SHOWN else f"{actual[:_SHOWN]}…"
-    return f"{where}: {message}, not {shown}" if where else f"{message}, not {shown}"
+    if len(actual) > _SHOWN:
+        actual = f"{actual[:_SHOWN]}…"
+    if where:
+        message = f"{where}: {message}"
+    return f"{message}, not {actual}"
 
 
 def _integral_floats_to_int(data: JsonValue) -> JsonValue:

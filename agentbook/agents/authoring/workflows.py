@@ -132,7 +132,8 @@ class WorkflowFunction(Declared):
         except (IndexError, NameError, PydanticUserError):
             return data
         try:
-            value, again = decoded(adapter, data), decoded(adapter, data)
+            value = decoded(adapter, data)
+            again = decoded(adapter, data)
         except ValidationError as error:
             raise InvalidInput(f"Invalid input for workflow {self.name}: {faults(error)}") from None
         if not codec.same(codec.encode(value, "input"), codec.encode(again, "input")):

@@ -76,7 +76,11 @@ class McpServer:
     @property
     def name(self) -> str:
         """A display name without arguments, credentials or query string, which may contain secrets."""
-        return f"the MCP server {self.command[0] if self.command else self.url.partition('?')[0].rpartition('@')[2]}"
+        if self.command:
+            return f"the MCP server {self.command[0]}"
+        without_query = self.url.partition("?")[0]
+        without_login = without_query.rpartition("@")[2]
+        return f"the MCP server {without_login}"
 
 
 class ServerGone(ConnectionError):
@@ -210,7 +214,9 @@ def value_of(result: CallToolResult) -> object:
     if data is not None and _repeats(parts, data):
         return data
     parts = _with_data(parts, data)
-    return parts[0] if len(parts) == 1 and isinstance(parts[0], str) else parts or None
+    if len(parts) == 1 and isinstance(parts[0], str):
+        return parts[0]
+    return parts or None
 
 
 def failure(parts: list[object], data: object) -> ToolError:
@@ -221,18 +227,24 @@ def failure(parts: list[object], data: object) -> ToolError:
 
 def _with_data(parts: list[object], data: object) -> list[object]:
     """Append a result's structured `data`, unless a part has it as JSON text, as the MCP specification advises."""
-    return parts if data is None or any(_is_json_of(part, data) for part in parts) else [*parts, data]
+    if data is None or any(_is_json_of(part, data) for part in parts):
+        return parts
+    return [*parts, data]
 
 
 def _repeats(parts: list[object], data: object) -> bool:
     """Return whether the parts only repeat `data`. The SDK wraps a non-object in ``result``, and splits a list."""
     wrapped: Any = cast("Any", data).get("result", data) if isinstance(data, dict) else data
-    forms: list[list[object]] = [[], [data], [wrapped], wrapped if isinstance(wrapped, list) else []]
-    return any(
-        len(parts) == len(values)
-        and all(part == value or _is_json_of(part, value) for part, value in zip(parts, values, strict=True))
-        for values in forms
-    )
+    forms: list[list[object]] = [[], [data], [wrapped]]
+    if isinstance(wrapped, list):
+        forms.append(cast("list[object]", wrapped))
+    return any(_match(parts, values) for values in forms)
+
+
+def _match(parts: list[object], values: list[object]) -> bool:
+    if len(parts) != len(values):
+        return False
+    return all(part == value or _is_json_of(part, value) for part, value in zip(parts, values, strict=True))
 
 
 def _is_json_of(part: object, data: object) -> bool:

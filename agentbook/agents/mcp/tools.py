@@ -46,7 +46,8 @@ class _SchemaSignature(Signature):
             raise InvalidInput(
                 f"Invalid arguments for {self._name}: expected an object of named arguments, got {value!r}."
             )
-        if fault := validation_error(value, self.schema):
+        fault = validation_error(value, self.schema)
+        if fault:
             raise InvalidInput(f"Invalid arguments for {self._name}: {fault}")
         return cast("dict[str, object]", copy.deepcopy(value))
 
@@ -77,13 +78,16 @@ class MCPTool(Tool[..., object]):
         async def ask(arguments: dict[str, object]) -> object:
             return await self._ask(arguments)
 
-        name, description = _valid_name(prefix + listed.name), listed.description or ""
+        name = _valid_name(prefix + listed.name)
+        description = listed.description or ""
         super().__init__(ask, replay=replay, name=name, description=description, approve=approve, timeout=timeout)
         self.read_only = replay == _default_replay(listed) == "safe"
         self.remote = listed.name
         self._signature = _SchemaSignature(listed.input_schema, name)
         self.once = self._checked_once(once)
-        self._server, self._listed, self._prefix = server, listed, prefix
+        self._server = server
+        self._listed = listed
+        self._prefix = prefix
 
     def __reduce__(self) -> tuple[object, ...]:
         return MCPTool, (self._server, self._listed, self._prefix, self.replay, self._approve, self.timeout, self.once)
@@ -96,8 +100,8 @@ class MCPTool(Tool[..., object]):
         return {"name": [self.name, self.replay], "description": described, "code": [self.once], "deps": connection}
 
     def step_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:
-        given = args[0] if args else kwargs.get("arguments")
-        return self._signature.typed(cast("JsonValue", given))
+        arguments = args[0] if args else kwargs.get("arguments")
+        return self._signature.typed(cast("JsonValue", arguments))
 
     async def _ask(self, arguments: dict[str, object]) -> object:
         try:
@@ -176,13 +180,17 @@ def mcp_tools(
     if not isinstance(cast("object", once), Mapping | None):
         raise ConfigError(f"Invalid once={once!r:.80}: expected keys by tool name, as in {{'pay': 'pay:{{order}}'}}.")
     keys = once or {}
-    over_http = isinstance(server, str)
-    if over_http and not server.startswith(("http://", "https://")):
+    command: tuple[str, ...] = ()
+    url = ""
+    if not isinstance(server, str):
+        command = tuple(server)
+    elif server.startswith(("http://", "https://")):
+        url = server
+    else:
         raise ConfigError(f"{server!r} is not an HTTP URL. Pass a command as a list: mcp_tools({server.split()!r})")
-    where = McpServer(
-        command=() if over_http else tuple(server), url=server if over_http else "", cwd=cwd,
-        env=tuple((env or {}).items()), headers=tuple((name, text.strip()) for name, text in (headers or {}).items()),
-    )  # fmt: skip
+    variables = tuple((env or {}).items())
+    stripped_headers = tuple((name, text.strip()) for name, text in (headers or {}).items())
+    where = McpServer(command=command, url=url, cwd=cwd, env=variables, headers=stripped_headers)
     try:
         # Use a separate thread, because in a notebook this one already runs an event loop.
         with ThreadPoolExecutor(1) as aside:
@@ -192,7 +200,8 @@ def mcp_tools(
     names = {listed.name for listed in found}
     by_name: Mapping[str, Replay] = replay if isinstance(replay, Mapping) else {}
     need_approval: set[str] = set() if isinstance(approve, bool) else set(approve)
-    if unknown := sorted({*(only or ()), *by_name, *need_approval, *keys} - names):
+    unknown = sorted({*(only or ()), *by_name, *need_approval, *keys} - names)
+    if unknown:
         raise ConfigError(
             f"Unknown tool {', '.join(unknown)}: {where.name} has {', '.join(sorted(names)) or 'no tools'}."
         )
@@ -203,7 +212,7 @@ def mcp_tools(
         key = keys.get(remote_tool.name)
         default = _default_replay(remote_tool) if key is None else "unsafe"
         declared = replay if isinstance(replay, str) else by_name.get(remote_tool.name) or default
-        approved = approve if isinstance(approve, bool) else remote_tool.name in need_approval
+        approved = approve is True or remote_tool.name in need_approval
         tools.append(MCPTool(where, remote_tool, prefix, declared, approved, timeout, key))
     return tools
 
@@ -224,7 +233,10 @@ async def _list_tools(server: McpServer) -> list[RemoteTool]:
 
 
 def _default_replay(remote_tool: RemoteTool) -> Replay:
-    return "safe" if remote_tool.annotations is not None and remote_tool.annotations.read_only_hint else "unsafe"
+    annotations = remote_tool.annotations
+    if annotations is not None and annotations.read_only_hint:
+        return "safe"
+    return "unsafe"
 
 
 def _valid_name(name: str) -> str:
@@ -232,4 +244,5 @@ def _valid_name(name: str) -> str:
     usable = _UNUSABLE.sub("_", name)
     if usable == name and len(name) <= _MAX_NAME_LENGTH:
         return name
-    return f"{usable[: _MAX_NAME_LENGTH - 7]}_{hashlib.sha256(name.encode('utf-8', 'surrogatepass')).hexdigest()[:6]}"
+    digest = hashlib.sha256(name.encode("utf-8", "surrogatepass")).hexdigest()
+    return f"{usable[: _MAX_NAME_LENGTH - 7]}_{digest[:6]}"

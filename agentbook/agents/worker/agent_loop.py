@@ -13,7 +13,6 @@ from contextlib import ExitStack
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import takewhile
 from typing import Any, cast
 
 from pydantic import JsonValue
@@ -80,68 +79,117 @@ async def agent_turn(ctx: Turn, agent: Agent, sub_agents: SubAgents) -> None:
     """Execute one turn of an agent. The checkpoint is the conversation: ``{"messages": [...]}``."""
     journal = await ctx.journal()
     journal.tool_names = agent.toolbox
-    if ctx.saga and (failed := journal.writer.fold.facts.failed.get(None)) is not None:
-        await _fail_saga(ctx, failed.cause)
+    if ctx.saga and None in journal.writer.fold.facts.failed:
+        await _fail_saga(ctx, journal.writer.fold.facts.failed[None].cause)
         return
+
     messages, removed = _conversation(journal.writer.fold, ctx.input)
     answered = is_answer(agent, messages[-1])
     # After a final answer, only a follow-up can have started this turn.
-    messages += _as_messages(await ctx.place_inputs(*(MODES if answered else ("steer",))))
-    if answered and is_answer(agent, last := messages[-1]):  # the message was withdrawn
-        await _end_with_answer(ctx, messages, removed, last.text if isinstance(last, AssistantMessage) else None)
+    modes = MODES if answered else ("steer",)
+    messages += _as_messages(await ctx.place_inputs(*modes))
+    last = messages[-1]
+    if answered and is_answer(agent, last):  # the message was withdrawn
+        answer = last.text if isinstance(last, AssistantMessage) else None
+        await _end_with_answer(ctx, messages, removed, answer)
         return
+
     live = journal.position not in journal.writer.fold.attempt(ctx.attempt).calls
     stop = original_stop(journal)
     stopping = ctx.task.stop is not None or stop is not None
-    if live and (ctx.task.stop is not None or (stop is not None and not stop.replied)):
-        await _end_with_stop(ctx, messages, removed, interrupted=True)
-        return
-    if live and (cause := _too_many_empty_replies(ctx.run, agent, messages, journal.writer.fold)) is not None:
-        raise await journal.block([HaltSignal(ctx.run, cause)])
-    if (edited := await edited_history(agent, journal, messages, live=live)) is not messages:
-        removed += sum(each.role == "assistant" for each in messages) - sum(each.role == "assistant" for each in edited)
+    if live:
+        if ctx.task.stop is not None or (stop is not None and not stop.replied):
+            await _end_with_stop(ctx, messages, removed, interrupted=True)
+            return
+        cause = _too_many_empty_replies(ctx.run, agent, messages, journal.writer.fold)
+        if cause is not None:
+            raise await journal.block([HaltSignal(ctx.run, cause)])
+
+    edited = await edited_history(agent, journal, messages, live=live)
+    if edited is not messages:
+        removed += _count_replies(messages) - _count_replies(edited)
         messages = edited
-    output = None if agent.output is None else agent.output.spec.name
-    instructions = instructions_in(ctx.task.snapshot.fork, ctx.run, agent.instructions)
-    request = ModelRequest.model_construct(  # validating the whole conversation again would slow down every turn
-        system=instructions, messages=[*messages], tools=agent.specs(), output=output, removed_replies=removed
-    )
+    request = _request(ctx, agent, messages, removed)
     reply = await _ask_within_budget(ctx, agent, journal, request, live=live)
     if not (calls_of(agent, reply) or (reply.text or "").strip()):
         # The empty reply itself is left out, because some providers reject a message without content.
         await _continue(ctx, [*messages, UserMessage(content=_EMPTY, source="note")], removed + 1, stopping=stopping)
         return
+
     messages.append(reply.message())
     calls = calls_of(agent, reply)
     if not calls:
         await _end_with_answer(ctx, messages, removed, reply.text)
         return
+
     await _halt_for_missing_tools(ctx, agent, journal, request, calls)
-    alone = len(calls) == 1
-    origin = partial(ToolOrigin, ctx.run, ctx.redactor, lambda: request)
-    prepared = [
-        replace(_prepared(ctx, agent, sub_agents, tool_call, alone=alone), origin=origin(index))
-        for index, tool_call in enumerate(calls)
-    ]
-    failed = (lambda: _failure_of_saga(agent, journal.writer.fold, ctx.attempt) is not None) if ctx.saga else None
+    prepared = _prepared_calls(ctx, agent, sub_agents, request, calls)
+    await _run_tools_and_end(ctx, agent, journal, reply, calls, prepared, messages, removed, stopping=stopping)
+
+
+def _count_replies(messages: Sequence[Message]) -> int:
+    return sum(message.role == "assistant" for message in messages)
+
+
+def _request(ctx: Turn, agent: Agent, messages: list[Message], removed: int) -> ModelRequest:
+    output = None if agent.output is None else agent.output.spec.name
+    instructions = instructions_in(ctx.task.snapshot.fork, ctx.run, agent.instructions)
+    return ModelRequest.model_construct(  # validating the whole conversation again would slow down every turn
+        system=instructions, messages=[*messages], tools=agent.specs(), output=output, removed_replies=removed
+    )
+
+
+def _prepared_calls(
+    ctx: Turn, agent: Agent, sub_agents: SubAgents, request: ModelRequest, calls: Sequence[ToolRequest]
+) -> list[PreparedCall]:
+    prepared: list[PreparedCall] = []
+    for index, tool_call in enumerate(calls):
+        call = _prepared(ctx, agent, sub_agents, tool_call, alone=len(calls) == 1)
+        origin = ToolOrigin(ctx.run, ctx.redactor, lambda: request, index)
+        prepared.append(replace(call, origin=origin))
+    return prepared
+
+
+async def _run_tools_and_end(
+    ctx: Turn,
+    agent: Agent,
+    journal: TurnJournal,
+    reply: ModelReply,
+    calls: Sequence[ToolRequest],
+    prepared: list[PreparedCall],
+    messages: list[Message],
+    removed: int,
+    *,
+    stopping: bool,
+) -> None:
+    def has_saga_failed() -> bool:
+        return _failure_of_saga(agent, journal.writer.fold, ctx.attempt) is not None
+
+    failed = has_saga_failed if ctx.saga else None
     first_position = journal.position
     outcomes = await journal.tools(prepared, limit=agent.max_concurrency, failed=failed)
-    if ctx.saga and (cause := _failure_of_saga(agent, journal.writer.fold, ctx.attempt)) is not None:
-        await NamedRecords(journal.writer).fail_saga(cause)
-        await _fail_saga(ctx, cause)
-        return
+    if ctx.saga:
+        cause = _failure_of_saga(agent, journal.writer.fold, ctx.attempt)
+        if cause is not None:
+            await NamedRecords(journal.writer).fail_saga(cause)
+            await _fail_saga(ctx, cause)
+            return
+
     if agent.output is not None and _is_valid_answer(calls, outcomes):
         messages += [ToolMessage(call_id=call.id, name=call.name, output="accepted") for call in reply.tool_calls]
         await _end_with_answer(ctx, messages, removed, outcomes[0].output, typed=True)
         return
+
     if reply.final:
         messages.append(_retry_prompt(outcomes[0]))
     else:
         for position, (tool_call, outcome) in enumerate(zip(calls, outcomes, strict=True), first_position):
             noted = _with_reviewer_note(journal, position, outcome)
             messages.append(_tool_message(agent, tool_call.id, noted))
-    if agent.output is not None and not stopping and (refusals := _retries_exhausted(ctx, agent, messages)):
-        raise await journal.block([HaltSignal(ctx.run, refusals)])
+    if agent.output is not None and not stopping:
+        refusals = _retries_exhausted(ctx, agent, messages)
+        if refusals:
+            raise await journal.block([HaltSignal(ctx.run, refusals)])
     await _continue(ctx, messages, removed, stopping=stopping)
 
 
@@ -159,9 +207,11 @@ async def _end_with_stop(ctx: Turn, messages: list[Message], removed: int, *, in
     """End a stopped answer. If the model's reply was `interrupted`, the conversation keeps its streamed text."""
     text = (await record_stop(ctx)).text
     steers = _as_messages([*await ctx.place_inputs("steer"), *await ctx.left_inputs()])
-    partial_reply = [AssistantMessage(text=text)] if interrupted and text.strip() else []
-    note = UserMessage(content=AnswerStopped.note, source="stop")
-    _checkpoint(ctx, [*messages, *steers, *partial_reply, note], removed)
+    kept = [*messages, *steers]
+    if interrupted and text.strip():
+        kept.append(AssistantMessage(text=text))
+    kept.append(UserMessage(content=AnswerStopped.note, source="stop"))
+    _checkpoint(ctx, kept, removed)
     await end_stopped(ctx)
 
 
@@ -189,21 +239,25 @@ async def _halt_for_missing_tools(
     ctx: Turn, agent: Agent, journal: TurnJournal, request: ModelRequest, calls: Sequence[ToolRequest]
 ) -> None:
     """Halt the run if the model called a tool that has since been removed. An invented tool is only a tool error."""
-    fold, known = journal.writer.fold, {spec.name for spec in request.tools}
+    fold = journal.writer.fold
+    known = {spec.name for spec in request.tools}
     missing = {place: call.name for place, call in enumerate(calls, journal.position) if call.name not in known}
     if not missing or not journal.replayed:
         return
     ended = {call.position for call in fold.attempt(ctx.attempt).tool_calls() if call.result is not None}
     needed = {name for place, name in missing.items() if place not in ended}
-    if needed and (removed := needed & await _offered_tools(ctx)):
-        root = root_of(ctx.run)
-        alternative = f"\nTo repeat the model request without that tool, use `agentbook retry {root}`."
-        cause = (
-            f"The model called the tool {', '.join(map(repr, sorted(removed)))}, which was removed from agent "
-            f"{agent.name!r}.\nAdd it to tools=[…] again, and {how_to_restart(ctx.root)}."
-            f"{alternative if root == ctx.run else ''}"
-        )
-        raise await journal.block([HaltSignal(ctx.run, cause)])
+    if not needed:
+        return
+    removed = needed & await _offered_tools(ctx)
+    if not removed:
+        return
+    cause = (
+        f"The model called the tool {', '.join(map(repr, sorted(removed)))}, which was removed from agent "
+        f"{agent.name!r}.\nAdd it to tools=[…] again, and {how_to_restart(ctx.root)}."
+    )
+    if ctx.run == root_of(ctx.run):
+        cause += f"\nTo repeat the model request without that tool, use `agentbook retry {ctx.run}`."
+    raise await journal.block([HaltSignal(ctx.run, cause)])
 
 
 async def _offered_tools(ctx: Turn) -> set[str]:
@@ -233,8 +287,9 @@ async def _end_with_answer(
     elif not ctx.conversation:
         await ctx.complete(answer)
     else:
+        stored_answer = answer if typed or ctx.finishes else None
         try:
-            await ctx.continue_(until_input=True, answer=answer if typed or ctx.finishes else None)
+            await ctx.continue_(until_input=True, answer=stored_answer)
         except InputsQueued:
             await ctx.continue_()  # the next turn places what was queued meanwhile
 
@@ -252,14 +307,18 @@ def _conversation(fold: Fold, run_input: object) -> tuple[list[Message], int]:
 
 
 def _checkpoint(ctx: Turn, messages: list[Message], removed: int) -> None:
-    ctx.checkpoint_serialized({"messages": to_state(messages), **({"removed": removed} if removed else {})})
+    state: dict[str, JsonValue] = {"messages": to_state(messages)}
+    if removed:
+        state["removed"] = removed
+    ctx.checkpoint_serialized(state)
 
 
 def _within_limit(agent: Agent, value: JsonValue) -> JsonValue:
     """Return a serialized result unchanged, or the part of it that the model may read."""
     if agent.max_result_characters is None or not isinstance(value, str | list | dict):
         return value
-    short = truncated(full := of_stored(value), agent.max_result_characters)
+    full = of_stored(value)
+    short = truncated(full, agent.max_result_characters)
     return value if short is full else codec.encode(short, "result")
 
 
@@ -270,7 +329,9 @@ def _with_reviewer_note(journal: TurnJournal, position: int, outcome: ToolOutcom
     if not isinstance(call, PastCall) or call.result is None:
         return outcome
     started = fold.intents.get(call.result.intent)  # in an earlier attempt, if the result is reused
-    note = started and reviewer_note(journal, started.key)
+    if started is None:
+        return outcome
+    note = reviewer_note(journal, started.key)
     if not note:
         return outcome
     if outcome.error is not None:
@@ -307,12 +368,22 @@ def _prepared(ctx: Turn, agent: Agent, sub_agents: SubAgents, request: ToolReque
         return PreparedCall(call, "safe", _unknown(agent), durable=False, read_only=True)
     reconcile = tool.reconciled if tool.reconcile is not None else None
     in_saga = ctx.saga and tool.transactional
+    on_unknown = "halt" if in_saga else tool.on_unknown
+    effect = None if tool.once is None else partial(_effect, ctx, tool)
     return PreparedCall(
-        call, tool.replay, _contained(tool), "halt" if in_saga else tool.on_unknown,
-        approve=tool.approve, reconcile=reconcile, transactional=in_saga, durable=tool.wants_call,
-        function=function_name(tool.function), read_only=tool.read_only, parameters=tool.schema,
-        effect=None if tool.once is None else partial(_effect, ctx, tool),
-    )  # fmt: skip
+        call,
+        tool.replay,
+        _contained(tool),
+        on_unknown,
+        approve=tool.approve,
+        reconcile=reconcile,
+        transactional=in_saga,
+        durable=tool.wants_call,
+        function=function_name(tool.function),
+        read_only=tool.read_only,
+        parameters=tool.schema,
+        effect=effect,
+    )
 
 
 def _effect(ctx: Turn, tool: Tool[..., object], tool_input: JsonValue) -> Effect:
@@ -371,33 +442,47 @@ async def reply_to(
         if failed:
             await asyncio.sleep(_remaining_backoff(failed[-1], due.pause, journal.writer.clock.now()))
         schemas = await due.model.schemas_for(request) if isinstance(due.model, ProviderModel) else {}
-        started, sent = time.perf_counter(), Sent(request, getattr(due.model, "settings", None), schemas)
+        started = time.perf_counter()
+        sent = Sent(request, getattr(due.model, "settings", None), schemas)
         try:
             with requesting_for(journal.writer.place.run, journal.writer.redactor):
                 response = await journal.model(
                     partial(_ask_model, due.model, request, on_text), name=due.model.name, sent=sent, usage=_usage
                 )
         except ModelError as error:
-            message, run = as_written(error), journal.writer.place.run
-            if isinstance(error, TruncatedReply) and run != root_of(run):
-                message += f" Steer the sub-agent, book.get({run!r}), and resume its root, {root_of(run)}."
-            failure = FailedRequest(
-                position=journal.position, model=due.model.name, error=ErrorInfo(type="ModelError", message=message),
-                retriable=error.retriable, retry_after=error.retry_after, ms=ms_since(started),
-                **journal.writer.fold.request_fields(sent.stored_parts()),
-            )  # fmt: skip
+            failure = _failed_request(journal, due.model, error, sent, started)
             if isinstance(error, TruncatedReply):
-                cut_off = codec.encode(error.reply.model_dump(), "response")
-                failure = failure.model_copy(update={"response": cut_off, "usage": error.reply.usage})
                 tally.add(error.reply.usage)
-                report_reply(run, journal.writer.redactor, due.model, request, error.reply)
+                report_reply(journal.writer.place.run, journal.writer.redactor, due.model, request, error.reply)
             after = following(model, [*failed, failure], seed)
-            retry_at = None if after is None else timestamp(journal.writer.clock.now() + timedelta(seconds=after.pause))
+            retry_at = None
+            if after is not None:
+                retry_at = timestamp(journal.writer.clock.now() + timedelta(seconds=after.pause))
             await journal.request_failed(failure.model_copy(update={"again": retry_at}))
         else:
             reply = ModelReply.model_validate(response)
             report_reply(journal.writer.place.run, journal.writer.redactor, due.model, request, reply)
             return reply
+
+
+def _failed_request(journal: TurnJournal, model: Model, error: ModelError, sent: Sent, started: float) -> FailedRequest:
+    message = as_written(error)
+    run = journal.writer.place.run
+    if isinstance(error, TruncatedReply) and run != root_of(run):
+        message += f" Steer the sub-agent, book.get({run!r}), and resume its root, {root_of(run)}."
+    failure = FailedRequest(
+        position=journal.position,
+        model=model.name,
+        error=ErrorInfo(type="ModelError", message=message),
+        retriable=error.retriable,
+        retry_after=error.retry_after,
+        ms=ms_since(started),
+        **journal.writer.fold.request_fields(sent.stored_parts()),
+    )
+    if not isinstance(error, TruncatedReply):
+        return failure
+    cut_off = codec.encode(error.reply.model_dump(), "response")
+    return failure.model_copy(update={"response": cut_off, "usage": error.reply.usage})
 
 
 def _remaining_backoff(failure: FailedRequest, pause: float, now: datetime) -> float:
@@ -455,8 +540,10 @@ def _retries_exhausted(ctx: Turn, agent: Agent, messages: Sequence[Message]) -> 
             break
         if isinstance(message, UserMessage) and str(message.content).startswith(_INVALID):
             reasons.append(str(message.content))
-        elif isinstance(message, ToolMessage) and message.name == FINAL_ANSWER and message.error is not None:
-            reasons += [message.error.message] if message.error.type == InvalidOutput.__name__ else []
+        elif isinstance(message, ToolMessage) and message.name == FINAL_ANSWER:
+            error = message.error
+            if error is not None and error.type == InvalidOutput.__name__:
+                reasons.append(error.message)
     if len(reasons) <= agent.output_retries:
         return None
     return (
@@ -467,7 +554,11 @@ def _retries_exhausted(ctx: Turn, agent: Agent, messages: Sequence[Message]) -> 
 
 def _too_many_empty_replies(run: str, agent: Agent, messages: Sequence[Message], fold: Fold) -> str | None:
     """Return the halt reason if the model has used all its retries on empty replies. Each resume allows one more."""
-    empty = len(list(takewhile(lambda each: each.role == "user" and each.content == _EMPTY, reversed(messages))))
+    empty = 0
+    for message in reversed(messages):
+        if message.role != "user" or message.content != _EMPTY:
+            break
+        empty += 1
     if empty <= agent.output_retries or fold.last_commit is None or fold.facts.tried > fold.last_commit.seq:
         return None
     return (

@@ -66,7 +66,8 @@ async def _attempt(context: Turn, handler: Callable[[Turn], Awaitable[None]]) ->
             raise
         await end_raised(context, error)
     except Signal as signal:
-        if (halt := halt_for_other_run(signal, context.run)) is None:
+        halt = halt_for_other_run(signal, context.run)
+        if halt is None:
             raise
         if not await _is_late(context, signal):
             await context.halt(signal, halt.cause, error_info(signal))
@@ -100,7 +101,9 @@ async def end_raised(context: Turn, error: BaseException) -> None:
 
 async def _end(context: Turn, error: BaseException) -> None:
     may_go_on = context.retry is None or context.attempt < context.retry.max_attempts
-    advice = await context.note_escaped(error) if may_go_on and not (_is_declared(error) or context.undoes) else ""
+    advice = ""
+    if may_go_on and not (_is_declared(error) or context.undoes):
+        advice = await context.note_escaped(error)
     if not (advice or _halts_run(context, error)):
         retriable = _is_retriable(error)
         pause = error.retry_after if retriable and isinstance(error, ModelError) else None
@@ -128,9 +131,11 @@ async def _how_to_fix(context: Turn, where: str) -> str:
     is_agent_in_cell = context.task.snapshot.what == "agent" and where.startswith("cell [")
     again = " (also rerun the cell with `Agent(…)`)" if is_agent_in_cell else ""
     note = "Completed calls are not repeated."
-    unread = (await context.journal()).writer.fold.unread_inputs() if context.claim is not None else ()
-    if unread:
-        note = f"If the message is the cause: {handle_code(context.run)}.withdraw({unread[-1]!r})"
+    if context.claim is not None:
+        journal = await context.journal()
+        unread = journal.writer.fold.unread_inputs()
+        if unread:
+            note = f"If the message is the cause: {handle_code(context.run)}.withdraw({unread[-1]!r})"
     return f"Fix the error{again}. {note}\nThen {how_to_restart(context.root)}."
 
 
@@ -172,7 +177,9 @@ def _needs_outcomes(context: Turn, error: BaseException) -> bool:
 
 def _is_retriable(error: BaseException) -> bool:
     """Return True if another attempt may help. agentbook's own errors are deterministic."""
-    return error.retriable if isinstance(error, ModelError) else not isinstance(error, AgentbookError)
+    if isinstance(error, ModelError):
+        return error.retriable
+    return not isinstance(error, AgentbookError)
 
 
 def _is_declared(error: BaseException) -> bool:

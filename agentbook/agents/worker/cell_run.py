@@ -29,7 +29,7 @@ from agentbook.durable.calls.workflow_control import WorkflowControl
 from agentbook.durable.journal.fenced_writer import Place, Writer, fenced_by
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import FoldCache, read_fold
-from agentbook.durable.journal.records import Commit, ErrorInfo, decode, timestamp
+from agentbook.durable.journal.records import Commit, ErrorInfo, Record, decode, timestamp
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.answers import AwaitedAnswers
 from agentbook.durable.runs.liveness import Holder, superseded
@@ -42,16 +42,14 @@ from agentbook.jetstream.client.streams import JOURNAL
 T = TypeVar("T")
 
 
-"""Used instead of a code digest, because a cell can be edited and rerun under one claim."""
-
-
 class EndedCell:
     """A cell's run that has ended. Recorded steps return their results, and no new step starts."""
 
     undoing: ErrorInfo | None = None
 
     def __init__(self, snapshot: RunSnapshot, journal: TurnJournal, status: str, connection: Connection) -> None:
-        self.run, self.snapshot = snapshot.run, snapshot
+        self.run = snapshot.run
+        self.snapshot = snapshot
         self.plain = WorkflowContext(journal, ExecutionContext(waiting="in_place", ended=status))
         self._journal = journal
         self._connection = connection
@@ -62,9 +60,7 @@ class EndedCell:
 
     async def complete(self, output: object) -> None:
         """Do nothing if the run completed with this output, as when a cell is rerun. Otherwise raise `RunEnded`."""
-        closed = self._journal.writer.fold.closed_by
-        stored = await self._connection.at(JOURNAL, closed.seq) if closed is not None else None
-        commit = await filled(self._connection, decode(stored.data, stored.seq)) if stored is not None else None
+        commit = await self._closing_record()
         encoded = self._journal.writer.redactor.value(codec.encode(output, "output"))
         if not isinstance(commit, Commit) or commit.action != "complete":
             raise RunEnded(f"Cannot complete run {self.run}: it is {self._status}.")
@@ -73,6 +69,15 @@ class EndedCell:
                 f"Run {self.run} has already completed with a different output: {commit.output!r:.200}. Use a new "
                 "run id to record another output."
             )
+
+    async def _closing_record(self) -> Record | None:
+        closed = self._journal.writer.fold.closed_by
+        if closed is None:
+            return None
+        stored = await self._connection.at(JOURNAL, closed.seq)
+        if stored is None:
+            return None
+        return await filled(self._connection, decode(stored.data, stored.seq))
 
 
 class HeldCell:
@@ -87,7 +92,8 @@ class HeldCell:
 
     def __init__(self, turn: Turn, journal: TurnJournal, plain: WorkflowContext, book: str) -> None:
         self._book = book
-        self.run, self.snapshot = turn.run, turn.task.snapshot
+        self.run = turn.run
+        self.snapshot = turn.task.snapshot
         self.turn = turn
         self.plain = plain
         self.signal: Signal | None = None
@@ -168,8 +174,10 @@ class HeldCell:
             await asyncio.wait([self._watching], timeout=self.turn.connection.settings.grace_period)
 
     def _finishing_unsafe_calls(self) -> contextlib.AbstractAsyncContextManager[None]:
-        writers, seconds = self.turn.writers(), self.turn.connection.settings.grace_period
-        return grace_period(writers, seconds) if has_unsafe_call(writers) else contextlib.nullcontext()
+        writers = self.turn.writers()
+        if not has_unsafe_call(writers):
+            return contextlib.nullcontext()
+        return grace_period(writers, self.turn.connection.settings.grace_period)
 
     async def _stop_watching(self) -> None:
         self._watching.cancel()
@@ -178,7 +186,8 @@ class HeldCell:
 
     async def _watch(self) -> None:
         be_patient()
-        connection, check_now = self.turn.connection, asyncio.Event()
+        connection = self.turn.connection
+        check_now = asyncio.Event()
 
         async def on_cancel(_: Message) -> None:
             check_now.set()
@@ -202,17 +211,22 @@ class HeldCell:
     async def _superseded(self) -> Signal | None:
         connection = self.turn.connection
         current = await storage.load(connection, self.run)
-        signal = current and superseded(current.snapshot, self.turn.task.request, journaled=True)
-        if signal:
-            return signal
+        if current is not None:
+            signal = superseded(current.snapshot, self.turn.task.request, journaled=True)
+            if signal is not None:
+                return signal
         record = await storage.last_record(connection, self.run, MAIN_STEP)
-        return None if record is None or record.claim == self.turn.claim else fenced_by(record)
+        if record is None or record.claim == self.turn.claim:
+            return None
+        return fenced_by(record)
 
     async def _end(self, signal: Signal) -> None:
         """Give up the run: start nothing new, cancel the calls in flight, and record them if still possible."""
         self.signal = signal
-        # For a cell, `Stale` means that a rollback begins.
-        async with self._finishing_unsafe_calls() if isinstance(signal, Stale) else contextlib.nullcontext():
+        if isinstance(signal, Stale):  # for a cell, this means that a rollback begins
+            async with self._finishing_unsafe_calls():
+                self.turn.stop(signal)
+        else:
             self.turn.stop(signal)
         await WorkflowControl(self.plain).cancel()
         for task in list(self._calls):
@@ -232,17 +246,30 @@ class _CellTurn(Turn):
 
     def _execution_context(self) -> ExecutionContext:
         answers = AwaitedAnswers(self.connection, self.run, self.step)
-        cell = {"answers": answers, "last_answer": answers.last, "answer_so_far": answers.so_far}
-        return replace(super()._execution_context(), waiting="in_place", deliver_early=answers.deliver_early, **cell)
+        return replace(
+            super()._execution_context(),
+            waiting="in_place",
+            deliver_early=answers.deliver_early,
+            answers=answers,
+            last_answer=answers.last,
+            answer_so_far=answers.so_far,
+        )
 
 
 async def claim_cell(loops: Loops, settings: Settings, worker: str, snapshot: RunSnapshot) -> HeldCell:
     step = snapshot.step
     request = JournalRequest(
-        Place(snapshot.run, MAIN_STEP, step.iteration, step.attempt), dispatch=step.dispatch, delivery=1, worker=worker,
-        code=CELL_CODE, head=step.head, accepted=step.accepted_seq, forced=step.forced, began_in=snapshot.began_in,
+        Place(snapshot.run, MAIN_STEP, step.iteration, step.attempt),
+        dispatch=step.dispatch,
+        delivery=1,
+        worker=worker,
+        code=CELL_CODE,
+        head=step.head,
+        accepted=step.accepted_seq,
+        forced=step.forced,
+        began_in=snapshot.began_in,
         cell_book=loops.book,
-    )  # fmt: skip
+    )
     limits = Limits(settings.append_deadline, None, settings.max_calls)
     # No `held_elsewhere`: a book takes the run over before claiming, so any claim that came first is older.
     task = TurnTask(request, limits, snapshot, None)

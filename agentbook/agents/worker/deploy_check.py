@@ -63,7 +63,8 @@ async def predict(connection: Connection, known: KnownCode, redactor: Redactor, 
     """Replay an open root run against the code that `known` has registered. Call it on a `UserLoop`."""
     outlook, reason = await _outlook(connection, known, redactor, run)
     if run.shown.status == "halted" and outlook not in ("pinned", "skipped"):
-        outlook, reason = "skipped", f"it is halted already. With this code: {reason or 'its replay succeeds'}"
+        outlook = "skipped"
+        reason = f"it is halted already. With this code: {reason or 'its replay succeeds'}"
     return Prediction(run.run, run.type, outlook, redactor.text(reason))
 
 
@@ -87,8 +88,10 @@ async def _outlook(
             run = (await storage.require(connection, run.run)).snapshot
         except JournalUnavailable:
             raise
+        except JournalError as error:
+            return "halts", str(error)
         except AgentbookError as error:
-            return "halts" if isinstance(error, JournalError) else "unchecked", str(error)
+            return "unchecked", str(error)
         if run.ended:
             return "skipped", "it has ended"
     return "unchecked", "it kept advancing during the check"
@@ -167,10 +170,11 @@ class _Check:
     def _doubt_about(self, journal: TurnJournal) -> str | None:
         fold = journal.writer.fold
         held = [call for call in self._dry_run.held if call.journal is journal]
-        unmatched = journal.execution and journal.execution.replay_state(journal, "")().unmatched
-        if unmatched:
-            where = f"needs the result of the new call {held[0].name!r}" if held else "waits"
-            return f"the code {where} before it has replayed step {unmatched!r}"
+        if journal.execution:
+            unmatched = journal.execution.replay_state(journal, "")().unmatched
+            if unmatched:
+                where = f"needs the result of the new call {held[0].name!r}" if held else "waits"
+                return f"the code {where} before it has replayed step {unmatched!r}"
         unsafe_steps = [name for name, step in fold.facts.steps.items() if step.marker]
         for call in held:
             if any(name.startswith(f"{call.key}/") for name in unsafe_steps):

@@ -57,4 +57,6 @@ def enter_run(book: str, run: str, fork: Fork | None) -> None:
 def within_run(book: str | None = None) -> Within | None:
     """Return the run that the caller is executing in, or None. With `book`, consider only that book's runs."""
     within = _within.get()
-    return within if within is not None and book in (None, within.book) else None
+    if within is None or book not in (None, within.book):
+        return None
+    return within

@@ -110,15 +110,17 @@ def instructions_in(fork: Fork | None, run: str, declared: str) -> str:
 
 def fork_of_nothing(redactor: Redactor, live: Any = (), pretend: Any = None) -> Fork:
     """Return the settings of a run that has no original, and whose effects are held as those of any fork."""
+    live_names = [live] if isinstance(live, str) else live
     try:
-        names, pretended = _LIVE_AND_PRETEND.validate_python(([live] if isinstance(live, str) else live, pretend or {}))
+        names, pretended = _LIVE_AND_PRETEND.validate_python((live_names, pretend or {}))
     except ValidationError:
         raise ConfigError(
             f"Invalid live={live!r:.80} or pretend={pretend!r:.80}: expected the names of tools and steps, as in "
             'live=["search"] and pretend={"refund": "Refunded."}.'
         ) from None
     values = {name: redactor.value(codec.encode(value, "pretend")) for name, value in pretended.items()}
-    if both := values.keys() & names:
+    both = values.keys() & names
+    if both:
         raise ConfigError(f"{', '.join(sorted(both))} is named in both live and pretend. Remove it from one of them.")
     return Fork(live=sorted(names), pretend=values)
 
@@ -128,15 +130,18 @@ def started_in_fork(run: str) -> tuple[str, Fork | None]:
 
     Such a run gets an id of its own, so that it neither attaches to a real run nor takes the id of one.
     """
-    if (running := running_fork.get()) is None:
+    running = running_fork.get()
+    if running is None:
         return run, None
     parent, fork = running
-    return f"{run[:46]}-fork-{text_token(f'{parent} {run}')[:12]}", Fork(live=fork.live, pretend=fork.pretend)
+    token = text_token(f"{parent} {run}")
+    return f"{run[:46]}-fork-{token[:12]}", Fork(live=fork.live, pretend=fork.pretend)
 
 
 def refuse_in_fork(what: str, run: str = "") -> None:
     """Raise UsageError if a fork's code is about to act on another run, whose calls would be real."""
-    if (running := running_fork.get()) is not None and running[0] != root_of(run):
+    running = running_fork.get()
+    if running is not None and running[0] != root_of(run):
         raise UsageError(
             f"Fork {running[0]} cannot {what}, because that would have real effects. Use steps or run.agent(…) of the "
             "fork itself, or book.start(…), which starts another fork."
@@ -148,7 +153,8 @@ async def load_original(connection: Connection, run: str, fork: Fork) -> Origina
     if fork.calls is None:
         return Original()
     name = str(fork.calls)
-    if (original := _originals.pop(name, None)) is None:
+    original = _originals.pop(name, None)
+    if original is None:
         original = Original.model_validate_json(await fetch_value(connection, root_of(run), fork.calls))
     _originals[name] = original
     for old in list(_originals)[:-_CACHED]:
@@ -184,9 +190,13 @@ class ForkInterceptor:
     """The interceptor of one journal of a fork. After a crash, its records show which answers it has used."""
 
     def __init__(self, fork: Fork, original: Original, writer: Writer) -> None:
-        place, fold = writer.place, writer.fold
-        self._fork, self._original, self._redactor = fork, original, writer.redactor
-        self._run, self._journal = place.run, journal_of(place.run)
+        place = writer.place
+        fold = writer.fold
+        self._fork = fork
+        self._original = original
+        self._redactor = writer.redactor
+        self._run = place.run
+        self._journal = journal_of(place.run)
         self._keys = outside_key(writer.book, f"{root_of(place.run)}.")
         answered = _answered_in_turn(fold, place)
         self._sources = dict(_recorded(fold, place, answered))
@@ -197,18 +207,21 @@ class ForkInterceptor:
         self.stop = original.stops.get(f"{self._journal}{place.iteration}")
         # The point, or the call whose sub-agent leads to it, until this journal has reached that call.
         self._ahead = next(filter(self._is_own, original.path), None)
-        ahead = None if self._ahead is None else original.calls[self._ahead]
-        if ahead is not None and (ahead.place in self._sources or ahead.iteration < place.iteration):
-            self._ahead = None
+        if self._ahead is not None:
+            ahead = original.calls[self._ahead]
+            if ahead.place in self._sources or ahead.iteration < place.iteration:
+                self._ahead = None
 
     def __call__(self, call: NewCall) -> Decision | None:
         if isinstance(call, NewStep) and call.role is not None and call.role.is_bookkeeping:
             return None
         # What happens inside a tool or a step belongs to that call, which is running for real.
         decision = None if call.within else self._from_original(call)
-        self._has_copied |= isinstance(decision, Use)
-        self._has_new_call |= not isinstance(decision, Use)
-        if self.stop is not None and not isinstance(decision, Use):
+        if isinstance(decision, Use):
+            self._has_copied = True
+            return decision
+        self._has_new_call = True
+        if self.stop is not None:
             decision = refuse_new_call(call)
         if decision is not None:
             return decision
@@ -234,11 +247,13 @@ class ForkInterceptor:
         """Return the messages that the original read at a place: before the point, or until a model is asked again."""
         original = self._original
         last = len(original.calls) if not original.path and not diverged else original.point
-        found = (index for index in original.by_signature.get(("input", self._journal, where), ()) if index <= last)
-        messages = (
-            cast("Any", original.calls[index].value) for index in found if original.calls[index].state != "open"
-        )
-        return [{**message, "content": codec.Encoded(message["content"])} for message in messages]
+        messages: list[dict[str, Any]] = []
+        for index in original.by_signature.get(("input", self._journal, where), ()):
+            call = original.calls[index]
+            if index <= last and call.state != "open":
+                message = cast("Any", call.value)
+                messages.append({**message, "content": codec.Encoded(message["content"])})
+        return messages
 
     def places_of(self, request: str) -> list[str]:
         """Return the places of the original's requests with this `Role.request`."""
@@ -258,7 +273,8 @@ class ForkInterceptor:
         return self._ahead is not None and iteration < self._original.calls[self._ahead].iteration
 
     def _from_original(self, call: NewCall) -> Decision | None:
-        place, signature = place_of(self._run, call.kind, call.key), self._signature(call)
+        place = place_of(self._run, call.kind, call.key)
+        signature = self._signature(call)
         if place in self._sources:
             self._used[self._sources.pop(place)] -= 1  # the same call, after a wait or a crash
         here = self._original.by_place.get(place)
@@ -283,8 +299,8 @@ class ForkInterceptor:
             return originals.wait_signature(self._run, call.kind, call.key, call.input)
         if isinstance(call, NewStep):
             args = call.arguments(self._keys, self._original.keys)
-            given = self._redactor.value(cast("JsonValue", call.input)) if call.kind == "tool" else None
-            return originals.step_signature(call.asked, args, call.role, given)
+            tool_input = self._redactor.value(cast("JsonValue", call.input)) if call.kind == "tool" else None
+            return originals.step_signature(call.asked, args, call.role, tool_input)
         if call.kind == "model":
             return originals.model_signature(call.name, str(call.input))
         return "tool", call.name, codec.digest(self._redactor.value(codec.encode(call.input)))
@@ -294,22 +310,28 @@ class ForkInterceptor:
         original = self._original
         if here is None or here > original.point:
             return None
-        if original.calls[here].signature == signature:
+        if original.calls[here].signature == signature or signature[0] != "step":
             return here
         # Concurrent steps of one name are numbered as they start, so they may have changed places.
-        equal = (index for index in original.by_signature.get(signature, ()) if index <= original.point)
-        return next(filter(self._is_left, equal), here) if signature[0] == "step" else here
+        for index in original.by_signature.get(signature, ()):
+            if index <= original.point and self._is_left(index):
+                return index
+        return here
 
     def _after_point(self, signature: Signature) -> OriginalCall | None:
         """Match a call with an equal one. Each answers once and in order, and those of the same journal come first."""
-        calls, point = self._original.calls, self._original.point
+        calls = self._original.calls
+        point = self._original.point
         equal = [index for index in self._original.by_signature.get(signature, ()) if calls[index].state != "open"]
-        is_read = signature[0] in ("tool", "step")
-        reads = [index for index in equal if is_read and self._used[calls[index].source] and not calls[index].unsafe]
+        reads: list[int] = []
+        if signature[0] in ("tool", "step"):
+            used = [index for index in equal if self._used[calls[index].source]]
+            reads = [index for index in used if not calls[index].unsafe]
         if reads and calls[reads[-1]].source == EDITED:
             return calls[reads[-1]]  # what the user has said about the world stays true
         left = [index for index in equal if not self._used[calls[index].source]]
-        if (own := next(filter(self._is_own, left), None)) is None:
+        own = next(filter(self._is_own, left), None)
+        if own is None:
             return next((calls[index] for index in left if index > point), None)
         if reads and any(calls[index].unsafe and self._is_left(index) for index in range(reads[-1], own)):
             return calls[reads[-1]]  # the later read shows an effect that the fork has not had
@@ -317,8 +339,12 @@ class ForkInterceptor:
 
     def _is_early(self) -> bool:
         """Return True if the fork has neither reached its point nor made all calls that precede it."""
-        before = enumerate(self._original.calls[: self._ahead or 0])
-        return any(call.state != "open" and call.signature[0] != "input" and self._is_left(n) for n, call in before)
+        if self._ahead is None:
+            return False
+        for index, call in enumerate(self._original.calls[: self._ahead]):
+            if call.state != "open" and call.signature[0] != "input" and self._is_left(index):
+                return True
+        return False
 
     def _is_left(self, index: int) -> bool:
         return self._is_own(index) and not self._used[self._original.calls[index].source]
@@ -354,11 +380,16 @@ def _answered_in_turn(fold: Fold, place: Place) -> dict[str, str]:
 
 def _recorded(fold: Fold, place: Place, answered: Mapping[str, str]) -> Iterable[tuple[str, str]]:
     """Yield the place and source of the named calls, of this attempt's calls, and of the `answered` calls."""
-    facts, run, step = fold.facts, place.run, place.step
+    facts = fold.facts
+    run = place.run
+    step = place.step
     for position in fold.attempt(place.attempt).calls:
         yield place_of(run, "tool", call_key(run, step, fold.iteration, position)), ""
-    yield from ((place_of(run, "tool", key), source) for key, source in answered.items())
+    for key, source in answered.items():
+        yield place_of(run, "tool", key), source
     for name, named in facts.steps.items():
         yield place_of(run, "step", step_key(run, step, name)), named.first_record.source or ""
-    yield from ((place_of(run, "question", id_), answer.source or "") for id_, answer in facts.answers.items())
-    yield from ((place_of(run, "sleep", name), timer.source or "") for name, timer in facts.timers.items())
+    for question, answer in facts.answers.items():
+        yield place_of(run, "question", question), answer.source or ""
+    for name, timer in facts.timers.items():
+        yield place_of(run, "sleep", name), timer.source or ""

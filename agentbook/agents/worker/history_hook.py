@@ -27,11 +27,15 @@ from agentbook.models.plain_values import as_read, readable
 
 async def edited_history(agent: Agent, journal: TurnJournal, messages: list[Message], *, live: bool) -> list[Message]:
     """Return the conversation for the turn's request. `live` is True if that request is about to be sent."""
-    place, facts = journal.writer.place, journal.writer.fold.facts
+    place = journal.writer.place
+    facts = journal.writer.fold.facts
     record = facts.edited
     if record is not None and (record.iteration, record.attempt) != (place.iteration, place.attempt):
         record = None
-    if live and (agent.history is not None if record is None else record.seq < facts.tried):
+    needs_hook = agent.history is not None
+    if record is not None:
+        needs_hook = record.seq < facts.tried  # a halt has discarded the result
+    if live and needs_hook:
         await journal.writer.confirm_held()  # the hook may pay for a summary
         if journal.writer.before_call:
             await journal.writer.before_call("history", "")
@@ -41,10 +45,14 @@ async def edited_history(agent: Agent, journal: TurnJournal, messages: list[Mess
             record = await journal.writer.append(edit, what="the result of the history hook")
     if record is None:
         return messages
-    items = cast("list[JsonValue]", record.value)
-    # Indices beyond the end belong to messages that were withdrawn during a halt.
-    kept = [messages[item : item + 1] if isinstance(item, int) else restored([codec.decode(item)]) for item in items]
-    return [message for part in kept for message in part] + messages[record.length :]
+    kept: list[Message] = []
+    for item in cast("list[JsonValue]", record.value):
+        if isinstance(item, int):
+            # Indices beyond the end belong to messages that were withdrawn during a halt.
+            kept += messages[item : item + 1]
+        else:
+            kept += restored([codec.decode(item)])
+    return kept + messages[record.length :]
 
 
 async def _call_hook(agent: Agent, messages: list[Message]) -> list[JsonValue]:
@@ -52,12 +60,10 @@ async def _call_hook(agent: Agent, messages: list[Message]) -> list[JsonValue]:
     if agent.history is None:
         return [*range(len(messages))]
     # Copies, because later requests reuse the converted messages.
-    given = [message.model_copy(deep=True) for message in as_read(ModelRequest(messages=messages)).messages]
-    returned = await step_functions.call(agent.history, (list(given),), {})
-    items = cast("Sequence[object]", returned) if isinstance(returned, list | tuple) else [returned]
-    notes = [UserMessage(content=item, source="note") if isinstance(item, str) else item for item in items]
-    result = [item for item in notes if isinstance(item, UserMessage | AssistantMessage | ToolMessage)]
-    if items is not returned or len(result) < len(notes):
+    copies = [message.model_copy(deep=True) for message in as_read(ModelRequest(messages=messages)).messages]
+    returned = await step_functions.call(agent.history, (list(copies),), {})
+    result = _as_messages(returned)
+    if result is None:
         raise UsageError(
             f"The history hook of agent {agent.name} returned {returned!r:.200}. Return a list of messages and strings."
         )
@@ -67,7 +73,7 @@ async def _call_hook(agent: Agent, messages: list[Message]) -> list[JsonValue]:
             f"The history hook of agent {agent.name} left nothing to reply to. Keep the newest user message, or the "
             "newest tool results with the message that called them."
         )
-    for name in _unread_results(given) - _unread_results(result):
+    for name in _unread_results(copies) - _unread_results(result):
         if name in agent.toolbox and may_be_unsafe(agent.toolbox[name]):
             raise UsageError(
                 f"The history hook of agent {agent.name} dropped the result of {name} before the model has read it, so "
@@ -75,8 +81,23 @@ async def _call_hook(agent: Agent, messages: list[Message]) -> list[JsonValue]:
             )
     if result[0].role != "user":  # some providers require that
         result.insert(0, UserMessage(content=REMOVED, source="note"))
-    indices = {id(message): index for index, message in enumerate(given)}
+    indices = {id(message): index for index, message in enumerate(copies)}
     return [indices[id(message)] if id(message) in indices else _serialized(message) for message in result]
+
+
+def _as_messages(returned: object) -> list[Message] | None:
+    """Convert a hook's return value, or return None if it is not a list of messages and strings."""
+    if not isinstance(returned, list | tuple):
+        return None
+    messages: list[Message] = []
+    for item in cast("Sequence[object]", returned):
+        if isinstance(item, str):
+            messages.append(UserMessage(content=item, source="note"))
+        elif isinstance(item, UserMessage | AssistantMessage | ToolMessage):
+            messages.append(item)
+        else:
+            return None
+    return messages
 
 
 def _unread_results(messages: Sequence[Message]) -> Counter[str]:

@@ -69,11 +69,14 @@ def record_late_result(connection: Connection, loop: asyncio.AbstractEventLoop, 
 
 
 async def _record(connection: Connection, loop: asyncio.AbstractEventLoop, late: LateResult) -> None:
-    start, writer, interval = late.start, late.writer, 0.02
+    start = late.start
+    writer = late.writer
+    interval = 0.02
     value = writer.redactor.value(codec.encode(late.value, f"the result of {start.name}"))
     resolution = Resolution(of=start.seq, outcome="happened", value=value, by="late result")
     while True:
-        root, run = await _snapshot(connection, root_of(start.run)), await _snapshot(connection, start.run)
+        root = await _snapshot(connection, root_of(start.run))
+        run = await _snapshot(connection, start.run)
         fold = await read_fold(connection, start.run, start.step, None, FoldCache())
         if not _needs_result(fold, start.seq, value, cancelled=root.final is not None or run.final is not None):
             return
@@ -89,7 +92,8 @@ async def _record(connection: Connection, loop: asyncio.AbstractEventLoop, late:
 
 
 async def _snapshot(connection: Connection, run: str) -> RunSnapshot:
-    if (current := await storage.load(connection, run)) is None:
+    current = await storage.load(connection, run)
+    if current is None:
         raise RunNotFound(f"run {run} no longer exists")
     return current.snapshot
 
@@ -105,17 +109,22 @@ def _needs_result(fold: Fold, start: int, value: JsonValue, *, cancelled: bool) 
     """
     calls: list[Call] = [call for call in started_calls(fold) if call.intent and call.intent.seq == start]
     calls += [step for step in fold.facts.steps.values() if step.marker and step.marker.seq == start]
-    if calls and (earlier := calls[0].resolution) is not None:
+    earlier = calls[0].resolution if calls else None
+    if earlier is not None:
         if earlier.outcome == "happened" and codec.same(earlier.value, value):
             return False
         raise _Conflict(f"{earlier.by} has already resolved the call differently ({earlier.outcome})")
-    model_was_told = not cancelled and any(
-        call.result if isinstance(call, PastCall) else call.interruption for call in calls
-    )
+    model_was_told = not cancelled and any(map(_is_reported, calls))
     turn_ended = isinstance(fold.closed_by, Commit) and fold.closed_by.advancing
     if not calls or not calls[0].outcome_unknown or model_was_told or turn_ended:
         raise _Conflict("the run has continued without it")
     return True
+
+
+def _is_reported(call: Call) -> bool:
+    if isinstance(call, PastCall):
+        return bool(call.result)
+    return bool(call.interruption)
 
 
 async def _is_idle(connection: Connection, root: RunSnapshot, fold: Fold, claim: str) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Container, Iterable, Sequence
 from functools import cached_property
+from itertools import chain
 from typing import Any, Literal, cast
 
 from pydantic import BaseModel, ConfigDict, JsonValue
@@ -43,6 +44,7 @@ Signature = tuple[CallKind, str, str]
 """The kind, name and digest that equal calls share. A call with an empty digest equals no other."""
 
 _CANCELLED = ("Cancelled", "CancelledError", "Stopped")
+_PLACE_MARKS = {"question": "?", "sleep": "~", "input": "+"}
 
 
 class OriginalCall(BaseModel):
@@ -137,7 +139,7 @@ def journal_of(run: str) -> str:
 
 def place_of(run: str, kind: str, key: str) -> str:
     """Return a call's key without the run's id. It is the same in a fork, as long as the fork takes the same path."""
-    return journal_of(run) + {"question": "?", "sleep": "~", "input": "+"}.get(kind, "") + key.removeprefix(f"{run}.")
+    return journal_of(run) + _PLACE_MARKS.get(kind, "") + key.removeprefix(f"{run}.")
 
 
 def input_place(iteration: int, position: int, before: str | None) -> str:
@@ -145,16 +147,21 @@ def input_place(iteration: int, position: int, before: str | None) -> str:
 
 
 def model_signature(model: str, request: str) -> Signature:
-    return "model", "", request and codec.digest([model, request])
+    if not request:
+        return "model", "", ""
+    return "model", "", codec.digest([model, request])
 
 
-def step_signature(asked: str, args: str, role: Role | None, given: JsonValue) -> Signature:
+def step_signature(asked: str, args: str, role: Role | None, tool_input: JsonValue) -> Signature:
     """Identify a step. The name and `args` of an adapter's step only describe its place, so its role is used."""
-    if role is not None and role.kind == "model":
-        return model_signature("" if role.form else f"{asked} {args}", role.request or "")
-    if role is not None and role.kind == "tool":
-        return "tool", role.name, codec.digest([given, role.form or args])
-    return "step", asked, "" if role else args  # nothing records what an adapter passes to an operation
+    if role is None:
+        return "step", asked, args
+    if role.kind == "model":
+        model = "" if role.form else f"{asked} {args}"
+        return model_signature(model, role.request or "")
+    if role.kind == "tool":
+        return "tool", role.name, codec.digest([tool_input, role.form or args])
+    return "step", asked, ""  # nothing records what an adapter passes to an operation
 
 
 def wait_signature(run: str, kind: CallKind, name: str, prompt: object) -> Signature:
@@ -170,38 +177,70 @@ def original_of(
         value: the serialized value that replaces the point's outcome, or an empty list to make that call again.
         outdated: the names of the calls after the point that are made again.
     """
-    events = [event for history in histories for event in history.events]
-    calls = list(dict.fromkeys(event.call for event in sorted(events, key=lambda event: event.seq) if event.call))
-    # A turn's calls by position are those of its last attempt, or of the attempt that holds the point.
+    events = list(chain.from_iterable(history.events for history in histories))
+    in_order = sorted(events, key=lambda event: event.seq)
+    calls = list(dict.fromkeys(event.call for event in in_order if event.call))
     path = list(_ancestry(point))
-    attempts = {(call.run, call.iteration): call.attempt for call in (*calls, *path) if _is_positional(call)}
-    usable = [
-        call
-        for call in calls
-        if _refusal(call) is None and (not _is_positional(call) or attempts[call.run, call.iteration] == call.attempt)
-    ]
+    usable = _usable(calls, path)
     frozen = [_frozen(call, calls) for call in usable]
+
     approvals = {key_of_approval(event.record.id): event.record for event in events if isinstance(event.record, Answer)}
     for call, copy in zip(usable, frozen, strict=True):
         copy.changes = changed_arguments(approvals.get(call.key))
-    for index in range(0 if point is None else usable.index(point), len(usable)):
+
+    start = 0 if point is None else usable.index(point)
+    for index in range(start, len(usable)):
         if usable[index].name in outdated:
             frozen[index].state = "open"
+
+    stops: dict[str, OriginalStop] = {}
     if point is not None:
-        fields = {"source": EDITED, "value": value[0], "state": "known"} if value else {"state": "open"}
-        frozen[usable.index(point)] = frozen[usable.index(point)].model_copy(
-            update={"error": None, "raised": None, "changes": {}, "printed": "", "shown": [], **fields}
-        )
+        frozen[start] = _as_point(frozen[start], value)
+        records = [event.record for event in events if isinstance(event.record, Stopped)]
+        stops = _stops_before(point, records, usable)
+
     claim = next(iter(histories[0].claims.values()), None)
     keys = "" if claim is None else outside_key(claim.book, f"{claim.run}.")
-    replied = {(call.run, call.iteration) for call in usable if call.kind == "model" and _is_reusable(call)}
-    stops = {
-        f"{journal_of(stop.run)}{stop.iteration}": OriginalStop(by=stop.by, text=stop.text, replied=turn in replied)
-        for event in events
-        if isinstance(stop := event.record, Stopped) and point is not None and stop.seq < point.events[0].seq
-        if (turn := (stop.run, stop.iteration)) not in {(call.run, call.iteration) for call in path}
-    }
     return Original(calls=frozen, keys=keys, path=[usable.index(call) for call in path], stops=stops)
+
+
+def _usable(calls: Sequence[Call], path: Sequence[Call]) -> list[Call]:
+    # A turn's calls by position are those of its last attempt, or of the attempt that holds the point.
+    attempts = {(call.run, call.iteration): call.attempt for call in (*calls, *path) if _is_positional(call)}
+    usable: list[Call] = []
+    for call in calls:
+        if _refusal(call) is not None:
+            continue
+        if not _is_positional(call) or attempts[call.run, call.iteration] == call.attempt:
+            usable.append(call)
+    return usable
+
+
+def _as_point(call: OriginalCall, value: list[JsonValue]) -> OriginalCall:
+    """Clear the outcome of the call at a fork's point, or replace it with the user's value."""
+    fields: dict[str, object] = {
+        "state": "open",
+        "error": None,
+        "raised": None,
+        "changes": {},
+        "printed": "",
+        "shown": [],
+    }
+    if value:
+        fields.update(state="known", source=EDITED, value=value[0])
+    return call.model_copy(update=fields)
+
+
+def _stops_before(point: Call, records: Sequence[Stopped], usable: Sequence[Call]) -> dict[str, OriginalStop]:
+    replied = {(call.run, call.iteration) for call in usable if call.kind == "model" and _is_reusable(call)}
+    turns_of_point = {(call.run, call.iteration) for call in _ancestry(point)}
+    stops: dict[str, OriginalStop] = {}
+    for stop in records:
+        turn = (stop.run, stop.iteration)
+        if stop.seq < point.events[0].seq and turn not in turns_of_point:
+            place = f"{journal_of(stop.run)}{stop.iteration}"
+            stops[place] = OriginalStop(by=stop.by, text=stop.text, replied=turn in replied)
+    return stops
 
 
 def place_of_call(call: Call) -> str:
@@ -215,20 +254,25 @@ def is_answerable(call: Call) -> bool:
 def check_point(point: Call) -> None:
     """Raise UsageError if a fork could never reach this call."""
     for call in _ancestry(point):
-        if (refusal := _refusal(call)) is not None:
+        refusal = _refusal(call)
+        if refusal is not None:
             raise UsageError(f"Cannot fork at call {point.position} ({point.name}): {refusal}.")
 
 
 def stored_value(point: Call, value: object, *, of_agent: bool) -> JsonValue:
     """Serialize the value that replaces a call's outcome. Raise UsageError if the call cannot have this value."""
-    record, role = point.events[0].record, _role(point)
+    record = point.events[0].record
+    role = _role(point)
     if point.kind == "sleep":
         raise UsageError(f"Call {point.position} is a sleep, which has no value. Omit the value to sleep again.")
-    if isinstance(record, Question) and (fault := schemas.validation_error(value, record.schema_)):
-        raise UsageError(f"Invalid answer to question {point.name!r}: {fault}")
+    if isinstance(record, Question):
+        fault = schemas.validation_error(value, record.schema_)
+        if fault:
+            raise UsageError(f"Invalid answer to question {point.name!r}: {fault}")
     if isinstance(record, InputPlaced):
         return {**_message(record), "content": codec.encode(value, "value")}
-    if point.kind == "model" and (role.form if role else of_agent):
+    has_standard_replies = role.form if role else of_agent
+    if point.kind == "model" and has_standard_replies:
         if isinstance(value, dict):  # in the form of `Call.output`
             reply = cast("dict[str, Any]", value)
             calls = [ToolCall(call.get("name"), call.get("input", {})) for call in reply.get("tool_calls") or ()]
@@ -252,12 +296,16 @@ def _is_positional(call: Call) -> bool:
 
 
 def _role(call: Call) -> Role | None:
-    return next(filter(None, (getattr(event.record, "role", None) for event in reversed(call.events))), None)
+    for event in reversed(call.events):
+        role = getattr(event.record, "role", None)
+        if role:
+            return role
+    return None
 
 
 def _refusal(call: Call) -> str | None:
     """Return the reason why a call is neither answered in a fork nor a possible point; None for all other calls."""
-    record, role = call.events[0].record, _role(call)
+    record = call.events[0].record
     if call.status == "skipped":
         return "it was skipped. Fork at a call that was executed"
     if call.kind == "question" and key_of_approval(call.key):
@@ -268,9 +316,17 @@ def _refusal(call: Call) -> str | None:
         return "the run's code supplies this prompt. Change it there, or pass input=…"
     if isinstance(record, Timer) and record.limit:
         return "it is a timeout, which starts again in every fork"
-    if role.is_bookkeeping if role else isinstance(record, StepValue) and record.made_by is None:
+    if _is_bookkeeping(call):
         return "it only records a decision, such as the winner of a race. Fork at one of the calls before it"
     return None
+
+
+def _is_bookkeeping(call: Call) -> bool:
+    role = _role(call)
+    if role:
+        return role.is_bookkeeping
+    record = call.events[0].record
+    return isinstance(record, StepValue) and record.made_by is None
 
 
 def _message(record: InputPlaced) -> dict[str, JsonValue]:
@@ -278,26 +334,40 @@ def _message(record: InputPlaced) -> dict[str, JsonValue]:
 
 
 def _frozen(call: Call, calls: Sequence[Call]) -> OriginalCall:
-    first, end, (key, signature) = call.events[0].record, call.end, _identity(call)
+    first = call.events[0].record
+    end = call.end
+    key, signature = _identity(call)
+    source = f"{root_of(call.run)}#{call.position}" if call.order else call.key
+    ended = end.seq if end else 0
     frozen = OriginalCall(
-        source=f"{root_of(call.run)}#{call.position}" if call.order else call.key,
-        place=place_of(call.run, call.kind, key), signature=signature, iteration=call.iteration,
-        unsafe=call.replay == "unsafe", ended=end.seq if end else 0,
-    )  # fmt: skip
-    if call.kind == "tool" and len(str(given := call.input)) <= _SHORT_INPUT:
-        frozen.input = given
+        source=source,
+        place=place_of(call.run, call.kind, key),
+        signature=signature,
+        iteration=call.iteration,
+        unsafe=call.replay == "unsafe",
+        ended=ended,
+    )
+    if call.kind == "tool":
+        tool_input = call.input
+        if len(str(tool_input)) <= _SHORT_INPUT:
+            frozen.input = tool_input
     if isinstance(first, InputPlaced):
         frozen.value = _message(first)
     elif isinstance(first, Timer):
-        frozen.value, frozen.state = first.wake_at, "known" if end or _slept_alone(first, calls) else "open"
+        frozen.value = first.wake_at
+        if not (end or _slept_alone(first, calls)):
+            frozen.state = "open"
     elif end is None or not _is_reusable(call):
         frozen.state = "open"
     elif end.kind in ("interrupted", "unanswered"):
-        frozen.state, frozen.error = "unknown", end.error
+        frozen.state = "unknown"
+        frozen.error = end.error
     elif isinstance(end.record, StepValue):
         frozen.value = end.record.value  # with the payload of an adapter
     else:
-        frozen.value, frozen.error, frozen.raised = end.value, end.error, getattr(end.record, "raised", None)
+        frozen.value = end.value
+        frozen.error = end.error
+        frozen.raised = getattr(end.record, "raised", None)
     if end is not None and frozen.state == "known":
         frozen.printed = end.printed
         frozen.shown = end.shown
@@ -305,25 +375,34 @@ def _frozen(call: Call, calls: Sequence[Call]) -> OriginalCall:
 
 
 def _identity(call: Call) -> tuple[str, Signature]:
-    first, last = call.events[0].record, call.events[-1].record
-    given = call.start.value if call.start else None
+    first = call.events[0].record
+    last = call.events[-1].record
+    call_input = call.start.value if call.start else None
     if isinstance(first, InputPlaced):
         where = input_place(first.iteration, first.position, first.before)
         return call.key, ("input", journal_of(call.run), where)
-    if call.kind in ("question", "sleep"):
-        return call.key, wait_signature(call.run, call.kind, call.key, given if call.kind == "question" else None)
+    if call.kind == "question":
+        return call.key, wait_signature(call.run, call.kind, call.key, call_input)
+    if call.kind == "sleep":
+        return call.key, wait_signature(call.run, call.kind, call.key, None)
     if call.step is not None:
-        asked, args = (_first(call, field) for field in ("asked", "args"))
+        asked = _first(call, "asked") or call.step
+        signature = step_signature(asked, _first(call, "args"), _role(call), call_input)
         # An adapter records a denied call as a step beside the call's own name.
-        return call.key.removesuffix("/denied"), step_signature(asked or call.step, args, _role(call), given)
+        return call.key.removesuffix("/denied"), signature
     key = call_key(call.run, first.step, call.iteration, cast("ModelResponse", first).position)
     if call.kind == "model":
-        return key, model_signature(call.name, last.request if isinstance(last, ModelResponse) else "")
-    return key, ("tool", call.name, codec.digest(given))
+        request = last.request if isinstance(last, ModelResponse) else ""
+        return key, model_signature(call.name, request)
+    return key, ("tool", call.name, codec.digest(call_input))
 
 
 def _first(call: Call, field: str) -> str:
-    return next(filter(None, (getattr(event.record, field, None) for event in call.events)), "")
+    for event in call.events:
+        value = getattr(event.record, field, None)
+        if value:
+            return value
+    return ""
 
 
 def _is_reusable(call: Call) -> bool:
@@ -338,5 +417,5 @@ def _is_reusable(call: Call) -> bool:
 
 def _slept_alone(timer: Timer, calls: Sequence[Call]) -> bool:
     """Return True if nothing happened during a sleep. Otherwise a sleep without a recorded end was cancelled."""
-    events = (event for call in calls if call.run == timer.run for event in call.events)
+    events = chain.from_iterable(call.events for call in calls if call.run == timer.run)
     return not any(event.seq > timer.seq and event.at < timer.wake_at for event in events)

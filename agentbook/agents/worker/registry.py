@@ -49,7 +49,8 @@ class Registration:
 def registration_of(what: Runnable) -> Registration:
     match what:
         case BaseAgent():
-            turn, undo = _handler_of(what, _TURNS.forward), _handler_of(what, _TURNS.back)
+            turn = _handler_of(what, _TURNS.forward)
+            undo = _handler_of(what, _TURNS.back)
             return Registration(
                 what.name, turn, what.code, what.halting, what.reconcilers, what, what.transactional, undo
             )
@@ -57,7 +58,8 @@ def registration_of(what: Runnable) -> Registration:
             undo = partial(handler_undone, handler=what)
             return Registration(what.name, lambda ctx: what.function(TaskContext(ctx)), what.code, task=what, undo=undo)
         case WorkflowFunction():
-            turn, undo = partial(workflow_turn, flow=what), partial(workflow_undone, flow=what)
+            turn = partial(workflow_turn, flow=what)
+            undo = partial(workflow_undone, flow=what)
             return Registration(what.name, turn, what.code, task=what, undo=undo)
 
 
@@ -75,7 +77,9 @@ def startables_in(namespace: Mapping[str, object]) -> dict[str, Runnable]:
 
 
 def _forward(ctx: Turn, agent: BaseAgent, sub_agents: SubAgents) -> Awaitable[None]:
-    return agent.turn(ctx) if isinstance(agent, WrappedAgent) else agent_turn(ctx, cast("Agent", agent), sub_agents)
+    if isinstance(agent, WrappedAgent):
+        return agent.turn(ctx)
+    return agent_turn(ctx, cast("Agent", agent), sub_agents)
 
 
 _TURNS = AgentTurns(_forward, agent_undone)

@@ -35,7 +35,8 @@ async def undone(ctx: Turn, replay: Callable[[], Awaitable[object]]) -> None:
     `replay` executes the code from the top. It stops at the first unrecorded call, and the sagas compensate as they
     unwind.
     """
-    run, journal = await ctx.durable_run(), await ctx.journal()
+    run = await ctx.durable_run()
+    journal = await ctx.journal()
     try:
         with journal.replay_only():
             await replay()
@@ -112,7 +113,9 @@ def _halted(made: CallToUndo) -> Halted:
         return Halted(made.call, DIED)
     if result.error is not None:
         return Halted(made.call, f"{RETURNED_BUT}{result.error.message}")
-    return Halted(made.call, result.interrupted.cause if result.interrupted is not None else DIED)
+    if result.interrupted is not None:
+        return Halted(made.call, result.interrupted.cause)
+    return Halted(made.call, DIED)
 
 
 async def _value(ctx: Turn, made: CallToUndo) -> JsonValue:

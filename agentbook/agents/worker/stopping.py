@@ -31,9 +31,12 @@ async def record_stop(ctx: Turn, stop: StopRequest | None = None) -> Stopped:
         return record
     if writer.fold.closed_by is not None:
         return Stopped()
-    if (stop := stop or ctx.task.stop) is None:
+    stop = stop or ctx.task.stop
+    if stop is None:
         before = original_stop(await ctx.journal())
-        return Stopped() if before is None else await writer.append(Stopped(by=before.by, text=before.text))
+        if before is None:
+            return Stopped()
+        return await writer.append(Stopped(by=before.by, text=before.text))
     text = ctx.unrecorded_text()
     await ctx.record_known(by_stop=True)
     return await writer.append(Stopped(by=stop.by, text=text))
@@ -45,10 +48,12 @@ async def end_stopped(ctx: Turn) -> None:
     await record_stop(ctx)
     if ctx.task.snapshot.parent is not None:
         unknown = ", ".join(may_have_happened_in(journal.writer.fold))
-        check = f" Tell the user that the outcome of {unknown} is unknown and must be checked." if unknown else ""
-        await ctx.fail(ToolError("Stopped", f"the user stopped the answer.{check}"), retriable=False)
+        message = "the user stopped the answer."
+        if unknown:
+            message += f" Tell the user that the outcome of {unknown} is unknown and must be checked."
+        await ctx.fail(ToolError("Stopped", message), retriable=False)
         return
-    unknown_calls = [start_of(each.call) for each in await ctx.earlier_calls() if each.status == "unknown"]
+    unknown_calls = [start_of(earlier.call) for earlier in await ctx.earlier_calls() if earlier.status == "unknown"]
     journal.unknown_below = [start.name for start in unknown_calls if start.run != ctx.run]
     ctx.answered = True
     try:

@@ -142,19 +142,22 @@ class SubAgents:
     async def claim_open(self, journal: TurnJournal) -> None:
         """Claim, recursively, the sub-agent journals that an earlier holder left open, which fences that holder."""
         for call in list(journal.writer.fold.intents.values()):
-            if (intent := call.intent) is None or intent.child is None or _is_settled(call):
+            intent = call.intent
+            if intent is None or intent.child is None or _is_settled(call):
                 continue
             child = await self._runs.find(intent.child)
             if child is None or child.ended or child.step.over is not None:
                 continue
             tool = self._toolbox.get(intent.name)
-            context = await self._context(journal, child, tool.agent if isinstance(tool, SubAgent) else None)
+            agent = tool.agent if isinstance(tool, SubAgent) else None
+            context = await self._context(journal, child, agent)
             try:
                 await context.journal()
             except Paused as signal:
                 self._paused[intent.child] = signal
             except (Committed, RestartLimit):
-                if (halt := _at_limit(context)) is not None:
+                halt = _at_limit(context)
+                if halt is not None:
                     self._paused[intent.child] = halt
                 continue  # the snapshot has advanced, which the next call will see
             self._open[intent.child] = context
@@ -173,13 +176,15 @@ class SubAgents:
             await self._runs.resume(run, cancelled=True)
 
     async def drain(self, run: str) -> None:
-        if (context := self._open.get(run)) is not None:
+        context = self._open.get(run)
+        if context is not None:
             context.stop(CancelSignal(f"Run {run} was cancelled."))
             while context.in_unsafe_call:  # noqa: ASYNC110 - rare, and spread over the journals of a tree
                 await asyncio.sleep(_DRAIN_INTERVAL)
 
     async def cancel(self, run: str, reason: str) -> None:
-        if (context := self._open.pop(run, None)) is not None:
+        context = self._open.pop(run, None)
+        if context is not None:
             await context.close_interrupted_calls()
         await self._runs.cancel(run, reason)
 
@@ -188,7 +193,10 @@ class SubAgents:
             context.stop(signal)
 
     def writers(self) -> list[Writer]:
-        return [writer for context in list(self._open.values()) for writer in context.writers()]
+        writers: list[Writer] = []
+        for context in list(self._open.values()):
+            writers += context.writers()
+        return writers
 
     async def close_interrupted_calls(self) -> None:
         for context in self._open.values():
@@ -199,18 +207,18 @@ class SubAgents:
             await context.record_known(by_stop=by_stop)
 
     async def end_left(self, journal: TurnJournal) -> None:
-        place, fold = journal.writer.place, journal.writer.fold
+        place = journal.writer.place
+        fold = journal.writer.fold
         called = {call.intent.child for call in fold.attempt(place.attempt).tool_calls() if call.intent is not None}
         for call in fold.earlier_calls(place.attempt):
-            child = call.intent.child if call.intent is not None else None
-            if child is None or child in called:
+            intent = call.intent
+            if intent is None or intent.child is None or intent.child in called:
                 continue
             why = "a later attempt of its parent did not call it again"
             if self._parent.saga:
-                assert call.intent is not None, "it names the child"
-                await self.undo(call.intent, ErrorInfo(type="Superseded", message=why))
+                await self.undo(intent, ErrorInfo(type="Superseded", message=why))
             else:
-                await self._runs.cancel(child, why)
+                await self._runs.cancel(intent.child, why)
 
     async def undo(self, intent: ToolIntent, cause: ErrorInfo) -> None:
         """Roll back a child and its descendants, regardless of the call's result.
@@ -234,7 +242,8 @@ class SubAgents:
         # The child may still be claimed for the turn in which it stopped.
         self._open.pop(run, None)
         self._paused.pop(run, None)
-        journal, child = await self._parent.journal(), await self._runs.roll_back(run, cause)
+        journal = await self._parent.journal()
+        child = await self._runs.roll_back(run, cause)
         while not child.ended:
             child = await self._execute_turn(journal, child, cast("BaseAgent", agent))
 
@@ -248,12 +257,14 @@ class SubAgents:
             RunFailed: The child failed permanently or was cancelled.
             Paused: The child cannot continue now, so the whole tree pauses.
         """
-        run, journal = child_id(call.subject), await self._parent.journal()
+        run = child_id(call.subject)
+        journal = await self._parent.journal()
         self._check_limits(run, journal)
         return await self._drive(run, tool.agent, tool.validate(call.input)["input"], call)
 
     async def _drive(self, run: str, agent: BaseAgent, run_input: object, call: ToolCall | None = None) -> object:
-        if (signal := self._waits.get(run)) is not None and await self._runs.still_waits(run):
+        signal = self._waits.get(run)
+        if signal is not None and await self._runs.still_waits(run):
             raise _for_parent(signal)
         self._waits.pop(run, None)
         journal = await self._parent.journal()
@@ -276,7 +287,8 @@ class SubAgents:
         if step.waits_for == "retry" and step.wait is not None and step.wait.until is not None:
             # Wait in place: backoffs are short, and no engine wakes a sub-agent.
             await self._parent.connection.clock.wait_until(datetime.fromisoformat(step.wait.until))
-        if (signal := self._paused.pop(child.run, None)) is not None:
+        signal = self._paused.pop(child.run, None)
+        if signal is not None:
             raise _for_parent(signal)
         child = await self._runs.resume(child.run)
         if child.ended:
@@ -302,25 +314,35 @@ class SubAgents:
             pass  # the ending was already recorded, and its event has advanced the child
         if context.halted_by is not None:
             raise context.halted_by
-        if (halt := _at_limit(context)) is not None:
+        halt = _at_limit(context)
+        if halt is not None:
             raise halt
         return context.moved or await self._runs.begin(child)
 
     async def _context(self, journal: TurnJournal, child: RunSnapshot, agent: BaseAgent | None) -> SubAgentTurn:
-        step, above = child.step, self._parent.task
+        step = child.step
+        above = self._parent.task
         halting = frozenset[str]()
         if agent is not None and not child.rolling_back:
             # A rollback halts on an unknown outcome only when it reaches that call.
             halting = agent.transactional if child.saga else agent.halting
+        code = child.code or ""
+        reconcilers = {}
+        if agent is not None:
+            code = agent.code
+            reconcilers = agent.reconcilers
         request = replace(
-            above.request, place=Place(child.run, AGENT_STEP, step.iteration, step.attempt), head=step.head,
-            accepted=step.accepted_seq, code=agent.code if agent is not None else child.code or "",
+            above.request,
+            place=Place(child.run, AGENT_STEP, step.iteration, step.attempt),
+            head=step.head,
+            accepted=step.accepted_seq,
+            code=code,
             # A pause settles its dispatch, and a child may resume from one without its parent having paused.
             dispatch=above.request.dispatch + step.dispatch - 1,
             halting=halting,
             changed="",
-            reconcile=agent.reconcilers if agent is not None else {},
-        )  # fmt: skip
+            reconcile=reconcilers,
+        )
         run_input = await storage.input_of(self._parent.connection, child)
         task = replace(above, request=request, snapshot=child, input=run_input, woken=None)
         context = SubAgentTurn(self._parent, journal, task)
@@ -330,12 +352,20 @@ class SubAgents:
     def _first(self, run: str, agent: BaseAgent, run_input: object) -> RunSnapshot:
         step = StepSnapshot(retry=agent.retry, timeout=agent.timeout, loop=agent.loop, self_timed=True)
         return RunSnapshot(
-            run=run, parent=self._parent.run, driver="parent", what="agent", type=agent.name, code=agent.code,
+            run=run,
+            parent=self._parent.run,
+            driver="parent",
+            what="agent",
+            type=agent.name,
+            code=agent.code,
             input=self._parent.redactor.value(codec.encode(run_input, "input")),
-            created=now_of(self._parent.connection), step=step,
-            trace=tracing.carried(), saga=self._parent.saga, fork=self._parent.task.snapshot.fork,
+            created=now_of(self._parent.connection),
+            step=step,
+            trace=tracing.carried(),
+            saga=self._parent.saga,
+            fork=self._parent.task.snapshot.fork,
             stepping=self._parent.task.snapshot.stepping,
-        )  # fmt: skip
+        )
 
     def _check_limits(self, run: str, journal: TurnJournal) -> None:
         settings = self._parent.connection.settings
@@ -343,9 +373,8 @@ class SubAgents:
             raise ConfigError(
                 f"Sub-agents are nested more than {settings.max_depth} deep. Raise max_depth (AGENTBOOK_MAX_DEPTH)."
             )
-        children = {call.intent.child for call in journal.writer.fold.intents.values() if call.intent is not None} - {
-            None
-        }
+        children = {call.intent.child for call in journal.writer.fold.intents.values() if call.intent is not None}
+        children.discard(None)
         if len(children) > settings.max_children:
             raise ConfigError(
                 f"One turn can start at most {settings.max_children} sub-agents. Raise max_children "
@@ -368,7 +397,9 @@ def _failed_before(child: RunSnapshot, call: ToolCall) -> bool:
 
 def _at_limit(context: SubAgentTurn) -> HaltSignal | None:
     child = context.moved
-    return _halt_signal(child) if child and child.status == "halted" and context.outcome == "step.failed" else None
+    if child is not None and child.status == "halted" and context.outcome == "step.failed":
+        return _halt_signal(child)
+    return None
 
 
 def _halt_signal(child: RunSnapshot) -> HaltSignal:
@@ -378,11 +409,10 @@ def _halt_signal(child: RunSnapshot) -> HaltSignal:
 
 def _failure(child: RunSnapshot) -> RunFailed:
     final = child.final
-    error = final.error if final is not None else None
-    reason = final.reason if final is not None else None
-    if error is None:
+    reason = None if final is None else final.reason
+    if final is None or final.error is None:
         return RunFailed(child.run, child.status.capitalize(), reason or "no error was recorded")
-    return RunFailed(child.run, error.type, error.message, reason)
+    return RunFailed(child.run, final.error.type, final.error.message, reason)
 
 
 def _for_parent(signal: Paused) -> Paused:
@@ -409,9 +439,9 @@ class ChildRuns:
         return None if current is None else await self._caught_up(current)
 
     async def begin(self, first: RunSnapshot) -> RunSnapshot:
-        current = await storage.create(self._connection, with_clocks_started(first)) or await storage.require(
-            self._connection, first.run
-        )
+        current = await storage.create(self._connection, with_clocks_started(first))
+        if current is None:
+            current = await storage.require(self._connection, first.run)
         existing = current.snapshot
         if existing.status == "purged":
             raise RunEnded(f"Run {first.run} was purged.")
@@ -451,7 +481,8 @@ class ChildRuns:
         """Resume a child after a pause, halt or failure. With `cancelled`, also resume it after a cancellation."""
         while True:
             current = await storage.require(self._connection, run)
-            child, step = current.snapshot, current.snapshot.step
+            child = current.snapshot
+            step = current.snapshot.step
             if child.ended and child.status != "failed" and not (cancelled and child.status == "cancelled"):
                 return child
             if step.status == "running":
@@ -468,7 +499,8 @@ class ChildRuns:
         while True:
             await self.find(run)  # apply the journal's last record first
             current = await storage.require(self._connection, run)
-            child, step = current.snapshot, current.snapshot.step
+            child = current.snapshot
+            step = current.snapshot.step
             if child.status == "aborted":
                 return child
             if child.rolling_back:
@@ -479,8 +511,9 @@ class ChildRuns:
             # A child may have committed its turn just as it was cancelled. That turn cannot have another attempt.
             is_committed = isinstance(last, Commit) and last.advancing and last.iteration == step.iteration
             done = child.status == "completed" or is_committed
-            after = back.with_step(iteration=step.iteration + 1, attempt=1) if done else back
-            following = schedule_dispatch(after, now_of(self._connection), new_attempt=not done)
+            if done:
+                back = back.with_step(iteration=step.iteration + 1, attempt=1)
+            following = schedule_dispatch(back, now_of(self._connection), new_attempt=not done)
             saved = await storage.save(self._connection, following, current.seq)
             if saved is not None:
                 return saved.snapshot

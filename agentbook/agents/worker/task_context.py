@@ -77,8 +77,13 @@ class TaskContext:
     def __init__(self, turn: Turn) -> None:
         self._target = turn
         self._journal: Journal | None = None
-        self.run, self.step, self.iteration, self.attempt = turn.run, turn.step, turn.iteration, turn.attempt
-        self.input, self.woken, self.conversation = turn.input, turn.woken, turn.conversation
+        self.run = turn.run
+        self.step = turn.step
+        self.iteration = turn.iteration
+        self.attempt = turn.attempt
+        self.input = turn.input
+        self.woken = turn.woken
+        self.conversation = turn.conversation
 
     @property
     def cancelled(self) -> bool:
@@ -116,7 +121,8 @@ class TaskContext:
 
     def _has_unsafe_steps(self, journal: TurnJournal) -> bool:
         """Return True if the handler itself, not one of its tools, has started an unsafe step in this turn."""
-        steps, of_tools = journal.writer.fold.facts.steps, f"{self.run}.{self.step}."
+        steps = journal.writer.fold.facts.steps
+        of_tools = f"{self.run}.{self.step}."
         markers = (step.marker for name, step in steps.items() if not name.startswith(of_tools))
         return any(marker is not None and marker.iteration == self.iteration for marker in markers)
 

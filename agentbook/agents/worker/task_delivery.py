@@ -167,9 +167,12 @@ class Execution:
     async def supersede(self, later: Superseded) -> None:
         if (later.iteration, later.attempt) > (self.dispatch.iteration, self.dispatch.attempt):
             stale = Stale(f"Run {self.run} has moved on to turn {later.iteration + 1}, attempt {later.attempt}.")
-            self._interrupt(stale, self._settings.grace_period if later.rolling_back else 0)
-        elif later.stopping and (current := await storage.load(self._loops.service, self.run)) is not None:
-            self._release_for_stop(current.snapshot)  # the notice alone may belong to an earlier answer
+            grace = self._settings.grace_period if later.rolling_back else 0
+            self._interrupt(stale, grace)
+        elif later.stopping:
+            current = await storage.load(self._loops.service, self.run)
+            if current is not None:
+                self._release_for_stop(current.snapshot)  # the notice alone may belong to an earlier answer
 
     def _release_for_stop(self, run: RunSnapshot) -> None:
         """Release the task if the user has stopped the answer since it was taken. The next delivery ends the answer."""
@@ -206,14 +209,16 @@ class Execution:
             await self._answer_probes(wait=True)
         elif versioned.snapshot.rolling_back:
             await self._wait_for_previous_holder()
-        settlement, fork = await self._with_heartbeats(versioned, heartbeat), versioned.snapshot.fork
+        settlement = await self._with_heartbeats(versioned, heartbeat)
+        fork = versioned.snapshot.fork
         if settlement is Settlement.ACK and fork is not None and fork.of is not None and await self._has_later_turn():
             return Settlement.LEAVE
         return settlement
 
     async def _has_later_turn(self) -> bool:
         """Return True if this dispatch has or may get a turn after this holder's, so that its task is still needed."""
-        now, turn = await storage.load(self._loops.service, self.run), self._context
+        now = await storage.load(self._loops.service, self.run)
+        turn = self._context
         if now is None or turn is None or self._is_done(now.snapshot):
             return False
         # The holder that committed this turn may be alive, and about to save the next one.
@@ -245,17 +250,21 @@ class Execution:
             self._known.report_change(task, run)
         elif not (changes or (is_served and run.exported is None)):
             return
-        noted = {"made_by": made_by.stored, **({"exported": ANY_MODULE} if is_served else {})}
+        noted: dict[str, object] = {"made_by": made_by.stored}
+        if is_served:
+            noted["exported"] = ANY_MODULE
 
         def note(now: RunSnapshot) -> RunSnapshot:
             if now.pin != run.pin:
                 return now  # the user has just chosen other code
-            return now.with_code(task.pin if moves else now.pin).model_copy(update=noted)
+            pin = task.pin if moves else now.pin
+            return now.with_code(pin).model_copy(update=noted)
 
         await storage.change(self._loops.service, self.run, note)
 
     async def _code_for(self, current: Versioned, handed: bool) -> Runnable | Settlement:
-        run, service = current.snapshot, self._loops.service
+        run = current.snapshot
+        service = self._loops.service
         owner = "gone" if run.book == self._loops.book else await ask_owner(service, run)
         taker = run.book
         if owner == "gone":
@@ -274,20 +283,25 @@ class Execution:
         if owner == "busy" or handed or not taker:  # never hand over twice, or the task could circulate forever
             return Settlement.DECLINE
         try:
-            return Settlement.LEAVE if await self._hand_over(taker) else Settlement.DECLINE
+            is_taken = await self._hand_over(taker)
         except TimeoutError:
             return Settlement.LEAVE  # the other book may still take it
+        return Settlement.LEAVE if is_taken else Settlement.DECLINE
 
     async def _successor(self, run: RunSnapshot) -> tuple[Runnable | None, str | None]:
         """Return this process's code for a run whose book is gone, or else the book that has it (see `find_worker`)."""
         service = self._loops.service
-        if (task := self._known.successor(run)) is not None:
+        task = self._known.successor(run)
+        if task is not None:
             return task, None
-        if (task := self._known.exported_for(run)) is not None:
+        task = self._known.exported_for(run)
+        if task is not None:
             # A worker with the run's own code comes first, or a rolling deploy would move the run back and forth.
             taker = await find_worker(service, run.type, run.digest)
             may_reply = taker == "" and self._delivery.delivered < _DELIVERIES_BEFORE_HALT
-            return (None, taker) if taker or may_reply else (task, None)
+            if taker or may_reply:
+                return None, taker
+            return task, None
         if run.version is not None and await find_worker(service, run.type, run.version) is None:
             return None, None
         return None, await find_successor(service, self.run)
@@ -327,11 +341,14 @@ class Execution:
 
     async def _host_takes_it(self) -> bool:
         """Offer the task to the process that hosts the run's suspended code, which can resume without a replay."""
-        dispatch, service = self.dispatch, self._loops.service
+        dispatch = self.dispatch
+        service = self._loops.service
         if dispatch.woken is None or dispatch.journal_seq is None or self.run in self._loops.waiting:
             return False
         paused = await service.at(JOURNAL, dispatch.journal_seq)
-        host = paused.headers.get(HOST, self._loops.book) if paused is not None else self._loops.book
+        if paused is None:
+            return False
+        host = paused.headers.get(HOST, self._loops.book)
         if host == self._loops.book:
             return False
         try:
@@ -369,10 +386,12 @@ class Execution:
             self._probing = False
 
     async def _holder_shows_up(self, connection: Connection) -> bool:
-        outages, waited = connection.outages, False
+        outages = connection.outages
+        waited = False
         while not self._stopping:
             doubted = outages.recent or outages.newcomer
-            if isinstance(answer := await ask_holder(connection, self.run, self.dispatch.step), Holder):
+            answer = await ask_holder(connection, self.run, self.dispatch.step)
+            if isinstance(answer, Holder):
                 log.info(
                     "Run %s: skipped delivery %d because %s holds the run",
                     self.run,
@@ -435,12 +454,17 @@ class Execution:
     async def _on_user_loop(self, current: Versioned) -> None:
         """Execute the turn, and the next one after each copied turn of a fork (internals/runs.md, Copied turns)."""
         enter_run(self._loops.book, self.run, current.snapshot.fork)
-        if (work := asyncio.current_task()) is not None:
+        work = asyncio.current_task()
+        if work is not None:
             work.add_done_callback(_take_exception)
-        while (event := await self._execute_turn(current.snapshot)) is not None:
+        while True:
+            event = await self._execute_turn(current.snapshot)
+            if event is None:
+                return
             # An interruption waits for the save, and then stops the next turn before its claim.
             self._work = None
-            if (saved := await self._skip_engine(current, event)) is None:
+            saved = await self._skip_engine(current, event)
+            if saved is None:
                 await storage.publish_event(self._loops.user, event, current.snapshot.trace)
                 return
             current = saved
@@ -453,7 +477,8 @@ class Execution:
             return None
         # Before the save: once that is stored, a heartbeat that reads the next turn must not supersede this delivery.
         self.dispatch = dispatch_of(following)
-        if (saved := await storage.save(self._loops.user, following, current.seq, quiet=True)) is not None:
+        saved = await storage.save(self._loops.user, following, current.seq, quiet=True)
+        if saved is not None:
             failpoint("after_save", event.iteration)
         return saved
 
@@ -471,7 +496,9 @@ class Execution:
                 observe=self._observe,
                 make_sub_agents=sub_agents_of,
             )
-        self._context, self._stopwatch = context, Stopwatch(self._loops.user, context)
+        stopwatch = Stopwatch(self._loops.user, context)
+        self._context = context
+        self._stopwatch = stopwatch
         self._work = asyncio.current_task()
         if self._signal is not None:
             context.stop(self._signal)
@@ -487,8 +514,8 @@ class Execution:
 
     async def _attempt(self, context: Turn) -> None:
         try:
-            undoing = context.undoing is not None
-            await attempt(context, self._registration.undo if undoing else self._registration.handler)
+            handler = self._registration.handler if context.undoing is None else self._registration.undo
+            await attempt(context, handler)
         except (asyncio.CancelledError, CancelSignal) as error:
             if self._signal is None and not self._stopping and isinstance(error, asyncio.CancelledError):
                 await self._cancelled_itself(context, error)
@@ -520,7 +547,8 @@ class Execution:
         await end_raised(context, error)
 
     async def _task(self, snapshot: RunSnapshot) -> TurnTask:
-        settings, request = self._settings, self._journal_request()
+        settings = self._settings
+        request = self._journal_request()
         if snapshot.began_in:
             request = replace(request, began_in=snapshot.began_in)
         if snapshot.rolling_back:
@@ -528,14 +556,10 @@ class Execution:
             request = replace(request, halting=frozenset())
         elif snapshot.saga:
             request = replace(request, halting=self._registration.transactional)
-        return TurnTask(
-            request,
-            Limits(settings.append_deadline, settings.restart_limit, settings.max_calls),
-            snapshot,
-            await input_of(self._loops.user, snapshot),
-            self.dispatch.woken,
-            None if self.remote else snapshot.step.stop,
-        )
+        limits = Limits(settings.append_deadline, settings.restart_limit, settings.max_calls)
+        run_input = await input_of(self._loops.user, snapshot)
+        stop = None if self.remote else snapshot.step.stop
+        return TurnTask(request, limits, snapshot, run_input, self.dispatch.woken, stop)
 
     def _journal_request(self) -> JournalRequest:
         dispatch = self.dispatch
@@ -574,17 +598,19 @@ class Execution:
         """
         versioned = await storage.load(self._loops.service, self.run)
         journaled = self._context is None or self._context.journaled
-        if versioned is not None and (
-            signal := superseded(versioned.snapshot, self._journal_request(), journaled=journaled)
-        ):
-            self._interrupt(signal, self._settings.grace_period if versioned.snapshot.rolling_back else 0)
-            return
+        if versioned is not None:
+            signal = superseded(versioned.snapshot, self._journal_request(), journaled=journaled)
+            if signal is not None:
+                grace = self._settings.grace_period if versioned.snapshot.rolling_back else 0
+                self._interrupt(signal, grace)
+                return
         if self._context is None:
             return  # the user loop is blocked, so let the ack wait redeliver the task
         if versioned is not None:
             self._release_for_stop(versioned.snapshot)
             await end_if_overdue(self._loops.service, versioned.snapshot, self.dispatch, self._stopwatch)
-        turn, tail = self._context, await self._tail()
+        turn = self._context
+        tail = await self._tail()
         # After a copied turn, this holder may have started the next one during the read.
         if tail is None or tail.claim == self._claim() or self._context is not turn:
             await self._delivery.in_progress()
@@ -648,7 +674,8 @@ class Execution:
 
     async def _announce_fenced(self, fenced: Fenced) -> None:
         """Notify watchers that this holder was fenced. The journal cannot show that, since the holder cannot write."""
-        if self._context is None or (claim := self._claim()) is None:
+        claim = self._claim()
+        if self._context is None or claim is None:
             return
         what = self._loops.redactor.text(fenced.refused or self._context.unwritten)
         notice = FencedNotice(run=self.run, worker=self._worker, claim=claim, what=what)
@@ -691,16 +718,22 @@ def traced(
     # A handler may not use a model at all, so its turn is traced as message processing.
     operation = "invoke_agent" if isinstance(registration.task, BaseAgent) else "process"
     attributes: dict[str, tracing.Attribute] = {
-        "messaging.system": "nats", "messaging.operation.type": "process", "agentbook.run": dispatch.run,
-        "agentbook.step": dispatch.step, "agentbook.iteration": dispatch.iteration,
-        "agentbook.attempt": dispatch.attempt, "agentbook.dispatch": dispatch.dispatch,
-        "agentbook.delivery": delivery, "agentbook.agents.worker": worker,
-    }  # fmt: skip
+        "messaging.system": "nats",
+        "messaging.operation.type": "process",
+        "agentbook.run": dispatch.run,
+        "agentbook.step": dispatch.step,
+        "agentbook.iteration": dispatch.iteration,
+        "agentbook.attempt": dispatch.attempt,
+        "agentbook.dispatch": dispatch.dispatch,
+        "agentbook.delivery": delivery,
+        "agentbook.agents.worker": worker,
+    }
     if isinstance(registration.task, BaseAgent):
         attributes |= tracing.of_model(registration.task.model_name) | {
-            "gen_ai.operation.name": operation, "gen_ai.agent.name": registration.type,
+            "gen_ai.operation.name": operation,
+            "gen_ai.agent.name": registration.type,
             "gen_ai.conversation.id": dispatch.run,
-        }  # fmt: skip
+        }
     with tracing.span(
         f"{operation} {registration.type}",
         attributes,
@@ -717,6 +750,8 @@ def traced(
             outcome = type(error).__name__
             raise
         finally:
-            opened.set_attribute("agentbook.outcome", context.outcome if context.ended else outcome)
+            if context.ended:
+                outcome = context.outcome
+            opened.set_attribute("agentbook.outcome", outcome)
             if context.claim is not None:
                 opened.set_attribute("agentbook.claim", context.claim)

@@ -31,7 +31,8 @@ class Stopwatch:
     """Measures the time during which a holder was able to work."""
 
     def __init__(self, connection: Connection, turn: Turn | None = None) -> None:
-        self._lost = lambda: connection.server_clock.lost() + (turn.slots.seconds_queued if turn else 0)
+        self._connection = connection
+        self._slots = None if turn is None else turn.slots
         self._lost_before = self._lost()
         self._started = now_of(connection)
 
@@ -40,6 +41,12 @@ class Stopwatch:
         """The start time (RFC 3339 UTC), moved forward by the time in which the holder was unable to work."""
         return later(self._started, self._lost() - self._lost_before)
 
+    def _lost(self) -> float:
+        lost = self._connection.server_clock.lost()
+        if self._slots is not None:
+            lost += self._slots.seconds_queued
+        return lost
+
 
 async def in_time(context: Turn, work: Callable[[], Coroutine[object, object, None]]) -> None:
     watch = Stopwatch(context.connection, context)
@@ -47,14 +54,18 @@ async def in_time(context: Turn, work: Callable[[], Coroutine[object, object, No
     if limit is None:
         await work()
         return
-    if context.code is None and limit[0] <= context.connection.clock.now():
+    deadline, name = limit
+    if context.code is None and deadline <= context.connection.clock.now():
         await context.journal()  # the limit expired in the queue, so start nothing
-        await _end_turn(context, context.task.snapshot, limit[1])
-    working, clock = asyncio.create_task(work()), asyncio.create_task(_time_over(context, watch))
+        await _end_turn(context, context.task.snapshot, name)
+    working = asyncio.create_task(work())
+    clock = asyncio.create_task(_time_over(context, watch))
     try:
         await asyncio.wait({working, clock}, return_when=asyncio.FIRST_COMPLETED)
-        if not working.done() and (over := clock.result()) is not None:
-            await _end_turn(context, *over)
+        if not working.done():
+            over = clock.result()
+            if over is not None:
+                await _end_turn(context, *over)
         await working
     finally:
         clock.cancel()
@@ -65,21 +76,26 @@ async def in_time(context: Turn, work: Callable[[], Coroutine[object, object, No
 
 async def _time_over(context: Turn, watch: Stopwatch) -> tuple[RunSnapshot, str] | None:
     """Wait until a limit expires. Return the snapshot and the limit's name, or None if the limit was lifted."""
-    connection, run, passed = context.connection, context.task.snapshot, False
-    while (limit := time_limit(run, watch.started)) is not None:
-        if (left := (limit[0] - connection.clock.now()).total_seconds()) > 0:
+    connection = context.connection
+    run = context.task.snapshot
+    passed = False
+    while limit := time_limit(run, watch.started):
+        deadline, name = limit
+        left = (deadline - connection.clock.now()).total_seconds()
+        if left > 0:
             passed = False
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(left, _POLL_INTERVAL)):  # the clock may be set back meanwhile
-                    await connection.clock.wait_until(limit[0])
+                    await connection.clock.wait_until(deadline)
             continue
         if passed:
             while context.claim is None:  # noqa: ASYNC110 - the work claims first of all
                 await asyncio.sleep(_POLL_INTERVAL)
-            return run, limit[1]
+            return run, name
         for writer in context.writers():
             await writer.settled()  # the time lost to a slow append is known only once the append finishes
-        current, passed = await storage.load(connection, context.run), True
+        current = await storage.load(connection, context.run)
+        passed = True
         if current is None or current.snapshot.ended:
             break
         run = current.snapshot
@@ -88,7 +104,8 @@ async def _time_over(context: Turn, watch: Stopwatch) -> tuple[RunSnapshot, str]
 
 async def _end_turn(context: Turn, run: RunSnapshot, limit: str) -> None:
     writers = context.writers()
-    (over, cause), head = overrun_of(run, limit, now_of(context.connection)), writers[0].fold.head or 0
+    over, cause = overrun_of(run, limit, now_of(context.connection))
+    head = writers[0].fold.head or 0
     if limit == "timeout" and run.step.has_retry:
         last = Commit(action="fail", error=timeout_error(run.step), retriable=True, reason=limit, head=head)
     else:
@@ -108,14 +125,15 @@ async def end_if_overdue(connection: Connection, run: RunSnapshot, dispatch: Dis
     limit = time_limit(run, claimed)
     if limit is None:
         return
-    overdue = limit[0] + timedelta(seconds=2 * connection.settings.grace_period)
-    if connection.clock.now() < connection.server_clock.extend(overdue, since=limit[0]):
+    deadline, name = limit
+    overdue = deadline + timedelta(seconds=2 * connection.settings.grace_period)
+    if connection.clock.now() < connection.server_clock.extend(overdue, since=deadline):
         return
 
     def timed_out(run: RunSnapshot) -> RunSnapshot:
         if (run.step.status, run.step.dispatch, time_limit(run, claimed)) != ("running", dispatch.dispatch, limit):
             return run
-        return out_of_time(run, limit[1], now_of(connection))
+        return out_of_time(run, name, now_of(connection))
 
     await control.change(connection, run.run, timed_out)
 

@@ -45,7 +45,7 @@ from agentbook.durable.calls.approvals import answer_for_stop
 from agentbook.durable.calls.claiming import JournalRequest, Limits, open_journal, reopen_journal
 from agentbook.durable.calls.code_tasks import library
 from agentbook.durable.calls.execution_context import NO_SERVICES, AgentsPort, ExecutionContext
-from agentbook.durable.calls.gate import refuse_new_call
+from agentbook.durable.calls.gate import Interceptor, refuse_new_call
 from agentbook.durable.calls.model_concurrency import ModelSlots
 from agentbook.durable.calls.tool_call_types import CallProgress
 from agentbook.durable.calls.turn_journal import SubAgentsPort, TurnJournal
@@ -128,11 +128,42 @@ class Turn:
     """
 
     __slots__ = (
-        "_durable", "_ending", "_held_elsewhere", "_journal", "_make_sub_agents", "_observe", "_parent_writer",
-        "_paused", "_placement", "_preview", "_searching", "_signal", "_state", "_streamed", "_tally", "_workflow",
-        "answered", "attempt", "cache", "code", "connection", "deferred", "ended", "halted_by", "input", "iteration",
-        "outcome", "redactor", "run", "slots", "step", "sub_agents", "task", "traced", "woken",
-    )  # fmt: skip
+        "_durable",
+        "_ending",
+        "_held_elsewhere",
+        "_journal",
+        "_make_sub_agents",
+        "_observe",
+        "_parent_writer",
+        "_paused",
+        "_placement",
+        "_preview",
+        "_searching",
+        "_signal",
+        "_state",
+        "_streamed",
+        "_tally",
+        "_workflow",
+        "answered",
+        "attempt",
+        "cache",
+        "code",
+        "connection",
+        "deferred",
+        "ended",
+        "halted_by",
+        "input",
+        "iteration",
+        "outcome",
+        "redactor",
+        "run",
+        "slots",
+        "step",
+        "sub_agents",
+        "task",
+        "traced",
+        "woken",
+    )
 
     def __init__(
         self,
@@ -153,7 +184,10 @@ class Turn:
             make_sub_agents: Sets `sub_agents` when a workflow, handler or cell first calls an agent.
         """
         place = task.request.place
-        self.run, self.step, self.iteration, self.attempt = place.run, place.step, place.iteration, place.attempt
+        self.run = place.run
+        self.step = place.step
+        self.iteration = place.iteration
+        self.attempt = place.attempt
         self.ended = False
         self.outcome: StepEventType | Literal[""] = ""
         self.deferred: StepEvent | None = None
@@ -177,7 +211,9 @@ class Turn:
         self._searching = asyncio.Lock()
         self._paused = 0, ""
         self._streamed = UnrecordedReply()
-        self.input, self.woken, self.answered = task.input, task.woken, False
+        self.input = task.input
+        self.woken = task.woken
+        self.answered = False
         self.halted_by: HaltSignal | None = None
         self._placement: Placement | None = None
         self._tally: Tally | None = None
@@ -199,7 +235,8 @@ class Turn:
     @property
     def undoing(self) -> ErrorInfo | None:
         snapshot = self.task.snapshot
-        if not snapshot.rolling_back or (final := snapshot.final) is None:
+        final = snapshot.final
+        if not snapshot.rolling_back or final is None:
             return None
         return final.error or ErrorInfo(type=final.status.capitalize(), message=final.reason or "no reason was given")
 
@@ -217,50 +254,56 @@ class Turn:
             JournalTruncated: Records of the run are missing.
         """
         self._raise_signal()
-        if self._journal is None:
-            if not self.journaled and self.task.snapshot.step.turns:
-                raise UsageError(
-                    f"Run {self.run} has earlier turns without a journal, so step {self.step} cannot open one now. "
-                    "Call ctx.journal() at the start of every turn. A new run repeats this run's unsafe calls, so "
-                    "check run.calls() before you start one."
-                )
-            fork = self.task.snapshot.fork
-            original = fork and await load_original(self.connection, self.run, fork)
-            try:
-                journal = await open_journal(
-                    self.connection,
-                    self.task.request,
-                    self.task.limits,
-                    cache=self.cache,
-                    redactor=self.redactor,
-                    held=self._held_elsewhere,
-                    parent=self._parent_writer,
-                )
-            except (Committed, RestartLimit, ResumeHalt) as settled:
-                # The turn has already ended, but its holder may have died before publishing the event.
-                self.stop(settled)
-                await self._publish_again(settled.seq)
-                raise
-            journal.observe = self._observe
-            journal.host = self.code
-            journal.writer.host = self.task.request.book
-            journal.fork = fork and original and ForkInterceptor(fork, original, journal.writer)
-            self._equip(journal)
-            self._journal = journal
-            self._state = journal.writer.fold.state  # user code receives only decoded copies
-            if self._signal is not None:
-                # The signal arrived while the claim was in flight.
-                journal.stop(self._signal)
-                raise self._signal
-            if self.sub_agents is not None:
-                await self.sub_agents.claim_open(journal)
+        if self._journal is not None:
+            return self._journal
+        if not self.journaled and self.task.snapshot.step.turns:
+            raise UsageError(
+                f"Run {self.run} has earlier turns without a journal, so step {self.step} cannot open one now. "
+                "Call ctx.journal() at the start of every turn. A new run repeats this run's unsafe calls, so "
+                "check run.calls() before you start one."
+            )
+        fork = self.task.snapshot.fork
+        original = None if fork is None else await load_original(self.connection, self.run, fork)
+        journal = await self._open_journal()
+        journal.observe = self._observe
+        journal.host = self.code
+        journal.writer.host = self.task.request.book
+        if fork is not None and original is not None:
+            journal.fork = ForkInterceptor(fork, original, journal.writer)
+        self._equip(journal)
+        self._journal = journal
+        self._state = journal.writer.fold.state  # user code receives only decoded copies
+        if self._signal is not None:
+            # The signal arrived while the claim was in flight.
+            journal.stop(self._signal)
+            raise self._signal
+        if self.sub_agents is not None:
+            await self.sub_agents.claim_open(journal)
         return self._journal
+
+    async def _open_journal(self) -> TurnJournal:
+        try:
+            return await open_journal(
+                self.connection,
+                self.task.request,
+                self.task.limits,
+                cache=self.cache,
+                redactor=self.redactor,
+                held=self._held_elsewhere,
+                parent=self._parent_writer,
+            )
+        except (Committed, RestartLimit, ResumeHalt) as settled:
+            # The turn has already ended, but its holder may have died before publishing the event.
+            self.stop(settled)
+            await self._publish_again(settled.seq)
+            raise
 
     def rest(self) -> None:
         """Release the memory that suspended code does not need. One process may host thousands of suspended runs."""
         assert self._journal is not None, "it has paused"
         fold = self._journal.writer.fold
-        self._paused = fold.upto, fold.closed_by.reason if isinstance(fold.closed_by, Pause) else ""
+        reason = fold.closed_by.reason if isinstance(fold.closed_by, Pause) else ""
+        self._paused = fold.upto, reason
         self._journal.release_memory()
         self.task = replace(self.task, snapshot=_NO_RUN)
         self._observe = self._journal.observe = self._held_elsewhere = self._preview = None
@@ -269,7 +312,8 @@ class Turn:
         """Break the reference cycles of a committed turn, so that it is freed without the garbage collector."""
         if self._journal is not None and self._workflow is None and self.code is not None and self.code.over:
             self._journal.unlink()
-            self.code.on_early, self._durable = lambda: None, NO_SERVICES
+            self.code.on_early = lambda: None
+            self._durable = NO_SERVICES
             self._observe = self._held_elsewhere = self.sub_agents = None
 
     async def resume(self, task: TurnTask, observe: Callable[[CallProgress], None]) -> bool:
@@ -277,22 +321,29 @@ class Turn:
 
         Returns False if a replay is needed, because the code has changed or the journal has unexpected records.
         """
-        before, now, journal = self.task.request, task.request, self._journal
+        before = self.task.request
+        now = task.request
+        journal = self._journal
         async with self._ending:
             upto, reason = self._paused
-            if (
-                journal is None or self.code is None or not self.code.suspended or not reason or task.stop
-                or reason == "parked" or task.snapshot.rolling_back or self.connection.settings.replay_waits
-                or (now.place, now.code, now.forced) != (before.place, before.code, False)
-            ):  # fmt: skip
+            if journal is None or self.code is None or not self.code.suspended or reason in ("", "parked"):
+                return False
+            if task.stop or task.snapshot.rolling_back or self.connection.settings.replay_waits:
+                return False
+            if now.forced or (now.place, now.code) != (before.place, before.code):
                 return False
             try:
                 if not await reopen_journal(self.connection, journal, now, upto, self.cache):
                     return False
             except Signal:
                 return False  # the replay gets the same signal and handles it
-            self.task, journal.observe, self._preview, self._signal = task, observe, self._new_preview(), None
-            self.ended, self.outcome, self._paused = False, "", (0, "")
+            self.task = task
+            journal.observe = observe
+            self._preview = self._new_preview()
+            self._signal = None
+            self.ended = False
+            self.outcome = ""
+            self._paused = (0, "")
         self.code.resume()
         return True
 
@@ -312,15 +363,18 @@ class Turn:
 
     def _equip(self, journal: TurnJournal) -> None:
         self._durable = self._execution_context()
-        journal.answers, journal.slots = self._durable.answers, self.slots
+        journal.answers = self._durable.answers
+        journal.slots = self.slots
         journal.inside = self._within_tool
         journal.record_late = partial(record_late_result, self.connection, asyncio.get_running_loop())
-        # Looked up for each call, because a recording may be named while the run is executing.
-        stepping = ask_before_each if self.task.snapshot.stepping else None
-        own = journal.holds = tuple(filter(None, (journal.fork, stepping)))
-        journal.interceptors = lambda: (*own, recording) if (recording := current_answering().interceptor) else own
         journal.earlier_calls = self.earlier_calls
-        if self.task.stop is not None:
+        stepping = ask_before_each if self.task.snapshot.stepping else None
+        own = tuple(filter(None, (journal.fork, stepping)))
+        journal.holds = own
+        if self.task.stop is None:
+            # Looked up for each call, because a recording may be named while the run is executing.
+            journal.interceptors = lambda: _with_recording(own)
+        else:
             journal.interceptors = lambda: (refuse_new_call, *own)
 
     async def earlier_calls(self) -> list[EarlierCall]:
@@ -338,9 +392,12 @@ class Turn:
     def _execution_context(self) -> ExecutionContext:
         marked = self.task.snapshot.step.saga
         answers = AnswersFromInputs(self.connection, self.run, self.step)
+        find_answer = answers
+        if self.task.stop is not None:
+            find_answer = partial(answer_for_stop, answers, self.task.stop.by)
         return ExecutionContext(
             settings=self.connection.settings,
-            answers=answers if self.task.stop is None else partial(answer_for_stop, answers, self.task.stop.by),
+            answers=find_answer,
             last_answer=answers.last,
             deliver_early=answers.deliver_early,
             sagas=SagaMark(self.connection, self.run, marked=marked),
@@ -422,7 +479,8 @@ class Turn:
         record = await self._journal.writer.append_last(last)
         if record is None:
             return None
-        self.stop(ended := Committed(record.seq))
+        ended = Committed(record.seq)
+        self.stop(ended)
         for writer in self.writers():
             writer.end(ended)
         await self._end(record)
@@ -434,7 +492,8 @@ class Turn:
         event = event_of(record)
         await self._publish(event, event.encode())
         self.ended = True
-        failpoint("after_event" if isinstance(record, Commit) else "after_pause_event", record.iteration)
+        reached = "after_event" if isinstance(record, Commit) else "after_pause_event"
+        failpoint(reached, record.iteration)
         if not isinstance(record, Commit) or record.action in ("continue", "fail"):
             # Only an unfinished run's journal is opened again.
             self.cache.keep(self.run, self.step, self._journal.writer.fold)
@@ -445,26 +504,35 @@ class Turn:
         self._raise_signal()
         event = StepEvent.model_validate(
             {
-                "type": kind, "run": self.run, "step": self.step, "iteration": self.iteration,
-                "attempt": self.attempt, "dispatch": self.task.request.dispatch, **fields,
+                "type": kind,
+                "run": self.run,
+                "step": self.step,
+                "iteration": self.iteration,
+                "attempt": self.attempt,
+                "dispatch": self.task.request.dispatch,
+                **fields,
             }
-        )  # fmt: skip
+        )
         data = self.redactor.encoded(event.encode())
         limit = self.connection.settings.loop_state_max_bytes
         # Only these events carry a state or output. A failure or pause must be published regardless of size.
         if kind in ("step.continue", "step.completed") and len(data) > limit:
             raise PayloadTooLarge(
-                f"the state or output of run {self.run}", len(data), limit,
-                "open the journal with `await ctx.journal()`, which has no such limit", by="loop_state_max_bytes",
-            )  # fmt: skip
+                f"the state or output of run {self.run}",
+                len(data),
+                limit,
+                "open the journal with `await ctx.journal()`, which has no such limit",
+                by="loop_state_max_bytes",
+            )
         await self._publish(event, data)
         self.ended = True
 
     async def _publish(self, event: StepEvent, data: bytes) -> None:
-        fork = self._journal and self._journal.fork
+        fork = None if self._journal is None else self._journal.fork
         is_copied = isinstance(fork, ForkInterceptor) and fork.only_copies
         if is_copied and event.type == "step.continue" and self.task.snapshot.what == "agent":
-            self.deferred, self.outcome = event, event.type
+            self.deferred = event
+            self.outcome = event.type
             return
         await store(
             self.connection,
@@ -478,7 +546,9 @@ class Turn:
 
     async def _publish_again(self, seq: int) -> None:
         stored = await self.connection.at(JOURNAL, seq)
-        record = decode(stored.data, stored.seq) if stored else None
+        if not stored:
+            return
+        record = decode(stored.data, stored.seq)
         if isinstance(record, Commit | Pause):
             event = event_of(record)
             await self._publish(event, event.encode())
@@ -494,23 +564,43 @@ class Turn:
     def preview(self, text: str, name: str) -> None:
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance] - a handler may be untyped
             raise UsageError(f"ctx.stream() expects a string, not {type(text).__name__}.")
-        request, journal = self.task.request, self._journal
-        holder = journal.writer.fold.holder if journal is not None else None
-        claimed = holder.seq if holder is not None else 0
-        failed = journal.failed_requests() if journal is not None else []
-        if name and journal is not None and (step := journal.writer.fold.facts.steps.get(name)) and step.error:
-            failed = [step.error]
-        place = Preview(
-            run=self.run, step=self.step, iteration=self.iteration, attempt=self.attempt,
-            position=journal.current_position if journal is not None else 0, claim=self.claim or "",
-            holder=(claimed, request.dispatch, request.delivery),
-            after=failed[-1].seq if failed else claimed, at=0, text="",
-            name=name, upto=journal.writer.fold.upto if name and journal is not None else 0,
-        )  # fmt: skip
+        place = self._preview_place(name)
         if self._preview is not None:
             self._preview.write(place, text)
-        if journal is not None and self.conversation:
-            self._streamed.add(journal.writer.fold.upto, name, text)
+        if self._journal is not None and self.conversation:
+            self._streamed.add(self._journal.writer.fold.upto, name, text)
+
+    def _preview_place(self, name: str) -> Preview:
+        """Return an empty preview for the step `name`, or for the current call if the name is empty."""
+        request = self.task.request
+        journal = self._journal
+        claimed = after = position = upto = 0
+        if journal is not None:
+            fold = journal.writer.fold
+            position = journal.current_position
+            if fold.holder is not None:
+                claimed = fold.holder.seq
+            failed = journal.failed_requests()
+            after = failed[-1].seq if failed else claimed
+            if name:
+                upto = fold.upto
+                step = fold.facts.steps.get(name)
+                if step and step.error:
+                    after = step.error.seq
+        return Preview(
+            run=self.run,
+            step=self.step,
+            iteration=self.iteration,
+            attempt=self.attempt,
+            position=position,
+            claim=self.claim or "",
+            holder=(claimed, request.dispatch, request.delivery),
+            after=after,
+            at=0,
+            text="",
+            name=name,
+            upto=upto,
+        )
 
     def unrecorded_text(self) -> str:
         """Return the text that a conversation has streamed since the journal's last record."""
@@ -531,8 +621,10 @@ class Turn:
 
     async def _ends_code(self) -> bool:
         """Return True to cancel the user's code with this turn, or False to abandon it without running `finally`."""
-        if self._workflow is None or self._journal is None or not self.cancelled:
-            return self._workflow is None
+        if self._workflow is None:
+            return True
+        if self._journal is None or not self.cancelled:
+            return False
         confirmation = asyncio.create_task(self._journal.writer.confirm_tail())
         while not confirmation.done():
             with suppress(asyncio.CancelledError):  # each heartbeat repeats the cancellation that led here
@@ -614,7 +706,10 @@ class Turn:
         fold = (await self.journal()).writer.fold
         if not fold.has_reacted(self.iteration):
             await self.place_inputs(*MODES)
-        return [Placed.of(record) for mode in MODES for record in recorded(fold, self.attempt, mode, 0)]
+        inputs: list[Placed] = []
+        for mode in MODES:
+            inputs += [Placed.of(record) for record in recorded(fold, self.attempt, mode, 0)]
+        return inputs
 
     async def has_inputs(self) -> bool:
         await self._send_as_before(self.iteration + 1)
@@ -744,7 +839,9 @@ class Turn:
         """
         self._raise_signal()
         current = await storage.load(self.connection, self.run)
-        signal = None if current is None else superseded(current.snapshot, self.task.request, journaled=self.journaled)
+        if current is None:
+            return
+        signal = superseded(current.snapshot, self.task.request, journaled=self.journaled)
         if signal is not None:
             self.stop(signal)
             raise signal
@@ -764,8 +861,9 @@ class Turn:
 
     async def note_escaped(self, error: BaseException) -> str:
         """See `WorkflowControl.note_escaped`."""
-        is_own_code = self._workflow is not None and self.task.snapshot.what != "agent"
-        return await self._workflow.note_escaped(error) if self._workflow and is_own_code else ""
+        if self._workflow is None or self.task.snapshot.what == "agent":
+            return ""
+        return await self._workflow.note_escaped(error)
 
     async def drain(self) -> None:
         if self._workflow is not None:
@@ -861,8 +959,9 @@ class Turn:
             except Paused as paused:
                 raise await journal.block(paused.together or (paused,)) from None
         placed = Placement(self.connection, journal.writer).placed
-        below = self._tally.below if self._tally is not None else None
-        changed = below if below != journal.writer.fold.below else None
+        changed = None
+        if self._tally is not None and self._tally.below != journal.writer.fold.below:
+            changed = self._tally.below
         reason = "answered" if self.answered else None
         return await journal.commit(
             action, state=self._state, output=output, wait=wait, inputs=placed, below=changed, reason=reason
@@ -880,8 +979,18 @@ class Turn:
                 f"Run {self.run} has queued inputs that would end this wait immediately. Read them with `await "
                 "ctx.place_inputs(…)`, or end the turn without waiting."
             )
-        due = wake_at is None and (delay is not None or until is not None)
-        return None if due or (wake_at is None and modes is None) else Wait(until=wake_at, modes=modes)
+        if wake_at is None:
+            is_due = delay is not None or until is not None
+            if is_due or modes is None:
+                return None
+        return Wait(until=wake_at, modes=modes)
+
+
+def _with_recording(interceptors: tuple[Interceptor, ...]) -> tuple[Interceptor, ...]:
+    recording = current_answering().interceptor
+    if recording:
+        return *interceptors, recording
+    return interceptors
 
 
 _NO_RUN = RunSnapshot(run="", what="handler", type="", input=None, created="", step=StepSnapshot())

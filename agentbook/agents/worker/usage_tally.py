@@ -66,9 +66,10 @@ class Tally:
             return
         in_flight = Spent(model_calls=self._in_flight)
         budget = self.budget if is_model_call else replace(self.budget, max_model_calls=math.inf)
-        over = budget.exceeded(self.run, self._fold.spent + self.below + in_flight)
-        if over is not None:
-            raise HaltSignal(self.run, over[1], over=over[0])
+        exceeded = budget.exceeded(self.run, self._fold.spent + self.below + in_flight)
+        if exceeded is not None:
+            over, cause = exceeded
+            raise HaltSignal(self.run, cause, over=over)
 
 
 async def spent_below(connection: Connection, fold: Fold) -> Spent:

@@ -18,9 +18,18 @@ class UserCode:
     """The user code of one turn. `gone` is True once it is abandoned, `over` once it has returned or raised."""
 
     __slots__ = (
-        "__weakref__", "_awaited", "_early", "_error", "_left", "_pinned", "_task", "_waiters", "gone",
-        "on_early", "over",
-    )  # fmt: skip
+        "__weakref__",
+        "_awaited",
+        "_early",
+        "_error",
+        "_left",
+        "_pinned",
+        "_task",
+        "_waiters",
+        "gone",
+        "on_early",
+        "over",
+    )
 
     def __init__(self, work: Awaitable[None], on_early: Callable[[], object]) -> None:
         self.gone = self.over = self._awaited = False
@@ -52,8 +61,8 @@ class UserCode:
                 self.gone = False
                 await self.cancel()
             raise
-        # drop the future: thousands of tasks may stay suspended for days
-        signal, self._left = self._left.result(), None
+        signal = self._left.result()
+        self._left = None  # thousands of tasks may stay suspended for days
         if signal is not None:
             raise signal
         if self._error is not None:
@@ -73,14 +82,16 @@ class UserCode:
     def resume(self) -> None:
         self._left = asyncio.get_running_loop().create_future()
         self._pin(False)
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
     def leave(self) -> None:
         """Abandon the code permanently, because another process may hold the run."""
-        self.gone, self._awaited = True, False
+        self.gone = True
+        self._awaited = False
         self._pin(True)
 
     def hold(self) -> None:
@@ -97,7 +108,8 @@ class UserCode:
 
     async def _run(self, work: Awaitable[None]) -> None:
         loop = asyncio.get_running_loop()
-        if isinstance(loop, UserLoop) and (task := asyncio.current_task()) is not None:
+        task = asyncio.current_task()
+        if isinstance(loop, UserLoop) and task is not None:
             loop.keep(task, self)
         try:
             await work

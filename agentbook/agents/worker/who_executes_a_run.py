@@ -138,9 +138,14 @@ class KnownCode:
     def own(self, run: RunSnapshot) -> Runnable | None:
         """Return the definition this book started the run with, or None if another book changed the run's code."""
         started = self.runs.get(run.run)
-        if started is None or (task := started.what).name != run.type or not has_version(task, run):
+        if started is None:
             return None
-        return task if run.book == self._book or self._is_same(task, run) else None
+        task = started.what
+        if task.name != run.type or not has_version(task, run):
+            return None
+        if run.book == self._book or self._is_same(task, run):
+            return task
+        return None
 
     def serves_all(self, task: Runnable) -> bool:
         """Return True if this book is a worker for `task`. In a notebook, a registered object is still being edited."""
@@ -169,12 +174,17 @@ class KnownCode:
 
     def report_change(self, task: Runnable, run: RunSnapshot) -> None:
         """Name what has changed in the code that resumes a run. In a notebook, editing is the normal case."""
-        if self.notebook is None and (changes := provenance_of(task).changes(run.made_by)):
+        if self.notebook is not None:
+            return
+        changes = provenance_of(task).changes(run.made_by)
+        if changes:
             notify(log, f"Run {run.run} continues with new code (changed: {changes}). Its recorded results are kept.")
 
     def serving(self, run: RunSnapshot) -> Runnable | None:
         task = self.registered.get(run.type)
-        return task if task is not None and self._is_same(task, run) else None
+        if task is None or not self._is_same(task, run):
+            return None
+        return task
 
     def _is_same(self, task: Runnable, run: RunSnapshot) -> bool:
         return task.code == run.digest and not self.is_foreign(run) and may_continue(task, run)
@@ -186,12 +196,16 @@ class KnownCode:
     def successor(self, run: RunSnapshot) -> Runnable | None:
         """Return the object that may resume a run after its book is gone: identical code, or what the user chose."""
         task = self._successor(run)
-        return task if task is not None and kind_of(task) == run.what and has_version(task, run) else None
+        if task is None or kind_of(task) != run.what or not has_version(task, run):
+            return None
+        return task
 
     def _successor(self, run: RunSnapshot) -> Runnable | None:
-        if (task := self.own(run) or self.serving(run)) is not None:
+        task = self.own(run) or self.serving(run)
+        if task is not None:
             return task
-        name, pin = run.type, run.pin
+        name = run.type
+        pin = run.pin
         if self.is_foreign(run):
             return None
         if not self.is_named(run) or (run.origin is not None and run.origin.turn):  # a `%%turn` waits for its cell
@@ -199,8 +213,10 @@ class KnownCode:
         if pin is None:
             return self.registered.get(name) or self.only(name)
         task = self._by_pin.get(pin)
-        is_known = task is not None and (task.fingerprint.is_complete or task is self.only(name))
-        return task if task is not None and is_known and may_continue(task, run) else None
+        if task is None:
+            return None
+        is_known = task.fingerprint.is_complete or task is self.only(name)
+        return task if is_known and may_continue(task, run) else None
 
     def only(self, name: str) -> Runnable | None:
         """Return the only definition started under `name`. None if there are several, or no global refers to it."""
@@ -208,8 +224,11 @@ class KnownCode:
         if task is None or name in self._several:
             return None
         held = _held(task)
-        namespaces = (getattr(module, "__dict__", {}) for module in reversed(list(sys.modules.values())))
-        return task if any(value is held for namespace in namespaces for value in list(namespace.values())) else None
+        for module in reversed(list(sys.modules.values())):
+            values = list(getattr(module, "__dict__", {}).values())
+            if any(value is held for value in values):
+                return task
+        return None
 
     async def sweep(self, connection: Connection) -> None:
         """Forget runs that have ended without this book noticing. The cost is amortized over the calls of `start`.
@@ -220,7 +239,8 @@ class KnownCode:
             return
         held = {*self.runs, *self.named}
         self._sweep_at = 2 * (len(self.runs) + len(self.named))
-        old, self._at_last_sweep = [run for run in self._at_last_sweep if run in held], list(held)
+        old = [run for run in self._at_last_sweep if run in held]
+        self._at_last_sweep = list(held)
         for first in range(0, len(old), _SWEEP_FROM):
             await asyncio.gather(*(self._drop_if_ended(connection, run) for run in old[first : first + _SWEEP_FROM]))
         still_open = sum(run in self.runs or run in self.named for run in old)
@@ -235,7 +255,9 @@ class KnownCode:
 
 def _held(task: Runnable) -> object:
     """Return the object that the user's variable holds: for an implicit wrapper, the other library's agent."""
-    return task.agent if isinstance(task, WrappedAgent) and wrap_foreign(task.agent) is task else task
+    if isinstance(task, WrappedAgent) and wrap_foreign(task.agent) is task:
+        return task.agent
+    return task
 
 
 @lru_cache(maxsize=8)
@@ -245,7 +267,9 @@ def _imported(kind: type, _modules: int) -> dict[int, object]:
     The result is cached until another module is imported, because a service may create an agent for each request.
     """
     found: dict[int, object] = {}
-    for module in (module for module in list(sys.modules.values()) if module is not sys.modules["__main__"]):
+    for module in list(sys.modules.values()):
+        if module is sys.modules["__main__"]:
+            continue
         variables = dict(getattr(module, "__dict__", {})).items()
         values = {id(value): value for name, value in variables if type(value) is kind and not name.startswith("_")}
         names = [getattr(value, "name", None) or key for key, value in values.items()]
@@ -254,7 +278,11 @@ def _imported(kind: type, _modules: int) -> dict[int, object]:
 
 
 def kind_of(task: Runnable) -> WhatKind:
-    return "agent" if isinstance(task, BaseAgent) else "handler" if isinstance(task, Handler) else "workflow"
+    if isinstance(task, BaseAgent):
+        return "agent"
+    if isinstance(task, Handler):
+        return "handler"
+    return "workflow"
 
 
 def has_version(task: Runnable, run: RunSnapshot) -> bool:

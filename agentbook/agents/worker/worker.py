@@ -70,9 +70,9 @@ class Worker:
 
     @property
     def healthy(self) -> bool:
-        return all(loop.healthy for loop in self._pulling.values()) and not any(
-            task.done() for task in self._tasks.values()
-        )
+        if any(task.done() for task in self._tasks.values()):
+            return False
+        return all(loop.healthy for loop in self._pulling.values())
 
     @property
     def errors(self) -> dict[str, BaseException]:
@@ -92,7 +92,10 @@ class Worker:
 
     def writers(self) -> list[Writer]:
         """Return the writers of the turns in progress. Thread-safe."""
-        return [writer for execution in list(self._executions) for writer in execution.writers()]
+        writers: list[Writer] = []
+        for execution in list(self._executions):
+            writers += execution.writers()
+        return writers
 
     async def start(self) -> None:
         service = self.loops.service
@@ -104,7 +107,8 @@ class Worker:
         started = self.known.runs.get(question.data.decode())
         answer: Owner = "gone"
         if started is not None and self._pulls(started.what.name):
-            answer = "free" if not self._slots.locked() and await self._user_loop_is_free() else "busy"
+            is_free = not self._slots.locked() and await self._user_loop_is_free()
+            answer = "free" if is_free else "busy"
         await self.loops.service.respond(question, answer.encode())
 
     async def _user_loop_is_free(self) -> bool:
@@ -113,9 +117,13 @@ class Worker:
         return bool(done)
 
     async def _answer_as_successor(self, question: Message) -> None:
-        current = await storage.load(self.loops.service, question.data.decode()) if self._pulling else None
-        run = current and current.snapshot
-        if run and self._pulls(run.type) and (self.known.successor(run) or self.known.exported_for(run)):
+        if not self._pulling:
+            return
+        current = await storage.load(self.loops.service, question.data.decode())
+        if current is None:
+            return
+        run = current.snapshot
+        if self._pulls(run.type) and (self.known.successor(run) or self.known.exported_for(run)):
             await self._answer_as_worker(question)
 
     async def _answer_as_worker(self, question: Message) -> None:
@@ -136,7 +144,10 @@ class Worker:
 
     async def _withdraw(self, kinds: Iterable[str]) -> None:
         """Stop answering `find_worker`, so that workers with other code may take over the runs of these types."""
-        for offer in [offer for kind in list(kinds) for offer in self._offers.pop(kind, ())]:
+        offers: list[Subscription] = []
+        for kind in list(kinds):
+            offers += self._offers.pop(kind, ())
+        for offer in offers:
             await offer.close()
 
     async def pull(self, kind: str) -> None:
@@ -182,7 +193,8 @@ class Worker:
         await _cancel_all(self._tasks.values())
         for execution in list(self._executions):
             execution.stop(0 if execution.remote else self.grace)
-        if tasks := list(self._executions.values()):
+        tasks = list(self._executions.values())
+        if tasks:
             refusing = await wait_for_stop(tasks, self.writers(), self.grace)
             for task in refusing:
                 # A tool is not ending. Without heartbeats, the task is redelivered after the ack wait.
@@ -242,7 +254,9 @@ class Worker:
             self._slots.release()
 
     def make_room(self, within: Within | None) -> Execution | None:
-        for execution in reversed(self._executions) if within is not None else ():
+        if within is None:
+            return None
+        for execution in reversed(self._executions):
             if within == (self.loops.book, execution.run):
                 if execution not in self._without_slot:
                     self._slots.release()
@@ -293,7 +307,8 @@ async def wait_for_stop(
     stored = True
     while True:
         _, left = await asyncio.wait(tasks, timeout=_STOP_SECONDS)
-        before, stored = stored, not any(writer.has_unsaved_outcomes for writer in writers)
+        before = stored
+        stored = not any(writer.has_unsaved_outcomes for writer in writers)
         if not left or (before and stored):
             return left
 
@@ -403,7 +418,8 @@ class PullLoop:
             await self._wait_for_user_loop()
             self._fetching = time.monotonic()
             # A batch fetch times out quickly, so that it does not starve other types of slots.
-            deliveries = await puller.fetch(room, self._fetch_seconds() if room == 1 else _MORE_SECONDS)
+            seconds = self._fetch_seconds() if room == 1 else _MORE_SECONDS
+            deliveries = await puller.fetch(room, seconds)
             self.error = self._broken_since = None
         finally:
             self._fetching = None
