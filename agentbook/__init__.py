@@ -59,12 +59,49 @@ if TYPE_CHECKING:
     __version__: str
 
 __all__ = [
-    "Agent", "AgentbookWarning", "Book", "Budget", "Call", "Clock", "FunctionAgent", "Image", "Journal", "LoopBounds",
-    "MemoryWaker", "ModelReply", "ModelRequest", "ProviderModel", "RecordedModel", "RetryPolicy", "Run",
-    "ScriptedModel", "SettableClock", "Settings", "Task", "TaskContext", "TasksFailed", "Tool", "ToolCall", "Waker",
-    "WorkflowContext", "compare", "current", "did_not_happen", "handler", "happened", "journaled", "journaled_tools",
-    "load", "mcp_tools", "record", "sub_agent", "tool", "unknown", "verify", "workflow",
-]  # fmt: skip
+    "Agent",
+    "AgentbookWarning",
+    "Book",
+    "Budget",
+    "Call",
+    "Clock",
+    "FunctionAgent",
+    "Image",
+    "Journal",
+    "LoopBounds",
+    "MemoryWaker",
+    "ModelReply",
+    "ModelRequest",
+    "ProviderModel",
+    "RecordedModel",
+    "RetryPolicy",
+    "Run",
+    "ScriptedModel",
+    "SettableClock",
+    "Settings",
+    "Task",
+    "TaskContext",
+    "TasksFailed",
+    "Tool",
+    "ToolCall",
+    "Waker",
+    "WorkflowContext",
+    "compare",
+    "current",
+    "did_not_happen",
+    "handler",
+    "happened",
+    "journaled",
+    "journaled_tools",
+    "load",
+    "mcp_tools",
+    "record",
+    "sub_agent",
+    "tool",
+    "unknown",
+    "verify",
+    "workflow",
+]
 __all__ += errors.__all__
 # Public, but left out of a star import: `open` would hide the builtin. `Durable` and `PydanticAgent` need Pydantic AI.
 
@@ -122,5 +159,8 @@ def __getattr__(name: str) -> object:
 def __dir__() -> list[str]:
     from importlib.util import find_spec
 
+    names = [*__all__, "open"]
     # `help` and `inspect` get every listed name, and these two raise `MissingExtra` without Pydantic AI.
-    return sorted([*__all__, "open", *(["Durable", "PydanticAgent"] if find_spec("pydantic_ai") else [])])
+    if find_spec("pydantic_ai"):
+        names += ["Durable", "PydanticAgent"]
+    return sorted(names)

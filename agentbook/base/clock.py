@@ -47,7 +47,10 @@ class SystemClock:
         return datetime.now(UTC)
 
     async def wait_until(self, instant: datetime) -> None:
-        while (remaining := (instant - self.now()).total_seconds()) > 0:  # noqa: ASYNC110 - no event exists
+        while True:
+            remaining = (instant - self.now()).total_seconds()
+            if remaining <= 0:
+                return
             await asyncio.sleep(min(remaining, _RECHECK_SECONDS))
 
 
@@ -109,7 +112,10 @@ class ServerClock:
         return datetime.fromtimestamp(time.monotonic() + self._offset, UTC)
 
     async def wait_until(self, instant: datetime) -> None:
-        while (remaining := (instant - self.now()).total_seconds()) > 0:
+        while True:
+            remaining = (instant - self.now()).total_seconds()
+            if remaining <= 0:
+                return
             waiter = asyncio.get_running_loop().create_future()
             self._waiting.add(waiter)
             try:
@@ -126,11 +132,16 @@ class ServerClock:
         """Apply a reading that has just arrived. `sent_at` is the `time.monotonic` at which it was requested."""
         with self._lock:
             self._count_silence()
-            now, before, self._machine = time.monotonic(), self._offset, _machine_offset()
-            least, most = reading.timestamp() - now, reading.timestamp() - sent_at
+            now = time.monotonic()
+            before = self._offset
+            self._machine = _machine_offset()
+            least = reading.timestamp() - now
+            most = reading.timestamp() - sent_at
             # Err on the late side: when the server fires a run's timer, the run must see that the time has come.
-            self._offset = next((offset for offset in (before, self._machine) if least <= offset <= most), most)
-            if abs(jump := self._offset - before) > _JUMP and self._read_at > -math.inf:
+            if not least <= before <= most:
+                self._offset = self._machine if least <= self._machine <= most else most
+            jump = self._offset - before
+            if abs(jump) > _JUMP and self._read_at > -math.inf:
                 self._lost += jump
                 if jump > 0:
                     self.has_jumped = True

@@ -73,25 +73,67 @@ if TYPE_CHECKING:
     from typing import Literal
 
     JournalReason = Literal[
-        "journal_error", "replay_mismatch", "call_limit", "concurrent_use", "journal_truncated", "journal_unavailable",
-        "journal_full", "format_version",
-    ]  # fmt: skip
+        "journal_error",
+        "replay_mismatch",
+        "call_limit",
+        "concurrent_use",
+        "journal_truncated",
+        "journal_unavailable",
+        "journal_full",
+        "format_version",
+    ]
     RejectionReason = Literal[
-        "ended", "run_conflict", "held_elsewhere", "moved_on", "inputs_full", "wrong_answer", "already_answered",
-        "answer_too_late", "not_halted", "not_stoppable", "halt_in_flight", "halt_too_young", "already_resolved",
-    ]  # fmt: skip
+        "ended",
+        "run_conflict",
+        "held_elsewhere",
+        "moved_on",
+        "inputs_full",
+        "wrong_answer",
+        "already_answered",
+        "answer_too_late",
+        "not_halted",
+        "not_stoppable",
+        "halt_in_flight",
+        "halt_too_young",
+        "already_resolved",
+    ]
     ProofReason = Literal["unreadable", "wrong_key", "bad_signature", "not_included", "wrong_arguments"]
     ServerReason = Literal[
         "server_error", "server_not_found", "server_too_old", "jetstream_disabled", "store_unavailable"
     ]
 
 __all__ = [
-    "AgentbookError", "AlreadyDone", "ConfigError", "Failure", "Fenced", "InputsQueued", "InvalidProof", "JournalError",
-    "LimitReached", "ModelError", "NotFound", "NotStarted", "OperationRejected", "OutcomeUnknown", "QuestionPending",
-    "ReplayMismatch", "ResumeHalt", "RunCancelledError", "RunFailed", "RunHalted", "RunNotFound", "RunWaiting",
-    "SagaAborted", "ServerError", "Signal", "Sleeping", "StepMismatch", "ToolError", "UsageError",
+    "AgentbookError",
+    "AlreadyDone",
+    "ConfigError",
+    "Failure",
+    "Fenced",
+    "InputsQueued",
+    "InvalidProof",
+    "JournalError",
+    "LimitReached",
+    "ModelError",
+    "NotFound",
+    "NotStarted",
+    "OperationRejected",
+    "OutcomeUnknown",
+    "QuestionPending",
+    "ReplayMismatch",
+    "ResumeHalt",
+    "RunCancelledError",
+    "RunFailed",
+    "RunHalted",
+    "RunNotFound",
+    "RunWaiting",
+    "SagaAborted",
+    "ServerError",
+    "Signal",
+    "Sleeping",
+    "StepMismatch",
+    "ToolError",
+    "UsageError",
     "ValueNotJournalable",
-]  # fmt: skip
+]
 
 
 def _render_traceback(error: BaseException) -> list[str]:
@@ -318,9 +360,14 @@ class PayloadTooLarge(ValueNotJournalable):
     """A serialized value has `size` bytes, which is more than `limit`."""
 
     def __init__(
-        self, path: str, size: int, limit: int, advice: str = "raise the server's max_payload", *,
+        self,
+        path: str,
+        size: int,
+        limit: int,
+        advice: str = "raise the server's max_payload",
+        *,
         by: str = "the server",
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(
             path,
             f"it is {size:,} bytes, but {by} accepts {limit:,}. "
@@ -408,7 +455,10 @@ class RunWaiting(AgentbookError):
     ) -> None:
         advice = "".join(f'Question: "{prompt}" ' for prompt in prompts)
         advice += "; ".join(how_to_answer(run, question, positions) for question in questions)
-        super().__init__(f"Run {run} is waiting {waiting_for}".rstrip() + (f". {advice}" if advice else ""))
+        message = f"Run {run} is waiting {waiting_for}".rstrip()
+        if advice:
+            message += f". {advice}"
+        super().__init__(message)
         self.run = run
         self.waiting_for = waiting_for
         self.questions = tuple(questions)
@@ -424,8 +474,12 @@ class RunCancelledError(AgentbookError):
     """
 
     def __init__(self, run: str, reason: str | None = None, uncompensated: Sequence[str] = ()) -> None:
-        remaining = f"; not compensated: {', '.join(uncompensated)}" if uncompensated else ""
-        super().__init__(f"Run {run} was cancelled" + (f": {reason}" if reason else "") + remaining)
+        message = f"Run {run} was cancelled"
+        if reason:
+            message += f": {reason}"
+        if uncompensated:
+            message += f"; not compensated: {', '.join(uncompensated)}"
+        super().__init__(message)
         self.run = run
         self.reason = reason
         self.uncompensated = tuple(uncompensated)
@@ -538,13 +592,16 @@ class RunFailed(Failure):
     def __init__(
         self, run: str, error_type: str, error_message: str, reason: str | None = None, location: str | None = None
     ) -> None:
-        raised = f" · raised at {location}" if location else ""
-        advice = (
-            f" (see run.timeline, or `agentbook show {run}`. To try again, use a new run id; that repeats every call, "
-            "including unsafe ones.)"
-        )
+        message = f"Run {run} failed: {error_type}: {error_message}"
+        if location:
+            message += f" · raised at {location}"
         is_child = "~" in run  # its parent chooses its id, and the parent's model may read this message
-        super().__init__(f"Run {run} failed: {error_type}: {error_message}{raised}{'' if is_child else advice}")
+        if not is_child:
+            message += (
+                f" (see run.timeline, or `agentbook show {run}`. To try again, use a new run id; that repeats every "
+                "call, including unsafe ones.)"
+            )
+        super().__init__(message)
         self.run = run
         self.error_type = error_type
         self.error_message = error_message
@@ -568,11 +625,21 @@ class SagaAborted(Failure):
     """
 
     def __init__(
-        self, run: str, saga: str | None = None, cause: str = "", *, compensated: Sequence[str] = (),
-        uncompensated: Sequence[str] = (), unknown: Sequence[str] = (), rollback_error: BaseException | None = None,
-    ) -> None:  # fmt: skip
-        parts = [f"Saga {saga!r} of run {run} was rolled back" if saga is not None else f"Run {run} was rolled back"]
-        parts[0] += f": {cause}" if cause else ""
+        self,
+        run: str,
+        saga: str | None = None,
+        cause: str = "",
+        *,
+        compensated: Sequence[str] = (),
+        uncompensated: Sequence[str] = (),
+        unknown: Sequence[str] = (),
+        rollback_error: BaseException | None = None,
+    ) -> None:
+        subject = f"Run {run}" if saga is None else f"Saga {saga!r} of run {run}"
+        summary = f"{subject} was rolled back"
+        if cause:
+            summary += f": {cause}"
+        parts = [summary]
         groups = {"compensated": compensated, "not compensated": uncompensated, "unknown": unknown}
         parts += [f"{label}: {', '.join(names)}" for label, names in groups.items() if names]
         if rollback_error is not None:
@@ -684,10 +751,18 @@ class ResumeHalt(Paused):
     """
 
     def __init__(
-        self, run: str, subject: str, name: str, cause: str = "", *,
+        self,
+        run: str,
+        subject: str,
+        name: str,
+        cause: str = "",
+        *,
         input: object = None,  # noqa: A002 - the name of the record's field
-        attempted_at: str = "", partial: Sequence[object] = (), seq: int = 0, key: str = "",
-    ) -> None:  # fmt: skip
+        attempted_at: str = "",
+        partial: Sequence[object] = (),
+        seq: int = 0,
+        key: str = "",
+    ) -> None:
         advice = how_to_resolve(run, subject, key or subject, cause)
         super().__init__(halt_message(run, f"{describe_unknown(name, cause)}\n{advice} Then run the code again."))
         self.run = run

@@ -107,8 +107,10 @@ def child_id(key: str) -> str:
 
 def named_child_id(run: str, step: str, name: str) -> str:
     """Derive the id of a `run.agent` child from the call's journaled name: ``{run}~{step}~agent~{name}``."""
-    plain = name if _ROOT.match(name) else f"{re.sub(r'[^A-Za-z0-9_-]', '-', name)[:40]}-{text_token(name)[:12]}"
-    return f"{run}~{step}~agent~{plain}"
+    if not _ROOT.match(name):
+        readable = re.sub(r"[^A-Za-z0-9_-]", "-", name)
+        name = f"{readable[:40]}-{text_token(name)[:12]}"
+    return f"{run}~{step}~agent~{name}"
 
 
 def root_of(run: str) -> str:

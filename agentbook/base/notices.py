@@ -16,12 +16,10 @@ if TYPE_CHECKING:
 
 PREFIX = "agentbook: "
 
-ESCAPES = {
-    code: ascii(chr(code))[1:-1]
-    for codes in (range(0x20), range(0x7F, 0xA0), (0x61C, 0x200E, 0x200F), range(0x2028, 0x202F), range(0x2066, 0x206A))
-    for code in codes
-    if chr(code) not in "\n\t"
-}
+_CONTROLS = (*range(0x20), *range(0x7F, 0xA0))
+_MARKS_AND_SEPARATORS = (0x61C, 0x200E, 0x200F, *range(0x2028, 0x202F), *range(0x2066, 0x206A))
+
+ESCAPES = {code: ascii(chr(code))[1:-1] for code in _CONTROLS + _MARKS_AND_SEPARATORS if chr(code) not in "\n\t"}
 """Escapes for control characters, bidirectional marks and Unicode line separators."""
 
 _redactors: list[WeakMethod[Callable[[str], str]]] = []
@@ -38,14 +36,18 @@ class AgentbookWarning(UserWarning):
 
 def printable(text: str) -> str:
     """Escape terminal control codes and unprintable characters, keeping newlines and tabs."""
-    return text if text.isprintable() else text.translate(ESCAPES).encode("utf-8", "backslashreplace").decode()
+    if text.isprintable():
+        return text
+    return text.translate(ESCAPES).encode("utf-8", "backslashreplace").decode()
 
 
 def one_message(text: str) -> str:
     """Make `text` `printable` and indent its continuation lines, so that none can be mistaken for a new message."""
     first, *further = printable(text).split("\n")
-    indent = "" if all(line[:2] in ("", "  ") for line in further) else "  "
-    return "\n".join([first, *(line and indent + line for line in further)])
+    is_indented = all(line[:2] in ("", "  ") for line in further)
+    if not is_indented:
+        further = [f"  {line}" if line else "" for line in further]
+    return "\n".join([first, *further])
 
 
 def echo(text: object) -> None:
@@ -54,7 +56,8 @@ def echo(text: object) -> None:
 
 def redacted(text: str) -> str:
     for known in _redactors.copy():
-        if (redact := known()) is not None:
+        redact = known()
+        if redact is not None:
             text = redact(text)
     return text
 
@@ -94,26 +97,33 @@ def _cleaned(record: logging.LogRecord, formatter: logging.Formatter) -> logging
         whole = reprlib.Repr()
         whole.maxstring = whole.maxother = sys.maxsize
         message = whole.repr((record.msg, record.args))
-    if (clean := indented(redacted(message))) != message:
+    clean = indented(redacted(message))
+    if clean != message:
         record.msg, record.args = _in_parts(record, clean)
     if isinstance(record.exc_info, tuple):
         trace = formatter.formatException(record.exc_info)
-        if (clean := safe(redacted(trace))) != trace:
+        clean = safe(redacted(trace))
+        if clean != trace:
             record.exc_info = None  # a handler could read the unredacted exception
-        if (clean := indented(clean)) != trace:
+        clean = indented(clean)
+        if clean != trace:
             record.exc_text = clean
-    record.stack_info = record.stack_info and redacted(record.stack_info)
+    if record.stack_info:
+        record.stack_info = redacted(record.stack_info)
     return record
 
 
 def _in_parts(record: logging.LogRecord, clean: str) -> tuple[object, tuple[object, ...]]:
     """Return a log `msg` and `args` that format to `clean`. Keep `args` if possible, since uvicorn reads them."""
-    plain = isinstance(record.args, tuple) and all(type(arg) in (str, int, float) for arg in record.args)
-    args = tuple(redacted(arg) if isinstance(arg, str) else arg for arg in record.args or ()) if plain else ()
-    try:
-        return (record.msg, args) if args and str(record.msg) % args == clean else (clean, ())
-    except (TypeError, ValueError, OverflowError):  # the arguments do not match the format string
+    if not isinstance(record.args, tuple) or not all(type(arg) in (str, int, float) for arg in record.args):
         return clean, ()
+    args = tuple(redacted(arg) if isinstance(arg, str) else arg for arg in record.args)
+    try:
+        if args and str(record.msg) % args == clean:
+            return record.msg, args
+    except (TypeError, ValueError, OverflowError):
+        pass  # the arguments do not match the format string
+    return clean, ()
 
 
 def notify(log: logging.Logger, line: str, *, warning: bool = True) -> None:
@@ -124,7 +134,8 @@ def notify(log: logging.Logger, line: str, *, warning: bool = True) -> None:
     if on_terminal or unhandled:
         print(f"{PREFIX}{line}\n", end="", file=sys.stderr, flush=True)  # noqa: T201 - one write, for `is_notice`
     if not on_terminal:
-        (log.warning if warning else log.info)("%s", line)
+        write = log.warning if warning else log.info
+        write("%s", line)
 
 
 def is_notice(text: str) -> bool:
@@ -154,7 +165,8 @@ def what_happened(cause: str) -> str:
 
 
 def how_to_answer(run: str, question: str, positions: dict[str, str] | None = None) -> str:
-    root, key = run.partition("~")[0], question.removeprefix("approve:")
+    root = run.partition("~")[0]
+    key = question.removeprefix("approve:")
     if key != question:
         call = (positions or {}).get(key, key)
         return f"To decide: run.approve({call!r}) or run.deny({call!r}), or `agentbook approve {root} {_quoted(call)}`"

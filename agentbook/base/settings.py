@@ -130,18 +130,21 @@ class Settings:
             >>> Settings.from_environment({"AGENTBOOK_ACK_WAIT": "5"}).ack_wait
             5.0
         """
-        environ = os.environ if environ is None else environ
+        if environ is None:
+            environ = os.environ
         overrides: dict[str, object] = {}
         for setting in fields(cls):
             variable = _PREFIX + setting.name.upper()
-            if text := environ.get(variable, "").strip():
+            text = environ.get(variable, "").strip()
+            if text:
                 overrides[setting.name] = _parse(variable, text, str(setting.type))
         return replace(cls(), **overrides)  # pyright: ignore[reportArgumentType] - parsed by each field's own type
 
 
 def url_from_environment() -> str | None:
     """Return ``AGENTBOOK_URL`` if it is set, otherwise the contents of the file that ``AGENTBOOK_URL_FILE`` names."""
-    url, path = os.environ.get(f"{_PREFIX}URL"), os.environ.get(f"{_PREFIX}URL_FILE")
+    url = os.environ.get(f"{_PREFIX}URL")
+    path = os.environ.get(f"{_PREFIX}URL_FILE")
     if url is not None or not path:
         return (url or "").strip() or None
     try:
@@ -162,7 +165,11 @@ def _parse(variable: str, text: str, annotation: str) -> object:
 
 
 def _limits(text: str) -> dict[str, int]:
-    return {name.strip(): int(limit) for name, limit in (part.rsplit("=", 1) for part in text.split(","))}
+    limits: dict[str, int] = {}
+    for part in text.split(","):
+        name, limit = part.rsplit("=", 1)
+        limits[name.strip()] = int(limit)
+    return limits
 
 
 _PARSERS: dict[str, tuple[str, Callable[[str], object]]] = {

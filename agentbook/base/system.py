@@ -56,11 +56,19 @@ JSON_LEVELS = 90 if sys.platform == "win32" else 128
 _ORPHAN_MS = 5000
 _DETACHED = "AGENTBOOK_DETACHED"
 _PR_SET_PDEATHSIG = 1
-_FILE_SHARE_READ, _CREATE_ALWAYS, _OPEN_ALWAYS, _SHARING_VIOLATION = 1, 2, 4, 32
-_OWN_TOKEN, _TOKEN_USER = -4, 1
-_AT_FDCWD, _STATX_BTIME = -100, 0x800
-_THREAD_QUERY_INFORMATION, _THREAD_SUSPEND_COUNT = 0x40, 35
-_JOB_EXTENDED_LIMITS, _JOB_KILL_ON_CLOSE, _JOB_SILENT_BREAKAWAY = 9, 0x2000, 0x1000
+_FILE_SHARE_READ = 1
+_CREATE_ALWAYS = 2
+_OPEN_ALWAYS = 4
+_SHARING_VIOLATION = 32
+_OWN_TOKEN = -4
+_TOKEN_USER = 1
+_AT_FDCWD = -100
+_STATX_BTIME = 0x800
+_THREAD_QUERY_INFORMATION = 0x40
+_THREAD_SUSPEND_COUNT = 35
+_JOB_EXTENDED_LIMITS = 9
+_JOB_KILL_ON_CLOSE = 0x2000
+_JOB_SILENT_BREAKAWAY = 0x1000
 
 
 def variable_check(name: str) -> Callable[[], bool]:
@@ -71,7 +79,8 @@ def variable_check(name: str) -> Callable[[], bool]:
     data: Mapping[object, object] | None = getattr(os.environ, "_data", None)
     if data is None:
         return lambda: name in os.environ
-    return functools.partial(data.__contains__, name.upper() if sys.platform == "win32" else os.fsencode(name))
+    key = name.upper() if sys.platform == "win32" else os.fsencode(name)
+    return functools.partial(data.__contains__, key)
 
 
 def lock(path: Path, *, shared: bool = False) -> int | None:
@@ -82,16 +91,22 @@ def lock(path: Path, *, shared: bool = False) -> int | None:
     """
     if sys.platform == "win32":
         # Deny write sharing instead of locking a byte range, which children would not inherit and which blocks backups.
-        access, how = (_winapi.GENERIC_READ, _winapi.OPEN_EXISTING) if shared else (_winapi.GENERIC_WRITE, _OPEN_ALWAYS)
         try:
-            return _create_file(path, access, how)
+            if shared:
+                return _create_file(path, _winapi.GENERIC_READ, _winapi.OPEN_EXISTING)
+            return _create_file(path, _winapi.GENERIC_WRITE, _OPEN_ALWAYS)
         except OSError as error:
             if error.winerror == _SHARING_VIOLATION:
                 return None
             raise
-    descriptor = os.open(path, os.O_RDONLY if shared else os.O_RDWR | os.O_CREAT, 0o600)
+    if shared:
+        descriptor = os.open(path, os.O_RDONLY)
+        operation = fcntl.LOCK_SH
+    else:
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+        operation = fcntl.LOCK_EX
     try:
-        fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, operation | fcntl.LOCK_NB)
     except OSError as error:
         os.close(descriptor)
         if isinstance(error, BlockingIOError):
@@ -135,7 +150,9 @@ def birth(path: Path) -> int | None:
     Return None if the file is missing or the file system provides no such identity.
     """
     if sys.platform != "linux":
-        return path.stat().st_ino or None if path.exists() else None
+        if not path.exists():
+            return None
+        return path.stat().st_ino or None
     # Linux reuses the inodes of deleted files, so use the creation time, which cannot be set.
     import ctypes
 
@@ -143,7 +160,9 @@ def birth(path: Path) -> int | None:
     statx = getattr(ctypes.CDLL(None), "statx", None)
     if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, found) or not found[0] & _STATX_BTIME:
         return None
-    return ctypes.c_int64.from_buffer(found, 80).value * 10**9 + found[22] or None
+    seconds = ctypes.c_int64.from_buffer(found, 80).value
+    nanoseconds = seconds * 10**9 + found[22]
+    return nanoseconds or None
 
 
 def after_fork(in_child: Callable[[], object]) -> None:
@@ -167,7 +186,8 @@ def interpreter(environment: Mapping[str, str]) -> tuple[str, dict[str, str]]:
 
     On Windows, a virtual environment's python.exe is only a launcher that starts a second process.
     """
-    if sys.platform == "win32" and (real := getattr(sys, "_base_executable", sys.executable)) != sys.executable:
+    real = getattr(sys, "_base_executable", sys.executable)
+    if sys.platform == "win32" and real != sys.executable:
         return real, {**environment, "__PYVENV_LAUNCHER__": sys.executable}
     return sys.executable, dict(environment)
 
@@ -222,7 +242,8 @@ if sys.platform == "win32":
         create = ctypes.WinDLL("kernel32", use_last_error=True).CreateFileW
         create.restype = ctypes.c_ssize_t
         rights = ctypes.c_uint32(access | _winapi.GENERIC_READ)
-        if (handle := create(str(path), rights, _FILE_SHARE_READ, attributes, how, 0, None)) == -1:
+        handle = create(str(path), rights, _FILE_SHARE_READ, attributes, how, 0, None)
+        if handle == -1:
             raise ctypes.WinError(ctypes.get_last_error())
         return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
 
@@ -233,7 +254,10 @@ if sys.platform == "win32":
         from ctypes import byref, c_void_p
 
         api = ctypes.windll.advapi32
-        user, size, name, rights = (c_void_p * 32)(), ctypes.c_uint32(), ctypes.c_wchar_p(), c_void_p()
+        user = (c_void_p * 32)()
+        size = ctypes.c_uint32()
+        name = ctypes.c_wchar_p()
+        rights = c_void_p()
         parse = api.ConvertStringSecurityDescriptorToSecurityDescriptorW
         if not (
             api.GetTokenInformation(c_void_p(_OWN_TOKEN), _TOKEN_USER, user, ctypes.sizeof(user), byref(size))
@@ -262,7 +286,9 @@ if sys.platform == "win32":
             ctypes.windll.kernel32.AssignProcessToJobObject(_job(), ctypes.c_void_p(vars(self)["_handle"]))
 
         def __setattr__(self, name: str, value: object) -> None:
-            super().__setattr__(name, KILLED if (name, value) == ("returncode", -KILLED) else value)
+            if name == "returncode" and value == -KILLED:
+                value = KILLED
+            super().__setattr__(name, value)
 
         def kill(self) -> None:
             with contextlib.suppress(PermissionError):  # already exited
@@ -383,7 +409,8 @@ def collect_garbage_rarely() -> None:
 def collecting_garbage_rarely() -> Generator[None]:
     """Raise the garbage collector's threshold during the block, unless it is higher already or collection is off."""
     before = gc.get_threshold()[0]
-    if is_raised := 0 < before < _RARE_COLLECTIONS:
+    is_raised = 0 < before < _RARE_COLLECTIONS
+    if is_raised:
         collect_garbage_rarely()
     try:
         yield
@@ -424,17 +451,11 @@ class Program(NamedTuple):
 
 def running(name: str) -> list[Program] | None:
     """List the visible processes of a program. Return None if the system does not expose any processes."""
-    found: list[Program] = []
     if sys.platform == "linux":  # Avoid psutil, whose import would delay every server start.
-        processes = list(Path("/proc").glob("[0-9]*"))
-        for process in processes:
-            with contextlib.suppress(OSError):  # The process has exited or belongs to another user.
-                if (process / "comm").read_bytes().startswith(name.encode()):
-                    arguments = os.fsdecode((process / "cmdline").read_bytes()).split("\0")
-                    found.append(Program(int(process.name), arguments, (process / "cwd").readlink(), [*_open(process)]))
-        return found if processes else None
+        return _running_in_proc(name)
     import psutil
 
+    found: list[Program] = []
     processes = list(psutil.process_iter())
     for candidate in processes:
         with contextlib.suppress(psutil.Error, OSError):
@@ -447,6 +468,20 @@ def running(name: str) -> list[Program] | None:
                 files = [] if sys.platform == "win32" else [file.path for file in candidate.open_files()]
                 found.append(Program(candidate.pid, candidate.cmdline(), Path(candidate.cwd()), files))
     return found if processes else None
+
+
+def _running_in_proc(name: str) -> list[Program] | None:
+    processes = list(Path("/proc").glob("[0-9]*"))
+    if not processes:
+        return None
+    found: list[Program] = []
+    for process in processes:
+        with contextlib.suppress(OSError):  # The process has exited or belongs to another user.
+            if (process / "comm").read_bytes().startswith(name.encode()):
+                arguments = os.fsdecode((process / "cmdline").read_bytes()).split("\0")
+                folder = (process / "cwd").readlink()
+                found.append(Program(int(process.name), arguments, folder, list(_open(process))))
+    return found
 
 
 def _open(process: Path) -> Iterator[str]:

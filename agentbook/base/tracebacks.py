@@ -45,8 +45,10 @@ def _folded(formatter, error: BaseException) -> list[str]:
         with _without_cause(link):
             shown = formatter.structured_traceback(type(link), link, frames, tb_offset=0)
         message = len(shown) - 1 - len(getattr(link, "__notes__", ()))
-        note = ["… inside agentbook (%tb shows all frames)\n"] if folded else []
-        lines += [*shown[:message], *note, *shown[message:]]
+        lines += shown[:message]
+        if folded:
+            lines.append("… inside agentbook (%tb shows all frames)\n")
+        lines += shown[message:]
     return lines
 
 
@@ -55,19 +57,22 @@ def _chain(error: BaseException) -> list[BaseException]:
     current: BaseException | None = error
     while current is not None and not any(current is seen for seen in chain):
         chain.insert(0, current)
-        current = current.__cause__ or (None if current.__suppress_context__ else current.__context__)
+        context = None if current.__suppress_context__ else current.__context__
+        current = current.__cause__ or context
     return chain
 
 
 @contextmanager
 def _without_cause(error: BaseException) -> Iterator[None]:
     """Temporarily detach the error's cause, which the formatter would print with all frames."""
-    cause, suppressed = error.__cause__, error.__suppress_context__
+    cause = error.__cause__
+    suppressed = error.__suppress_context__
     error.__cause__ = None  # suppresses the context too
     try:
         yield
     finally:
-        error.__cause__, error.__suppress_context__ = cause, suppressed
+        error.__cause__ = cause
+        error.__suppress_context__ = suppressed
 
 
 def _user_frames(frames: TracebackType | None) -> tuple[TracebackType | None, bool]:

@@ -63,16 +63,27 @@ _LONGEST_TEXT = 4096
 _names_provider = system.variable_check("OTEL_PYTHON_TRACER_PROVIDER")
 
 _PROVIDERS = {
-    "azure": "azure.ai.openai", "bedrock": "aws.bedrock", "google": "gcp.gen_ai", "google-cloud": "gcp.vertex_ai",
-    "google-gla": "gcp.gemini", "google-vertex": "gcp.vertex_ai", "grok": "x_ai", "mistral": "mistral_ai",
-    "moonshotai": "moonshot_ai", "openai-chat": "openai", "openai-responses": "openai", "xai": "x_ai",
-}  # fmt: skip
+    "azure": "azure.ai.openai",
+    "bedrock": "aws.bedrock",
+    "google": "gcp.gen_ai",
+    "google-cloud": "gcp.vertex_ai",
+    "google-gla": "gcp.gemini",
+    "google-vertex": "gcp.vertex_ai",
+    "grok": "x_ai",
+    "mistral": "mistral_ai",
+    "moonshotai": "moonshot_ai",
+    "openai-chat": "openai",
+    "openai-responses": "openai",
+    "xai": "x_ai",
+}
 """The conventional provider names, where they differ from the prefix of ``provider:name``."""
 
 _TOKENS = {
-    "input_tokens": "gen_ai.usage.input_tokens", "prompt_tokens": "gen_ai.usage.input_tokens",
-    "output_tokens": "gen_ai.usage.output_tokens", "completion_tokens": "gen_ai.usage.output_tokens",
-}  # fmt: skip
+    "input_tokens": "gen_ai.usage.input_tokens",
+    "prompt_tokens": "gen_ai.usage.input_tokens",
+    "output_tokens": "gen_ai.usage.output_tokens",
+    "completion_tokens": "gen_ai.usage.output_tokens",
+}
 """Maps providers' usage keys to the conventional attribute names."""
 
 
@@ -91,8 +102,11 @@ turn: ContextVar[TurnSpan | None] = ContextVar("turn", default=None)
 
 def _current() -> Span:
     """Return the current span, or the turn's span if the current one ended during a wait."""
-    current, turn_span = trace.get_current_span(), turn.get()
-    return current if turn_span is None or current.is_recording() else turn_span.span
+    current = trace.get_current_span()
+    turn_span = turn.get()
+    if turn_span is None or current.is_recording():
+        return current
+    return turn_span.span
 
 
 def span(
@@ -111,9 +125,10 @@ def span(
 def _span(
     name: str, attributes: Mapping[str, Attribute], redact: Redact, kind: SpanKind, under: Context | None
 ) -> Generator[Span]:
-    # OpenTelemetry's own exception recording is disabled below, because it would not redact secrets.
-    under = trace.set_span_in_context(_current()) if under is None else under
+    if under is None:
+        under = trace.set_span_in_context(_current())
     attributes = _without_secrets(attributes, redact)
+    # OpenTelemetry's own exception recording is disabled, because it would not redact secrets.
     with trace.get_tracer("agentbook").start_as_current_span(
         redact(name), under, kind, attributes, record_exception=False, set_status_on_exception=False
     ) as opened:
@@ -129,7 +144,7 @@ def _span(
 def failed(on: Span, error: BaseException | str, redact: Redact) -> None:
     if not on.is_recording():
         return
-    kind, text, stack = ("Error", error, "") if isinstance(error, str) else _parts(error)
+    kind, text, stack = _parts(error)
     message = _shortened(redact(text))
     details = {"exception.type": kind, "exception.message": message, "exception.stacktrace": _shortened(redact(stack))}
     on.add_event("exception", details)
@@ -168,7 +183,7 @@ def used(on: Span, usage: Mapping[str, object] | None) -> None:
 
 def context(carried: str | None) -> Context:
     """Parse a `traceparent` value. None gives an empty context, which starts a new trace."""
-    return _propagator.extract({} if carried is None else {HEADER: carried}, Context())
+    return _propagator.extract(headers(carried) or {}, Context())
 
 
 def carried() -> str | None:
@@ -186,7 +201,9 @@ def _without_secrets(attributes: Mapping[str, Attribute], redact: Redact) -> dic
     return {name: redact(value) if isinstance(value, str) else value for name, value in attributes.items()}
 
 
-def _parts(error: BaseException) -> tuple[str, str, str]:
+def _parts(error: BaseException | str) -> tuple[str, str, str]:
+    if isinstance(error, str):
+        return "Error", error, ""
     kind = type(error).__name__
     try:
         return kind, str(error), "".join(traceback.format_exception(error, limit=-8))

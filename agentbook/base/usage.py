@@ -34,7 +34,8 @@ def usage_of(response: ModelResponse) -> dict[str, JsonValue]:
     counted = response.usage
     used: dict[str, JsonValue] = {"input_tokens": counted.input_tokens, "output_tokens": counted.output_tokens}
     for name in _DETAILS:
-        if amount := getattr(counted, name, 0):
+        amount = getattr(counted, name, 0)
+        if amount:
             used[name] = amount
     cost = counted.cost
     if cost is None:
@@ -62,7 +63,8 @@ class Usage:
 def read_usage(usage: Mapping[str, JsonValue] | None) -> Usage:
     reported = amounts(usage)
     money = sorted(name for name in reported if "cost" in name.split("_"))
-    sent, received = _first(reported, _INPUT_TOKENS), _first(reported, _OUTPUT_TOKENS)
+    sent = _first(reported, _INPUT_TOKENS)
+    received = _first(reported, _OUTPUT_TOKENS)
     known = {*_INPUT_TOKENS, *_OUTPUT_TOKENS, *money}
     if sent is None and received is None:
         tokens = reported.get(_TOTAL_TOKENS)
@@ -75,11 +77,11 @@ def read_usage(usage: Mapping[str, JsonValue] | None) -> Usage:
 
 def amounts(usage: Mapping[str, JsonValue] | None) -> dict[str, float]:
     """Return the numeric usage values, except those too large to sum as floats."""
-    return {
-        name: amount
-        for name, amount in (usage or {}).items()
-        if isinstance(amount, int | float) and not isinstance(amount, bool) and abs(amount) < 1e100
-    }
+    numbers: dict[str, float] = {}
+    for name, amount in (usage or {}).items():
+        if isinstance(amount, int | float) and not isinstance(amount, bool) and abs(amount) < 1e100:
+            numbers[name] = amount
+    return numbers
 
 
 def _first(reported: Mapping[str, float], names: Iterable[str]) -> float | None:
@@ -107,10 +109,12 @@ class Spent(BaseModel, frozen=True):
 
     def __add__(self, more: Spent) -> Spent:
         return Spent(
-            model_calls=self.model_calls + more.model_calls, tokens=self.tokens + more.tokens,
-            cost=self.cost + more.cost, tokens_untold=self.tokens_untold + more.tokens_untold,
+            model_calls=self.model_calls + more.model_calls,
+            tokens=self.tokens + more.tokens,
+            cost=self.cost + more.cost,
+            tokens_untold=self.tokens_untold + more.tokens_untold,
             cost_untold=self.cost_untold + more.cost_untold,
-        )  # fmt: skip
+        )
 
 
 def is_auxiliary(usage: Mapping[str, JsonValue] | None) -> bool:
@@ -122,6 +126,9 @@ def spent_by(usage: Mapping[str, JsonValue] | None) -> Spent:
     if is_auxiliary(usage):
         return Spent(tokens=read.tokens or 0, cost=read.cost or 0)
     return Spent(
-        model_calls=1, tokens=read.tokens or 0, cost=read.cost or 0, tokens_untold=int(read.tokens is None),
+        model_calls=1,
+        tokens=read.tokens or 0,
+        cost=read.cost or 0,
+        tokens_untold=int(read.tokens is None),
         cost_untold=int(read.cost is None),
-    )  # fmt: skip
+    )

@@ -41,7 +41,8 @@ def wrap_foreign(value: T | ForeignAgent) -> T:
     for agent_class, wrap in _wrappers.items():
         module, _, name = agent_class.partition(":")
         if issubclass(type(value), getattr(sys.modules.get(module), name, ())):  # `isinstance` would wake lazy proxies
-            return cast("T", (resolve_name(wrap) if isinstance(wrap, str) else wrap)(value))
+            wrapper = resolve_name(wrap) if isinstance(wrap, str) else wrap
+            return cast("T", wrapper(value))
     return cast("T", value)
 
 

@@ -51,7 +51,10 @@ def _result_type_error(annotation: object) -> str:
 def output_type_error(annotation: object) -> str:
     """Return why a validated value of this type may not be serializable, or an empty string if no problem is found."""
     for where, cls in _classes(annotation, "", set(), optional=True):
-        if problem := "an Iterable can be read only once; use a list" if cls is abc.Iterable else _class_error(cls):
+        if cls is abc.Iterable:
+            return where + "an Iterable can be read only once; use a list"
+        problem = _class_error(cls)
+        if problem:
             return where + problem
     return ""
 
@@ -70,14 +73,17 @@ def _classes(annotation: Any, where: str, seen: set[type], *, optional: bool) ->
     if origin is Annotated:
         parts = parts[:1]
     elif origin is typing.Union or origin is types.UnionType:
-        parts = parts if optional or len([part for part in parts if part is not type(None)]) == 1 else ()
+        members = [part for part in parts if part is not type(None)]
+        if not optional and len(members) != 1:
+            return
     elif isinstance(origin, type) and origin not in seen:
         seen.add(origin)
         yield where, origin
         custom_serializer = issubclass(origin, BaseModel) and objects.has_serialiser(origin)
         for name, hint in _fields(origin, optional=optional).items():
-            found = _classes(hint, f"field {name} of {origin.__name__}: ", seen, optional=optional)
-            yield from (item for item in found if not custom_serializer or (optional and objects.is_secret(item[1])))
+            for prefix, cls in _classes(hint, f"field {name} of {origin.__name__}: ", seen, optional=optional):
+                if not custom_serializer or (optional and objects.is_secret(cls)):
+                    yield prefix, cls
     for part in parts:
         yield from _classes(part, where, seen, optional=optional)
 
@@ -87,15 +93,20 @@ def _fields(cls: type, *, optional: bool) -> dict[str, object]:
         return {name: field.annotation for name, field in cls.model_fields.items() if optional or field.is_required()}
     names = [name for name, default in objects.fields_of(cls).items() if optional or default is None]
     names += sorted(getattr(cls, "__required_keys__", ()))
-    names += sorted(getattr(cls, "__optional_keys__", ())) if optional else []
+    if optional:
+        names += sorted(getattr(cls, "__optional_keys__", ()))
+    if not names:
+        return {}
     with contextlib.suppress(NameError, TypeError, AttributeError):  # skip annotations that cannot be resolved
-        return {name: hint for name, hint in (typing.get_type_hints(cls) if names else {}).items() if name in names}
+        return {name: hint for name, hint in typing.get_type_hints(cls).items() if name in names}
     return {}
 
 
 def _with_subclasses(cls: type) -> abc.Iterator[type]:
     yield cls
-    for subclass in type.__subclasses__(cls) if cls not in _ITERATORS else ():
+    if cls in _ITERATORS:
+        return
+    for subclass in type.__subclasses__(cls):
         yield from _with_subclasses(subclass)
 
 
@@ -119,4 +130,6 @@ def _class_error(cls: type) -> str:
     serializable = (
         cls in SERIALIZABLE or objects.is_validated(cls) or cls.__module__.partition(".")[0] in _CHECKED_BY_VALUE
     )
-    return "" if abstract or serializable or any(cls in builtin.__mro__ for builtin in SERIALIZABLE) else advice(cls)
+    if abstract or serializable or any(cls in builtin.__mro__ for builtin in SERIALIZABLE):
+        return ""
+    return advice(cls)

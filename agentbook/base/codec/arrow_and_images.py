@@ -45,11 +45,13 @@ RichPart = StoredTable | str
 
 def outline(value: JsonValue, parts: list[RichPart] | None = None) -> JsonValue:
     """Replace each table and picture in a serialized value with a placeholder, and append it to `parts`."""
-    parts = [] if parts is None else parts
+    if parts is None:
+        parts = []
     match value:
         case {"$type": str(tag), "rows": int(rows)} if tag in ("pandas.DataFrame", "pandas.Series", ARROW):
             parts.append(StoredTable(value, rows))
-            return f"(table, {rows:,} row{'s' * (rows != 1)})"
+            unit = "row" if rows == 1 else "rows"
+            return f"(table, {rows:,} {unit})"
         case {"$type": str(tag), "fields": {"url": str(url)}} if value.get("class", tag) in (IMAGE_CLASS, "PIL.Image"):
             parts.append(url)
             return "(image)" if url.startswith("data:") else f"(image {url})"
@@ -71,9 +73,11 @@ def outline(value: JsonValue, parts: list[RichPart] | None = None) -> JsonValue:
 def to_stored(value: Any) -> Fields | None:
     """Serialize a table, an image or a figure, or return None for any other value. May raise `Unstorable`."""
     for library, names in _ARROW_CLASSES.items():
-        if name := next((name for name in names if _is(value, library, name)), None):
-            data = bytes_to_text(_polars_ipc(value) if library == "polars" else _pyarrow_ipc(value))
-            return {TAG: ARROW, "kind": f"{library}.{name}", "rows": len(value), "dtype": "ipc", "base64": data}
+        for name in names:
+            if _is(value, library, name):
+                to_ipc = _polars_ipc if library == "polars" else _pyarrow_ipc
+                data = bytes_to_text(to_ipc(value))
+                return {TAG: ARROW, "kind": f"{library}.{name}", "rows": len(value), "dtype": "ipc", "base64": data}
     if _is(value, "PIL.Image", "Image"):
         if getattr(value, "n_frames", 1) > 1:
             raise Unstorable("an image with several frames is not serializable; pass a list of its frames")
@@ -81,14 +85,18 @@ def to_stored(value: Any) -> Fields | None:
         return {TAG: "PIL.Image", "fields": {"url": url}}
     figure = value.figure.figure if _is(value, "matplotlib.axes", "Axes") else value
     if _is(figure, "matplotlib.figure", "Figure"):
-        figure.savefig(file := BytesIO(), format="png", bbox_inches="tight")
+        file = BytesIO()
+        figure.savefig(file, format="png", bbox_inches="tight")
         return {TAG: "pydantic", "class": IMAGE_CLASS, "fields": {"url": _url("png", file)}}
     return None
 
 
 def image_url(image: Any, kind: str = "png") -> str:
     """Return a Pillow image as a data URL. For PNG, a mode that the format lacks is converted to RGB."""
-    (image.convert("RGB") if kind == "png" and image.mode not in _PNG_MODES else image).save(file := BytesIO(), kind)
+    if kind == "png" and image.mode not in _PNG_MODES:
+        image = image.convert("RGB")
+    file = BytesIO()
+    image.save(file, kind)
     return _url(kind, file)
 
 
@@ -102,8 +110,11 @@ def _is(value: object, module: str, name: str) -> bool:
 
 def _pyarrow_ipc(value: Any) -> bytes:
     pa = sys.modules["pyarrow"]
-    table = pa.table(value if hasattr(value, "schema") else {"value": value}).combine_chunks()
-    with pa.ipc.new_stream(file := BytesIO(), table.schema) as writer:
+    if not hasattr(value, "schema"):  # a single column
+        value = {"value": value}
+    table = pa.table(value).combine_chunks()
+    file = BytesIO()
+    with pa.ipc.new_stream(file, table.schema) as writer:
         writer.write_table(table)
     return file.getvalue()
 
@@ -128,7 +139,11 @@ def _arrow_from_stored(stored: Any, _: Reader) -> object:
     table.validate(full=True)  # the reader trusts the offsets in its input
     if name == "RecordBatch":
         return pa.record_batch([column.combine_chunks() for column in table.columns], schema=table.schema)
-    return table if name == "Table" else table[0] if name == "ChunkedArray" else table[0].combine_chunks()
+    if name == "Table":
+        return table
+    if name == "ChunkedArray":
+        return table[0]
+    return table[0].combine_chunks()
 
 
 def _image_from_stored(stored: Any, _: Reader) -> object:

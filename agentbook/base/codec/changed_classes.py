@@ -46,15 +46,21 @@ def as_of(stored: JsonValue, classes: Classes) -> JsonValue:
     converted = {name: as_of(item, classes) for name, item in stored.items()}
     if stored.get(TAG) in ("set", "frozenset"):
         cast("list[JsonValue]", converted["items"]).sort(key=canonical)
-    cls = known_class(str(stored["class"])) if TAG in stored and "class" in stored else None
-    name = None if cls is None else next((name for name in classes if known_class(name) is cls), None)
+    if TAG not in stored or "class" not in stored:
+        return converted
+    cls = known_class(str(stored["class"]))
+    if cls is None:
+        return converted
+    name = next((name for name in classes if known_class(name) is cls), None)
     if name is None:
         return converted
     converted.pop(TYPES, None)
     fields = cast("Fields", converted.get("fields", {}))
-    for field in [field for field in fields if field not in classes[name] and _is_default(cls, stored, field)]:
-        del fields[field]
-    if unset := [field for field in cast("list[JsonValue]", converted.pop("unset", [])) if field in fields]:
+    for field in list(fields):
+        if field not in classes[name] and _is_default(cls, stored, field):
+            del fields[field]
+    unset = [field for field in cast("list[JsonValue]", converted.pop("unset", [])) if field in fields]
+    if unset:
         converted["unset"] = [*unset]
     return {**converted, "class": name}
 
@@ -74,7 +80,8 @@ def _equivalent(one: JsonValue, other: JsonValue) -> bool:
         return equal(one, other)
     if one.get(TAG) == other.get(TAG) == "pydantic":
         neither = _defaulted_fields(one) & _defaulted_fields(other)
-        one, other = _without(one, neither), _without(other, neither)
+        one = _without(one, neither)
+        other = _without(other, neither)
     return one.keys() == other.keys() and all(_equivalent(item, other[name]) for name, item in one.items())
 
 
@@ -85,7 +92,9 @@ def _defaulted_fields(model: Fields) -> set[str]:
 
 
 def _is_scalar(stored: JsonValue) -> bool:
-    return TAG in stored and "value" in stored if isinstance(stored, dict) else not isinstance(stored, list)
+    if isinstance(stored, dict):
+        return TAG in stored and "value" in stored
+    return not isinstance(stored, list)
 
 
 def _without(model: Fields, names: set[str]) -> Fields:
@@ -100,8 +109,10 @@ def _is_default(cls: Any, stored: Fields, field: str) -> bool:
         return unset
     if issubclass(cls, BaseModel):
         factory = cls.model_fields[field].default_factory
+    elif dataclasses.is_dataclass(cls):
+        factory = cls.__dataclass_fields__[field].default_factory
     else:
-        factory = cls.__dataclass_fields__[field].default_factory if dataclasses.is_dataclass(cls) else None
+        factory = None
     if callable(factory) and not isinstance(factory, type):
         # A factory may be non-deterministic or have side effects. Only pydantic models record whether it was used.
         return unset or stored[TAG] == "dataclass"

@@ -40,11 +40,11 @@ def class_name(cls: type) -> str:
             f"Named({cls.__qualname__}): ..."
         )
     found = _look_up(name)
+    if found is None:
+        raise Unstorable(f"the class cannot be found under its name, {name}")
     if found is not cls and not (isinstance(found, type) and _layout(found) == _layout(cls)):
         raise Unstorable(
             f"{name} was redefined with other fields. Run the cells that use it again, so that they get the new class"
-            if found is not None
-            else f"the class cannot be found under its name, {name}"
         )
     return name
 
@@ -58,13 +58,19 @@ def _layout(cls: type) -> str:
 
 def with_current_classes(hint: Any) -> Any:
     """Return an annotation in which each class that was defined again is replaced by its newest definition."""
-    origin, parts = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    parts = get_args(hint)
     if origin is None:
-        found = _look_up(f"{hint.__module__}:{hint.__qualname__}") if isinstance(hint, type) else None
+        if not isinstance(hint, type):
+            return hint
+        found = _look_up(f"{hint.__module__}:{hint.__qualname__}")
         return found if isinstance(found, type) else hint
-    if (current := tuple(map(with_current_classes, parts))) == parts:
+    current = tuple(map(with_current_classes, parts))
+    if current == parts:
         return hint
-    return cast(Any, Union if origin is UnionType else origin)[current]
+    if origin is UnionType:
+        origin = Union
+    return cast(Any, origin)[current]
 
 
 def find_class(name: JsonValue, kind: Callable[[type], bool]) -> type:
@@ -91,28 +97,38 @@ def known_class(name: str) -> object:
     The same file is ``__main__`` when run as a script, and a named module when a worker or notebook imports it.
     """
     for local_name in (name, _found_in.get(name, "")):
-        if (found := _look_up(local_name)) is not None:
+        found = _look_up(local_name)
+        if found is not None:
             return found
     module, _, qualname = name.partition(":")
-    files = {module_name: _file_of(loaded) for module_name, loaded in sys.modules.copy().items()}
-    if module in ("__main__", NOTEBOOK):
-        choices = [["__main__", *served], [module_name for module_name, file in files.items() if _is_user_file(file)]]
-    else:
-        ending = f"/{module.rstrip('_').replace('.', '/')}.py"
-        choices = [
-            [module_name for module_name, file in files.items() if f"/{file}".replace("\\", "/").endswith(ending)]
-        ]
-    for modules in choices:
-        names = [f"{module_name}:{qualname}" for module_name in modules]
-        classes = {
-            cls: local_name
-            for local_name in names
-            if isinstance(cls := _look_up(local_name), type) and cls.__module__ in modules
-        }
+    for modules in _possible_modules(module):
+        classes = _classes_named(qualname, modules)
         if len(classes) == 1:
-            found, _found_in[name] = classes.popitem()
+            found, local_name = classes.popitem()
+            _found_in[name] = local_name
             return found
     return None
+
+
+def _possible_modules(module: str) -> list[list[str]]:
+    """Return the groups of modules that another process may have known as `module`, the most likely group first."""
+    files = {name: _file_of(loaded) for name, loaded in sys.modules.copy().items()}
+    if module in ("__main__", NOTEBOOK):
+        of_user = [name for name, file in files.items() if _is_user_file(file)]
+        return [["__main__", *served], of_user]
+    ending = f"/{module.rstrip('_').replace('.', '/')}.py"
+    of_same_file = [name for name, file in files.items() if f"/{file}".replace("\\", "/").endswith(ending)]
+    return [of_same_file]
+
+
+def _classes_named(qualname: str, modules: list[str]) -> dict[type, str]:
+    classes: dict[type, str] = {}
+    for module in modules:
+        local_name = f"{module}:{qualname}"
+        cls = _look_up(local_name)
+        if isinstance(cls, type) and cls.__module__ in modules:
+            classes[cls] = local_name
+    return classes
 
 
 def user_modules() -> list[ModuleType]:
@@ -121,7 +137,9 @@ def user_modules() -> list[ModuleType]:
 
 
 def _file_of(module: object) -> str:
-    return str(vars(module).get("__file__") or "") if type(module) is ModuleType else ""
+    if type(module) is not ModuleType:
+        return ""
+    return str(vars(module).get("__file__") or "")
 
 
 def _is_user_file(file: str) -> bool:
@@ -136,8 +154,9 @@ def _library_folders() -> tuple[str, str]:
 def _look_up(name: str) -> object:
     module, _, qualname = name.partition(":")
     found: object = sys.modules.get(module)
-    names = qualname.split(".") if found is not None else []
-    for position, part in enumerate(names):
+    if found is None:
+        return None
+    for position, part in enumerate(qualname.split(".")):
         if position and not isinstance(found, type):
             return None
         # vars, not getattr: a module's __getattr__ may import.

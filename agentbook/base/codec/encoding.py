@@ -25,9 +25,14 @@ from agentbook.base.errors import FormatVersion, JournalError, ValueNotJournalab
 _ATOMS: frozenset[object] = frozenset({bool, type(None)})
 _LONG = 1 << 62
 _TABULAR = (
-    "pandas.DataFrame", "pandas.Series", "pandas.Index", "pandas.RangeIndex", "pandas.MultiIndex", "numpy.array",
+    "pandas.DataFrame",
+    "pandas.Series",
+    "pandas.Index",
+    "pandas.RangeIndex",
+    "pandas.MultiIndex",
+    "numpy.array",
     arrow_and_images.ARROW,
-)  # fmt: skip
+)
 _kind = cast(Callable[[object], object], type)
 
 COLLECTIONS: tuple[type, ...] = (Counter, OrderedDict, defaultdict, deque, MappingProxyType, SimpleNamespace)
@@ -177,8 +182,9 @@ class _Encoder:
             objects.to_stored(value, part)
             or scalars.library_time_to_stored(value)
             or pandas_and_numpy.array_to_stored(value, part)
-            or (None if self._stable else arrow_and_images.to_stored(value))
         )
+        if stored is None and not self._stable:
+            stored = arrow_and_images.to_stored(value)
         if stored is None:
             # A DataFrame adds two more levels around its columns.
             stored = pandas_and_numpy.frame_to_stored(
@@ -206,7 +212,8 @@ def _collection(value: Any, part: Part) -> Fields:
     kind = _kind(value)
     if kind is deque:
         return {"items": part(list(value), ""), "maxlen": value.maxlen}
-    stored: Fields = {"items": part(value.__dict__ if kind is SimpleNamespace else dict(value), "")}
+    items = value.__dict__ if kind is SimpleNamespace else dict(value)
+    stored: Fields = {"items": part(items, "")}
     if kind is defaultdict and value.default_factory is not None:
         if value.default_factory not in _FACTORIES.values():
             raise Unstorable("a defaultdict with a custom default_factory is not serializable; pass dict(value)")
@@ -237,7 +244,9 @@ def _escaped(key: str) -> str:
 def _step(key: object) -> str:
     if type(key) is str and key.isidentifier():
         return f".{key}"
-    return f"[{key!r}]" if isinstance(key, str | int | float | bytes | None) else f"[{type(key).__name__}]"
+    if isinstance(key, str | int | float | bytes | None):
+        return f"[{key!r}]"
+    return f"[{type(key).__name__}]"
 
 
 def _short(path: str) -> str:
@@ -358,19 +367,23 @@ _READERS: dict[str, Callable[[Any, Reader], object]] = {
 
 def _validated(value: object, type: Any) -> object:  # noqa: A002 - as in `decode`
     try:
-        adapter, is_builtin = _cached_adapter(type), _is_builtin(type)
+        adapter = _cached_adapter(type)
+        is_builtin = _is_builtin(type)
     except TypeError:  # the annotation may be unhashable
-        adapter, is_builtin = _adapter(type), False
+        adapter = _adapter(type)
+        is_builtin = False
     rejection = validated = None
     try:
-        if (validated := adapter.validate_python(value)) is value or is_builtin:
+        validated = adapter.validate_python(value)
+        if validated is value or is_builtin:
             return validated
     except ValidationError as error:
         if "matplotlib." in repr(type):
             return value  # a figure is restored as an `Image`
         rejection = error
     # A function keeps the class that its annotation named, even after that class's cell has run again.
-    if (current := with_current_classes(type)) != type:
+    current = with_current_classes(type)
+    if current != type:
         return _validated(value, current)
     if rejection is not None:
         raise JournalError(f"A stored value does not match the expected type {type!r}: {rejection}") from rejection

@@ -126,14 +126,16 @@ class RecordedResponse:
 def http_status(holder: object) -> int | None:
     for path in ("status_code", "status", "errcode", "http_status", "response.status_code", "response.status"):
         with suppress(Exception):  # a client's property may raise anything
-            if isinstance(status := attrgetter(path)(holder), int):
+            status = attrgetter(path)(holder)
+            if isinstance(status, int):
                 return int(status)
     return None
 
 
 def error_to_stored(error: BaseException, causes: int = _MAX_CAUSES) -> JsonValue:
     """Serialize an exception. If its class cannot be restored, `error_from_stored` reports that later."""
-    kind, text = type(error), _text(error)
+    kind = type(error)
+    text = _text(error)
     if isinstance(error, _RecordedMessage):
         kind = kind.__bases__[1]
     stored: Fields = {"class": _name_of(kind), "text": encode(text)}
@@ -142,11 +144,7 @@ def error_to_stored(error: BaseException, causes: int = _MAX_CAUSES) -> JsonValu
         if _text(_from_parts(kind, stored | parts)) != text:
             # The message depends on unserializable attributes, so store those that it shows as strings. Others,
             # such as a request, may hold credentials.
-            shown = {
-                name: str(value)
-                for name, value in _attributes(error).items()
-                if not (_is_storable(value) or _http_to_stored(name, value)) and _text(value) in text
-            }
+            shown = _shown_attributes(error, text)
             parts = _parts(error, _attributes(error) | shown)
     except TypeError:  # an extension class that does not accept its own `args`
         return stored
@@ -155,7 +153,8 @@ def error_to_stored(error: BaseException, causes: int = _MAX_CAUSES) -> JsonValu
         stored["shadowed"] = known_class(_top_level(stored["class"])) is not None
     if causes and error.__cause__ is not None:
         with suppress(JournalError):  # a cause that cannot be restored must not halt the replay
-            error_from_stored(cause := error_to_stored(error.__cause__, causes - 1))
+            cause = error_to_stored(error.__cause__, causes - 1)
+            error_from_stored(cause)
             stored["cause"] = cause
     return stored | parts
 
@@ -235,9 +234,23 @@ def _top_level(name: JsonValue) -> str:
 
 
 def _attributes(error: BaseException) -> dict[str, object]:
-    own = (member for cls in type(error).__mro__ if "__slots__" in vars(cls) for member in vars(cls).items())
-    slots = [name for name, member in own if inspect.ismemberdescriptor(member) and hasattr(error, name)]
-    return vars(error) | {name: getattr(error, name) for name in slots}
+    attributes = dict(vars(error))
+    for cls in type(error).__mro__:
+        if "__slots__" not in vars(cls):
+            continue
+        for name, member in vars(cls).items():
+            if inspect.ismemberdescriptor(member) and hasattr(error, name):
+                attributes[name] = getattr(error, name)
+    return attributes
+
+
+def _shown_attributes(error: BaseException, message: str) -> dict[str, str]:
+    shown: dict[str, str] = {}
+    for name, value in _attributes(error).items():
+        is_kept = _is_storable(value) or _http_to_stored(name, value)
+        if not is_kept and _text(value) in message:
+            shown[name] = str(value)
+    return shown
 
 
 def _parts(error: BaseException, state: dict[str, object]) -> Fields:
@@ -251,14 +264,18 @@ def _parts(error: BaseException, state: dict[str, object]) -> Fields:
     if not hasattr(type(error).__init__, "__code__"):
         # Built-in exceptions may keep arguments outside `args`, such as OSError's filename.
         _, args, *rest = cast("tuple[Any, ...]", error.__reduce__())
-        state = cast("dict[str, object]", rest[0] if rest and rest[0] else {}) | state
-    return {"args": encode([item if _is_storable(item) else None for item in args]), **_state_to_stored(state)}
+        if rest and rest[0]:
+            state = cast("dict[str, object]", rest[0]) | state
+    storable_args = [item if _is_storable(item) else None for item in args]
+    return {"args": encode(storable_args), **_state_to_stored(state)}
 
 
 def _state_to_stored(state: dict[str, object]) -> Fields:
     dropped = {name: _http_to_stored(name, value) for name, value in state.items() if not _is_storable(value)}
     stored = {"state": encode({name: value for name, value in state.items() if name not in dropped})}
-    return {**stored, "replaced": encode(dropped)} if dropped else stored
+    if dropped:
+        stored["replaced"] = encode(dropped)
+    return stored
 
 
 def _state_from_stored(owner: type, stored: Fields) -> dict[str, object]:
@@ -266,9 +283,10 @@ def _state_from_stored(owner: type, stored: Fields) -> dict[str, object]:
     for name, http in cast("dict[str, Any]", decode(stored.get("replaced", {}))).items():
         if http is None:
             state[name] = DroppedAttribute(f"{owner.__name__}.{name.lstrip('_')}")
+        elif "status" in http:
+            state[name] = RecordedResponse(http["status"], RecordedHeaders(http["headers"]), http["text"])
         else:
-            headers = RecordedHeaders(http["headers"])
-            state[name] = RecordedResponse(http["status"], headers, http["text"]) if "status" in http else headers
+            state[name] = RecordedHeaders(http["headers"])
     return state
 
 
@@ -277,16 +295,26 @@ def _http_to_stored(name: str, value: Any) -> dict[str, object] | None:
         if name in ("headers", "hdrs"):
             headers = {str(key): str(item) for key, item in value.items()}
             return {"headers": {key: item for key, item in headers.items() if key.lower() not in _CREDENTIALS}}
-        if (status := http_status(value)) is not None:
-            # The public properties of httpx, requests and aiohttp may read from the connection.
-            attributes = cast("dict[str, object]", vars(value))
-            bodies = (attributes.get(item) for item in ("_content", "_body", "content", "text"))
-            body = next((item for item in bodies if isinstance(item, bytes | str)), "")
-            # Redacted first: truncation could leave half of a secret, which would not be recognized.
-            text = redacted(body.decode("utf-8", "replace") if isinstance(body, bytes) else body)
-            text = text if len(text) <= _MAX_BODY_CHARS else f"{text[:_MAX_BODY_CHARS]}… (truncated)"
-            return {"status": status, "text": text, **(_http_to_stored("headers", value.headers) or {"headers": {}})}
+        status = http_status(value)
+        if status is not None:
+            text = _body_of(value)
+            stored_headers = _http_to_stored("headers", value.headers) or {"headers": {}}
+            return {"status": status, "text": text, **stored_headers}
     return None
+
+
+def _body_of(response: object) -> str:
+    # The public properties of httpx, requests and aiohttp may read from the connection.
+    attributes = vars(response)
+    bodies = (attributes.get(name) for name in ("_content", "_body", "content", "text"))
+    body = next((item for item in bodies if isinstance(item, bytes | str)), "")
+    if isinstance(body, bytes):
+        body = body.decode("utf-8", "replace")
+    # Redacted first: truncation could leave half of a secret, which would not be recognized.
+    text = redacted(body)
+    if len(text) > _MAX_BODY_CHARS:
+        return f"{text[:_MAX_BODY_CHARS]}… (truncated)"
+    return text
 
 
 def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
@@ -305,18 +333,22 @@ def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
     error = cast("BaseException", new(cls, *args))
     builtin.__init__(error, *args)
     for name, value in _state_from_stored(cls, stored).items():
-        if inspect.ismemberdescriptor(slot := getattr(cls, name, None)):
+        slot = getattr(cls, name, None)
+        if inspect.ismemberdescriptor(slot):
             slot.__set__(error, value)
         else:
             vars(error)[name] = value
-    if _text(error) != (text := decode(stored["text"])):
+    text = decode(stored["text"])
+    if _text(error) != text:
         error.args = (text,)  # the message depended on something unserializable
     return error
 
 
 def _detail_to_stored(detail: Any) -> JsonValue:
     """Serialize one pydantic validation error. An exception raised by a validator is stored as its message."""
-    kept = {**detail, "input": detail["input"] if _is_storable(detail["input"]) else None}
+    kept = {**detail}
+    if not _is_storable(detail["input"]):
+        kept["input"] = None
     if "ctx" in detail:
         kept["ctx"] = {name: value if _is_storable(value) else str(value) for name, value in detail["ctx"].items()}
     return encode(kept)

@@ -25,7 +25,12 @@ _DIGITS = 4
 
 @functools.lru_cache(maxsize=256)
 def checksums(cls: type, names: tuple[str, ...]) -> str:
-    return "".join(f"{zlib.crc32(_format_type(_declared(cls, name)).encode()):08x}"[:_DIGITS] for name in sorted(names))
+    return "".join(_checksum(_declared(cls, name)) for name in sorted(names))
+
+
+def _checksum(hint: object) -> str:
+    crc = zlib.crc32(_format_type(hint).encode())
+    return f"{crc:08x}"[:_DIGITS]
 
 
 def incompatible_fields(
@@ -39,11 +44,14 @@ def incompatible_fields(
     if old_checksums == checksums(cls, names) and len(values) == len(names):
         return []
     before = {name: old_checksums[at * _DIGITS :][:_DIGITS] for at, name in enumerate(sorted(names))}
-    return [
-        f"field {name} no longer accepts the stored {type(value).__name__} ({problem})"
-        for name, value in values.items()
-        if before.get(name) != checksums(cls, (name,)) and (problem := _field_error(cls, name, value))
-    ]
+    problems: list[str] = []
+    for name, value in values.items():
+        if before.get(name) == checksums(cls, (name,)):
+            continue
+        problem = _field_error(cls, name, value)
+        if problem:
+            problems.append(f"field {name} no longer accepts the stored {type(value).__name__} ({problem})")
+    return problems
 
 
 def imports(schema: object) -> bool:
@@ -53,7 +61,8 @@ def imports(schema: object) -> bool:
 
 def _field_error(cls: type, name: str, value: object) -> str:
     try:
-        if imports((adapter := _adapter(cls, name)).core_schema):
+        adapter = _adapter(cls, name)
+        if imports(adapter.core_schema):
             return "checking it would import a module"
         (validated,) = adapter.validate_python((value,), strict=True)
     except ValidationError as error:
@@ -72,7 +81,11 @@ def _converted(value: Any, validated: Any) -> str:
         return f"expected {type(validated).__name__}, got {type(value).__name__}"
     if isinstance(validated, dict):
         return _converted([value.get(key) for key in validated], [*validated.values()])
-    return next(filter(None, map(_converted, value, validated)), "") if isinstance(validated, list | tuple) else ""
+    if isinstance(validated, list | tuple):
+        for conversion in map(_converted, value, validated):
+            if conversion:
+                return conversion
+    return ""
 
 
 @functools.lru_cache(maxsize=256)
@@ -84,7 +97,9 @@ def _adapter(cls: type, name: str) -> TypeAdapter[Any]:
 
 def _declared(cls: type, name: str) -> Any:
     """Return a field's type with its constraints, or `Any` if it cannot be resolved."""
-    if field := (cls.model_fields if issubclass(cls, BaseModel) else getattr(cls, "__pydantic_fields__", {})).get(name):
+    fields = cls.model_fields if issubclass(cls, BaseModel) else getattr(cls, "__pydantic_fields__", {})
+    field = fields.get(name)
+    if field:
         # Drop validators: they apply to a field's input, not to its stored value.
         constraints = [mark for mark in field.metadata if not hasattr(mark, "func")]
         return Annotated[field.annotation, *constraints] if constraints else field.annotation
@@ -93,9 +108,8 @@ def _declared(cls: type, name: str) -> Any:
         # Resolve this field alone, so that a TYPE_CHECKING-only name in another field does not break it.
         single_field = SimpleNamespace(__annotations__={name: inspect.get_annotations(owner)[name]})
         inner = {key: member for key, member in vars(owner).items() if isinstance(member, type)}
-        return typing.get_type_hints(single_field, vars(sys.modules[owner.__module__]), inner, include_extras=True)[
-            name
-        ]
+        hints = typing.get_type_hints(single_field, vars(sys.modules[owner.__module__]), inner, include_extras=True)
+        return hints[name]
     except Exception:  # noqa: BLE001 - an annotation may be any expression, or free text
         return Any
 
@@ -104,14 +118,17 @@ def _format_type(hint: Any, within: tuple[object, ...] = ()) -> str:
     """Format a type identically in every process. Modules are omitted, because a worker renames ``__main__``."""
     if any(hint is outer for outer in within):
         return "itself"
-    origin, parts = typing.get_origin(hint) or hint, typing.get_args(hint)
+    origin = typing.get_origin(hint) or hint
+    parts = typing.get_args(hint)
     name = "Union" if origin is UnionType else getattr(origin, "__name__", None)
     if hasattr(hint, "__required_keys__") and isinstance(hint, type):  # a TypedDict is stored without its class
         keys = inspect.get_annotations(hint)
         parts = [*keys, *sorted(vars(hint)["__required_keys__"]), *(_declared(hint, key) for key in keys)]
     parts = [*parts, *(getattr(hint, alias) for alias in ("__supertype__", "__value__") if _has(hint, alias))]
     inside = ",".join(_format_type(part, (*within, hint)) for part in parts)
-    return f"{name or re.sub(' at 0x[0-9a-fA-F]+', '', ascii(hint))}[{inside}]"
+    if not name:
+        name = re.sub(" at 0x[0-9a-fA-F]+", "", ascii(hint))
+    return f"{name}[{inside}]"
 
 
 def _has(hint: object, name: str) -> bool:

@@ -68,7 +68,8 @@ def _adapter(cls: type) -> TypeAdapter[object]:
 
 
 def _validated(cls: type, value: object) -> Any:
-    if imports((adapter := _adapter(cls)).core_schema):
+    adapter = _adapter(cls)
+    if imports(adapter.core_schema):
         raise ValueError(f"{cls.__name__} contains an ImportString, and stored data must not import a module")
     return adapter.validate_python(value)
 
@@ -81,22 +82,25 @@ def _validated_from_stored(stored: Fields, read: Reader) -> object:
 
 def fields_of(cls: Any) -> dict[str, Callable[[], object] | None]:
     """Map each field of a model, dataclass or named tuple to its default factory, or None if it is required."""
-    if issubclass(cls, BaseModel):
-        return {
-            name: None
-            if field.is_required()
-            else partial(field.get_default, call_default_factory=True, validated_data={})
-            for name, field in cls.model_fields.items()
-        }
-    if is_namedtuple(cls):
-        defaults = cls._field_defaults
-        return {name: _constant(defaults[name]) if name in defaults else None for name in cls._fields}
     declared: dict[str, Callable[[], object] | None] = {}
-    for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
-        if field.default is not dataclasses.MISSING:
-            declared[field.name] = _constant(field.default)
-        else:
-            declared[field.name] = None if field.default_factory is dataclasses.MISSING else field.default_factory
+    if issubclass(cls, BaseModel):
+        for name, info in cls.model_fields.items():
+            if info.is_required():
+                declared[name] = None
+            else:
+                declared[name] = partial(info.get_default, call_default_factory=True, validated_data={})
+    elif is_namedtuple(cls):
+        defaults = cls._field_defaults
+        for name in cls._fields:
+            declared[name] = _constant(defaults[name]) if name in defaults else None
+    elif dataclasses.is_dataclass(cls):
+        for field in dataclasses.fields(cls):
+            if field.default is not dataclasses.MISSING:
+                declared[field.name] = _constant(field.default)
+            elif field.default_factory is not dataclasses.MISSING:
+                declared[field.name] = field.default_factory
+            else:
+                declared[field.name] = None
     return declared
 
 
@@ -122,7 +126,8 @@ def _enum_from_stored(stored: Fields, _: Reader) -> Enum:
 
 
 def _flag_from_stored(stored: Fields, read: Reader) -> Enum:
-    return cast(type[Enum], find_class(stored["class"], lambda cls: issubclass(cls, Flag)))(read(stored["value"]))
+    cls = cast(type[Enum], find_class(stored["class"], lambda cls: issubclass(cls, Flag)))
+    return cls(read(stored["value"]))
 
 
 def is_namedtuple(cls: type) -> bool:
@@ -201,11 +206,13 @@ def _kinds(value: BaseModel) -> list[type]:
 
 def has_serialiser(cls: type[BaseModel]) -> bool:
     own = cls.__pydantic_decorators__
-    return bool(own.field_serializers or own.model_serializers) or any(
-        isinstance(mark, pydantic.PlainSerializer | pydantic.WrapSerializer)
-        for field in cls.model_fields.values()
-        for mark in field.metadata
-    )
+    if own.field_serializers or own.model_serializers:
+        return True
+    for field in cls.model_fields.values():
+        for mark in field.metadata:
+            if isinstance(mark, pydantic.PlainSerializer | pydantic.WrapSerializer):
+                return True
+    return False
 
 
 def _model_parts(value: BaseModel, part: Part) -> Fields:
@@ -238,16 +245,17 @@ def _model_from_stored(stored: Fields, read: Reader) -> BaseModel:
     cls = cast(type[BaseModel], find_class(stored["class"], lambda cls: issubclass(cls, BaseModel)))
     if "dumped" in stored:
         return _validated(find_class(stored["class"], has_serialiser), read(stored["dumped"]))
-    declared, unset = fields_of(cls), cast(list[str], stored.get("unset", []))
+    declared = fields_of(cls)
+    unset = cast(list[str], stored.get("unset", []))
     # Ignore an unset field that the class no longer has.
     stored_fields = cast(Fields, stored["fields"])
     values = {name: read(item) for name, item in stored_fields.items() if name in declared or name not in unset}
     extra: dict[str, object] = read(stored.get("extra", {}))
     takes_extra = cls.model_config.get("extra") == "allow"
     # A former extra may now be a declared field, or may no longer be allowed.
-    values |= {
-        name: extra.pop(name) for name in [*extra] if name not in values and (name in declared or not takes_extra)
-    }
+    for name in list(extra):
+        if name not in values and (name in declared or not takes_extra):
+            values[name] = extra.pop(name)
     fields = _with_defaults(cls, stored, values, declared)
     defaults = {name: attribute.get_default() for name, attribute in cls.__private_attributes__.items()}
     private: dict[str, object] = {**defaults, **read(stored.get("private", {}))}
@@ -282,9 +290,9 @@ def _with_defaults(
     """Return the stored values in field order, plus the defaults of fields added since. Fail on other changes."""
     unknown = sorted(set(values) - set(declared))
     missing = sorted(field for field, default in declared.items() if default is None and field not in values)
-    changes = (
-        incompatible_fields(cls, values, cast(Fields, stored["fields"]), str(stored[TYPES])) if TYPES in stored else []
-    )
+    changes: list[str] = []
+    if TYPES in stored:
+        changes = incompatible_fields(cls, values, cast(Fields, stored["fields"]), str(stored[TYPES]))
     if unknown or missing or changes:
         changes += [f"field {field} was removed" for field in unknown]
         changes += [f"new field {field} has no default" for field in missing]
@@ -292,10 +300,13 @@ def _with_defaults(
             f"Cannot restore a stored {stored['class']}, because the class has changed: {', '.join(changes)}. Restore "
             "the old definition, or make the class accept the old values too."
         )
-    return {
-        field: values[field] if field in values else cast(Callable[[], object], default)()
-        for field, default in declared.items()
-    }
+    ordered: dict[str, object] = {}
+    for field, default in declared.items():
+        if field in values:
+            ordered[field] = values[field]
+        elif default is not None:
+            ordered[field] = default()
+    return ordered
 
 
 FROM_STORED: dict[str, Callable[[Any, Reader], object]] = {

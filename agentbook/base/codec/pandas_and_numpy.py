@@ -35,11 +35,15 @@ def frame_to_stored(value: Any, part: Part) -> Fields | None:
     pd: Any = sys.modules.get("pandas")
     if pd is None or not hasattr(pd, "DataFrame"):
         return None
-    elif value is pd.NA or value is pd.NaT:
-        return {TAG: "pandas.NA" if value is pd.NA else "pandas.NaT"}
+    elif value is pd.NA:
+        return {TAG: "pandas.NA"}
+    elif value is pd.NaT:
+        return {TAG: "pandas.NaT"}
     elif type(value) is pd.Timestamp:
-        standard = value.tz and (standard_zone(value.tz) or timezone(value.utcoffset()))
-        zone: Fields = {} if standard is None else {"zone": zone_to_stored(standard)}
+        zone: Fields = {}
+        if value.tz is not None:
+            standard = standard_zone(value.tz) or timezone(value.utcoffset())
+            zone["zone"] = zone_to_stored(standard)
         return {TAG: "pandas.Timestamp", "value": part(value.to_datetime64(), ""), **zone}
     elif type(value) is pd.Timedelta:
         return {TAG: "pandas.Timedelta", "value": part(value.to_timedelta64(), "")}
@@ -50,16 +54,27 @@ def frame_to_stored(value: Any, part: Part) -> Fields | None:
             _array_to_stored(pd, value.iloc[:, n].array, part, f"[{name!r}]") for n, name in enumerate(value.columns)
         ]
         return {
-            TAG: "pandas.DataFrame", "rows": len(value), "columns": part(value.columns, ".columns"),
-            "index": part(value.index, ".index"), "data": [*columns], **_attrs(value, part),
-        }  # fmt: skip
+            TAG: "pandas.DataFrame",
+            "rows": len(value),
+            "columns": part(value.columns, ".columns"),
+            "index": part(value.index, ".index"),
+            "data": [*columns],
+            **_attrs(value, part),
+        }
     elif type(value) is pd.Series:
         return {
-            TAG: "pandas.Series", "rows": len(value), "name": part(value.name, ".name"),
-            "index": part(value.index, ".index"), "data": _array_to_stored(pd, value.array, part, ".array"),
+            TAG: "pandas.Series",
+            "rows": len(value),
+            "name": part(value.name, ".name"),
+            "index": part(value.index, ".index"),
+            "data": _array_to_stored(pd, value.array, part, ".array"),
             **_attrs(value, part),
-        }  # fmt: skip
-    elif type(value) is pd.RangeIndex:
+        }
+    return _index_to_stored(pd, value, part)
+
+
+def _index_to_stored(pd: Any, value: Any, part: Part) -> Fields | None:
+    if type(value) is pd.RangeIndex:
         name = part(value.name, ".name")
         return {TAG: "pandas.RangeIndex", "start": value.start, "stop": value.stop, "step": value.step, "name": name}
     elif type(value) is pd.MultiIndex:
@@ -68,9 +83,11 @@ def frame_to_stored(value: Any, part: Part) -> Fields | None:
         names = part(list(value.names), ".names")
         return {TAG: "pandas.MultiIndex", "levels": [*levels], "codes": [*codes], "names": names}
     elif type(value) in (pd.Index, pd.DatetimeIndex, pd.TimedeltaIndex, pd.CategoricalIndex, pd.PeriodIndex):
-        frequency: Fields = {"freq": value.freqstr} if getattr(value, "freq", None) is not None else {}
         data = _array_to_stored(pd, value.array, part, ".array")
-        return {TAG: "pandas.Index", "data": data, "name": part(value.name, ".name"), **frequency}
+        stored: Fields = {TAG: "pandas.Index", "data": data, "name": part(value.name, ".name")}
+        if getattr(value, "freq", None) is not None:
+            stored["freq"] = value.freqstr
+        return stored
     return None
 
 
@@ -145,14 +162,16 @@ def _attrs(value: Any, part: Part) -> Fields:
 def check_same(restored: Any, value: Any) -> None:
     """Raise `Unstorable` unless a restored DataFrame, Series or Index is identical to the original."""
     pd: Any = import_module("pandas")
-    assertion = {pd.DataFrame: "assert_frame_equal", pd.Series: "assert_series_equal"}.get(
-        type(value), "assert_index_equal"
-    )
     if not isinstance(value, pd.DataFrame | pd.Series | pd.Index):
         return
-    options: dict[str, bool] = {} if assertion == "assert_index_equal" else {"check_freq": True, "check_flags": True}
     try:
-        getattr(pd.testing, assertion)(restored, _in_standard_zones(pd, value), check_exact=True, **options)
+        expected = _in_standard_zones(pd, value)
+        if type(value) is pd.DataFrame:
+            pd.testing.assert_frame_equal(restored, expected, check_exact=True, check_freq=True, check_flags=True)
+        elif type(value) is pd.Series:
+            pd.testing.assert_series_equal(restored, expected, check_exact=True, check_freq=True, check_flags=True)
+        else:
+            pd.testing.assert_index_equal(restored, expected, check_exact=True)
     except Exception as error:
         raise Unstorable(f"it would not be restored unchanged: {error}") from error
 
@@ -167,7 +186,9 @@ def _in_standard_zones(pd: Any, value: Any) -> Any:
     value = value.copy(deep=False)
     value.index = _in_standard_zones(pd, value.index)
     if isinstance(value, pd.Series):
-        return value.dt.tz_convert(standard_zone(value.dt.tz)) if isinstance(value.dtype, pd.DatetimeTZDtype) else value
+        if isinstance(value.dtype, pd.DatetimeTZDtype):
+            return value.dt.tz_convert(standard_zone(value.dt.tz))
+        return value
     value.columns = _in_standard_zones(pd, value.columns)
     for n, dtype in enumerate(value.dtypes):
         if isinstance(dtype, pd.DatetimeTZDtype):
@@ -216,7 +237,9 @@ def _multi_from_stored(pd: Any, stored: Any, read: Reader) -> object:
 
 def _timestamp_from_stored(pd: Any, stored: Any, read: Reader) -> object:
     instant: Any = pd.Timestamp(read(stored["value"]))
-    return instant.tz_localize("UTC").tz_convert(zone_from_stored(stored["zone"])) if "zone" in stored else instant
+    if "zone" not in stored:
+        return instant
+    return instant.tz_localize("UTC").tz_convert(zone_from_stored(stored["zone"]))
 
 
 _PANDAS_READERS: dict[str, Callable[[Any, Any, Reader], object]] = {
@@ -281,9 +304,11 @@ def _scalar_to_stored(value: Any, part: Part) -> Fields:
         raise Unstorable(f"a {type(value).__qualname__} would be restored as a {dtype.type.__name__}")
     if dtype.kind in "Mm":
         item = int(value.view("i8"))
-    elif dtype.kind in "SU":
-        # numpy's own `str` and `item` strip trailing NULs.
-        item = bytes(value) if dtype.kind == "S" else str.__str__(value)
+    # numpy's own `str` and `item` strip trailing NULs.
+    elif dtype.kind == "S":
+        item = bytes(value)
+    elif dtype.kind == "U":
+        item = str.__str__(value)
     # On Windows and Apple silicon a longdouble is 8 bytes wide, but `item` still does not return a float.
     elif dtype.char in "gG":
         raise Unstorable("numpy longdouble is not serializable; convert it with .astype(…)")

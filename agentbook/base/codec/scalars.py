@@ -55,7 +55,9 @@ def escape_surrogates(value: Any) -> Any:
         return value.encode("utf-8", "backslashreplace").decode()
     if isinstance(value, dict):
         return {escape_surrogates(key): escape_surrogates(item) for key, item in cast("Fields", value).items()}
-    return [escape_surrogates(item) for item in cast("list[object]", value)] if isinstance(value, list) else value
+    if isinstance(value, list):
+        return [escape_surrogates(item) for item in cast("list[object]", value)]
+    return value
 
 
 def is_short(value: int) -> bool:
@@ -63,7 +65,9 @@ def is_short(value: int) -> bool:
 
 
 def text_to_stored(value: str) -> JsonValue:
-    return value if is_text(value) else {TAG: "str", "escaped": value.encode("unicode_escape").decode("ascii")}
+    if is_text(value):
+        return value
+    return {TAG: "str", "escaped": value.encode("unicode_escape").decode("ascii")}
 
 
 def bytes_to_text(value: bytes | bytearray) -> str:
@@ -76,7 +80,8 @@ def standard_zone(zone: tzinfo) -> ZoneInfo | timezone | None:
         return zone
     # The name attributes of zoneinfo and pendulum, pytz, and dateutil.
     for attribute in ("key", "zone", "_filename"):
-        if isinstance(name := getattr(zone, attribute, None), str):
+        name = getattr(zone, attribute, None)
+        if isinstance(name, str):
             with contextlib.suppress(ZoneInfoNotFoundError, ValueError):
                 return ZoneInfo(name.rpartition("zoneinfo/")[2])
     try:
@@ -92,10 +97,13 @@ def zone_to_stored(zone: tzinfo) -> JsonValue:
         raise Unstorable(f"its time zone, a {type(zone).__name__}, has no name; convert it: .tz_convert('UTC')")
     if isinstance(standard, ZoneInfo):
         return standard.key
+    name = standard.tzname(None)
+    offset = standard.utcoffset(None)
+    stored: Fields = {"days": offset.days, "seconds": offset.seconds, "microseconds": offset.microseconds}
     # Keep a custom name, because it appears when the zone is printed.
-    name, offset = standard.tzname(None), standard.utcoffset(None)
-    named = {} if name == timezone(offset).tzname(None) else {"name": name}
-    return {"days": offset.days, "seconds": offset.seconds, "microseconds": offset.microseconds, **named}
+    if name != timezone(offset).tzname(None):
+        stored["name"] = name
+    return stored
 
 
 def zone_from_stored(stored: JsonValue) -> tzinfo:
@@ -115,10 +123,12 @@ def _in_standard_zone(value: datetime | time) -> datetime | time:
     """Return the same wall time and instant in a standard library zone: a named zone if possible, else an offset."""
     if value.tzinfo is None or type(value.tzinfo) is timezone:
         return value
-    zone, offset = standard_zone(value.tzinfo), value.utcoffset()
+    zone = standard_zone(value.tzinfo)
+    offset = value.utcoffset()
     # pytz distinguishes the repeated hour at the end of daylight saving time by tzinfo, not by fold.
     for fold in (value.fold, 1 - value.fold):
-        if (moved := value.replace(tzinfo=zone, fold=fold)).utcoffset() == offset:
+        moved = value.replace(tzinfo=zone, fold=fold)
+        if moved.utcoffset() == offset:
             return moved
     return value.replace(tzinfo=None if offset is None else timezone(offset))
 
@@ -129,7 +139,9 @@ def _clock_to_stored(kind: str, value: datetime | time) -> Fields:
     stored: Fields = {TAG: kind, "value": value.replace(tzinfo=None).isoformat()}
     if value.tzinfo is not None:
         stored["zone"] = zone_to_stored(value.tzinfo)
-    return {**stored, "fold": 1} if value.fold else stored
+    if value.fold:
+        stored["fold"] = 1
+    return stored
 
 
 def _zone_and_fold(stored: Fields) -> dict[str, Any]:
@@ -154,8 +166,10 @@ def library_time_to_stored(value: Any) -> Fields | None:
         case "pendulum", "DateTime":
             standard = datetime.combine(datetime.date(value), datetime.timetz(value))
             return {TAG: "pendulum", "value": TO_STORED[datetime](standard)}
-        case "pendulum", "Date" | "Time":
-            return {TAG: "pendulum", "value": TO_STORED[date if isinstance(value, date) else time](value)}
+        case "pendulum", "Date":
+            return {TAG: "pendulum", "value": TO_STORED[date](value)}
+        case "pendulum", "Time":
+            return {TAG: "pendulum", "value": TO_STORED[time](value)}
         case "pendulum", "Duration":
             units = {unit: getattr(value, unit) for unit in ("years", "months", "weeks", "seconds", "microseconds")}
             return {TAG: "pendulum", "value": {**units, "days": value.remaining_days}}
@@ -169,8 +183,12 @@ def library_time_to_stored(value: Any) -> Fields | None:
 
 
 def _pendulum_from_stored(stored: Any) -> object:
-    pendulum, value = import_module("pendulum"), stored["value"]
-    return pendulum.instance(FROM_STORED[value[TAG]](value), tz=None) if TAG in value else pendulum.duration(**value)
+    pendulum = import_module("pendulum")
+    value = stored["value"]
+    if TAG not in value:
+        return pendulum.duration(**value)
+    standard = FROM_STORED[value[TAG]](value)
+    return pendulum.instance(standard, tz=None)
 
 
 def _path_to_stored(value: PurePath) -> Fields:
@@ -180,8 +198,10 @@ def _path_to_stored(value: PurePath) -> Fields:
 def _path_from_stored(stored: Any) -> PurePath:
     kinds: dict[Any, type[PurePath]] = {cls.__name__: cls for cls in _PATHS}
     text = stored["value"]
+    if not isinstance(text, str):
+        text = _str_from_stored(text)
     try:
-        return kinds[stored["kind"]](text if isinstance(text, str) else _str_from_stored(text))
+        return kinds[stored["kind"]](text)
     except NotImplementedError as error:
         raise JournalError(f"A stored {stored['kind']} cannot be restored on this operating system.") from error
 

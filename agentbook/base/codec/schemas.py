@@ -46,7 +46,8 @@ def validation_error(value: object, schema: JsonValue) -> str:
     if found is None:
         return ""
     where = ".".join(str(part) for part in found.instance_path)
-    return (f"{where}: {found.message}" if where else found.message)[:_MAX_MESSAGE_CHARS]
+    message = f"{where}: {found.message}" if where else found.message
+    return message[:_MAX_MESSAGE_CHARS]
 
 
 FOR_STAFF: dict[str, JsonValue] = {"x-audience": "staff"}
@@ -62,7 +63,9 @@ def described(schema: JsonValue) -> str:
     if not isinstance(schema, dict) or schema in ({}, FOR_STAFF):
         return ""
     simple = schema.get("type")
-    return simple if isinstance(simple, str) and simple not in ("object", "array") else str(schema)[:_MAX_MESSAGE_CHARS]
+    if isinstance(simple, str) and simple not in ("object", "array"):
+        return simple
+    return str(schema)[:_MAX_MESSAGE_CHARS]
 
 
 def is_compatible_schema(recorded: JsonValue, current: JsonValue) -> bool:
@@ -70,7 +73,8 @@ def is_compatible_schema(recorded: JsonValue, current: JsonValue) -> bool:
     if not isinstance(recorded, dict) or not isinstance(current, dict):
         return recorded == current
     for keyword in recorded.keys() | current.keys():
-        old, new = recorded.get(keyword, {}), current.get(keyword, {})
+        old = recorded.get(keyword, {})
+        new = current.get(keyword, {})
         if keyword in ("properties", "$defs") and isinstance(old, dict) and isinstance(new, dict):
             new = {name: schema for name, schema in new.items() if name in old}
         if not is_compatible_schema(old, new):

@@ -44,11 +44,14 @@ def untrusted() -> Generator[None]:
 
 def must_stay_plain(stored: Any) -> bool:
     """Return True if a serialized object is untrusted, and restoring it could run code of its class."""
-    if not _untrusted.get() or stored[TAG] == "enum" or not isinstance(cls := known_class(str(stored["class"])), type):
+    if not _untrusted.get() or stored[TAG] == "enum":
+        return False
+    cls = known_class(str(stored["class"]))
+    if not isinstance(cls, type):
         return False
     if stored[TAG] in ("url", "validated"):
         return cls.__module__ not in _VALUE_MODULES
-    if "dumped" in stored or any(_is_hook(*member) for base in cls.__mro__ for member in vars(base).items()):
+    if "dumped" in stored or any(map(_defines_hook, cls.__mro__)):
         return True
     names = tuple(stored.get("fields", ()))
     if TYPES in stored and stored[TYPES] != checksums(cls, names):
@@ -56,8 +59,12 @@ def must_stay_plain(stored: Any) -> bool:
     if issubclass(cls, BaseModel) and (stored.get("extra", {}).keys() & cls.model_fields.keys()):
         return True  # as is an extra that has become a field
     # A private attribute's default is computed even if it has a stored value.
-    given = {name for name in names if name[:1] != "_"}
-    return any(_has_setter(cls, name) or (name not in given and calls) for name, calls in _factories(cls))
+    public = {name for name in names if name[:1] != "_"}
+    return any(_has_setter(cls, name) or (name not in public and calls) for name, calls in _factories(cls))
+
+
+def _defines_hook(cls: type) -> bool:
+    return any(_is_hook(name, member) for name, member in vars(cls).items())
 
 
 def _is_hook(name: str, member: object) -> bool:
@@ -77,10 +84,11 @@ def _has_setter(cls: type, name: str) -> bool:
 
 def _factories(cls: type) -> Iterator[tuple[str, bool]]:
     """Yield each field's name, and whether its default comes from a function other than a built-in."""
-    fields: dict[str, Any] = (
-        {field.name: field for field in dataclasses.fields(cls)} if dataclasses.is_dataclass(cls) else {}
-    )
+    fields: dict[str, Any] = {}
+    if dataclasses.is_dataclass(cls):
+        fields = {field.name: field for field in dataclasses.fields(cls)}
     if issubclass(cls, BaseModel):
         fields = {**cls.model_fields, **cls.__private_attributes__}
     for name, field in fields.items():
-        yield name, callable(factory := field.default_factory) and factory.__module__ != "builtins"
+        factory = field.default_factory
+        yield name, callable(factory) and factory.__module__ != "builtins"
