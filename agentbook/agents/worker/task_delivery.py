@@ -726,7 +726,7 @@ def traced(
         "agentbook.attempt": dispatch.attempt,
         "agentbook.dispatch": dispatch.dispatch,
         "agentbook.delivery": delivery,
-        "agentbook.agents.worker": worker,
+        "agentbook.worker": worker,
     }
     if isinstance(registration.task, BaseAgent):
         attributes |= tracing.of_model(registration.task.model_name) | {

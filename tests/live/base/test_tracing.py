@@ -160,7 +160,7 @@ def test_turn_span_records_holder_and_outcome(book, spans):
         "agentbook.attempt": 1,
         "agentbook.dispatch": 1,
         "agentbook.delivery": 1,
-        "agentbook.agents.worker": claim.worker,
+        "agentbook.worker": claim.worker,
         "agentbook.claim": claim.claim,
         "agentbook.outcome": "step.completed",
     }
