@@ -7,7 +7,6 @@ code that follows them.
 from __future__ import annotations
 
 from contextlib import suppress
-from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import Literal
@@ -25,6 +24,7 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.durable.calls.provenance import provenance_of
+from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.calls.turn_journal import TurnJournal
 from agentbook.durable.journal.approval_requests import approval_id
 from agentbook.durable.journal.records import Commit, Pause
@@ -38,12 +38,10 @@ Outlook = Literal["continues", "asks", "pinned", "skipped", "halts", "unchecked"
 
 _USES_BOOK = "the code uses the book outside of a step, for example with agentbook.current(), and a check opens none"
 
-_running: ContextVar[_Check | None] = ContextVar("deploy_check", default=None)
-
 
 def refuse_book_in_deploy_check() -> None:
     """Raise UsageError in a check, which could write through a book. Its run is unchecked even if this is caught."""
-    check = _running.get()
+    check = _Check.innermost()
     if check is not None:
         check.uses_book = True
         raise UsageError(_USES_BOOK)
@@ -97,8 +95,8 @@ async def _outlook(
     return "unchecked", "it kept advancing during the check"
 
 
-class _Check:
-    """The dry run of one open run, and what it predicts."""
+class _Check(Scope):
+    """The dry run of one open run, and what it predicts. It encloses the replayed code."""
 
     def __init__(self, connection: Connection, redactor: Redactor, run: RunSnapshot, code: Runnable) -> None:
         self.uses_book = False
@@ -113,10 +111,10 @@ class _Check:
         if not await self._has_turn_to_replay():
             return "continues", ""
         await self._grant_approvals()
-        _running.set(self)
-        async with self._dry_run.replayed(lambda: bool(self._halt()) or not self._doubt()):
-            halt = self._halt()
-            doubt = self._doubt()
+        with self:
+            async with self._dry_run.replayed(lambda: bool(self._halt()) or not self._doubt()):
+                halt = self._halt()
+                doubt = self._doubt()
         if self.uses_book:
             return "unchecked", _USES_BOOK
         if halt:

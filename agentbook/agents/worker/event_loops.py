@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from agentbook.agents.worker.forks import running_fork
+from agentbook.agents.worker.forks import RunScope
 from agentbook.agents.worker.turn import Turn
 from agentbook.durable.journal.reader import FoldCache
 from agentbook.durable.journal.redaction import Redactor
@@ -45,18 +44,25 @@ class Within(NamedTuple):
     run: str
 
 
-_within: ContextVar[Within | None] = ContextVar("within", default=None)
+@dataclass(slots=True, eq=False)
+class _UserLoopScope(RunScope):
+    """Encloses what a book executes for a run on its user loop. The body of a `book.run` block is not part of that."""
+
+    book: str
 
 
 def enter_run(book: str, run: str, fork: Fork | None) -> None:
-    _within.set(Within(book, run))
-    running_fork.set(fork and (run, fork))
+    """Make the rest of the current task part of a run, instead of the run that it has belonged to so far."""
+    previous = _UserLoopScope.innermost()
+    if previous is not None:
+        previous.leave()
+    _UserLoopScope(run, fork, book).enter()
     be_patient()
 
 
 def within_run(book: str | None = None) -> Within | None:
     """Return the run that the caller is executing in, or None. With `book`, consider only that book's runs."""
-    within = _within.get()
-    if within is None or book not in (None, within.book):
+    scope = _UserLoopScope.innermost()
+    if scope is None or book not in (None, scope.book):
         return None
-    return within
+    return Within(scope.book, scope.run)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import Any, cast
@@ -33,6 +32,7 @@ from agentbook.durable.calls.gate import (
     Use,
     refuse_new_call,
 )
+from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.calls.turn_journal import TurnJournal
 from agentbook.durable.journal.approval_requests import approval_id, changed_arguments
 from agentbook.durable.journal.error_locations import warn
@@ -51,8 +51,6 @@ PRETEND = "pretend"
 
 FOR_REAL = "This run is a fork, but the call would run for real."
 
-running_fork: ContextVar[tuple[str, Fork] | None] = ContextVar("running_fork", default=None)
-"""The id and settings of the fork whose code is executing, in any book."""
 
 _WAITS = ("question", "sleep")
 _LIVE_AND_PRETEND = TypeAdapter(tuple[set[str], dict[str, Any]], config={"defer_build": codec.DEFER_BUILD})
@@ -83,6 +81,22 @@ class ForkChange:
     budget: Budget | None = None
     instructions: str | None = None
     outdated: frozenset[str] = frozenset()
+
+
+@dataclass(slots=True, eq=False)
+class RunScope(Scope):
+    """Encloses the code of a run, in a worker or in a `book.run` block. `fork` is None for an ordinary run."""
+
+    run: str
+    fork: Fork | None
+
+
+def running_fork() -> tuple[str, Fork] | None:
+    """Return the id and settings of the fork whose code is executing, in any book."""
+    scope = RunScope.innermost()
+    if scope is None or scope.fork is None:
+        return None
+    return scope.run, scope.fork
 
 
 def fork_prefix(run: str) -> str:
@@ -130,7 +144,7 @@ def started_in_fork(run: str) -> tuple[str, Fork | None]:
 
     Such a run gets an id of its own, so that it neither attaches to a real run nor takes the id of one.
     """
-    running = running_fork.get()
+    running = running_fork()
     if running is None:
         return run, None
     parent, fork = running
@@ -140,7 +154,7 @@ def started_in_fork(run: str) -> tuple[str, Fork | None]:
 
 def refuse_in_fork(what: str, run: str = "") -> None:
     """Raise UsageError if a fork's code is about to act on another run, whose calls would be real."""
-    running = running_fork.get()
+    running = running_fork()
     if running is not None and running[0] != root_of(run):
         raise UsageError(
             f"Fork {running[0]} cannot {what}, because that would have real effects. Use steps or run.agent(…) of the "
