@@ -22,6 +22,18 @@ from agentbook.models.provider import ProviderModel
 from agentbook.models.scripted import ScriptedModel
 
 __all__ = [
-    "AssistantMessage", "Image", "Message", "Model", "ModelReply", "ModelRequest", "ProviderModel", "ScriptedModel",
-    "Sent", "ToolMessage", "ToolRequest", "ToolSpec", "UserMessage", "as_model",
-]  # fmt: skip
+    "AssistantMessage",
+    "Image",
+    "Message",
+    "Model",
+    "ModelReply",
+    "ModelRequest",
+    "ProviderModel",
+    "ScriptedModel",
+    "Sent",
+    "ToolMessage",
+    "ToolRequest",
+    "ToolSpec",
+    "UserMessage",
+    "as_model",
+]

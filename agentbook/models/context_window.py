@@ -44,10 +44,11 @@ def paired(messages: Sequence[Message]) -> list[Message]:
     kept: list[Message] = []
     for index, message in enumerate(messages):
         if isinstance(message, AssistantMessage) and message.tool_calls:
-            following = takewhile(lambda each: each.role == "tool", messages[index + 1 :])
+            following = takewhile(lambda later: later.role == "tool", messages[index + 1 :])
             wanted = {call.id for call in message.tool_calls}
-            results = [each for each in following if isinstance(each, ToolMessage) and each.call_id in wanted]
-            calls = [call for call in message.tool_calls if any(each.call_id == call.id for each in results)]
+            results = [later for later in following if isinstance(later, ToolMessage) and later.call_id in wanted]
+            answered = {result.call_id for result in results}
+            calls = [call for call in message.tool_calls if call.id in answered]
             if len(calls) == len(message.tool_calls):
                 kept += [message, *results]
             elif calls or message.text:  # without the provider's data, which refers to all of the calls
@@ -64,34 +65,49 @@ class KeepRecent:
     max_tokens: int
 
     def __call__(self, messages: list[Message]) -> Sequence[Message | str]:
-        sizes, limit = [_size(message) for message in messages], self.max_tokens * _CHARACTERS_PER_TOKEN
+        sizes = [_size(message) for message in messages]
+        limit = self.max_tokens * _CHARACTERS_PER_TOKEN
         if sum(sizes) <= limit:
             return messages
-        sources = {index: each.source for index, each in enumerate(messages) if isinstance(each, UserMessage)}
+        sources = {index: message.source for index, message in enumerate(messages) if isinstance(message, UserMessage)}
         asked = max((index for index, source in sources.items() if source in ("input", "follow_up")), default=0)
-        request = {
-            index for index, source in sources.items() if index == asked or (index > asked and source == "steer")
-        }
-        newest = max([asked, *(index for index, each in enumerate(messages) if each.role == "assistant")])
-        kept = request.union(range(newest, len(messages)))
-        room, start = limit * 3 // 4 - len(REMOVED) - sum(sizes[index] for index in kept), newest
-        while start > 0 and (size := 0 if start - 1 in kept else sizes[start - 1]) <= room:
-            room, start = room - size, start - 1
-        recent = [messages[index] for index in sorted(kept.union(range(start, newest)))]
-        return [*([REMOVED] if len(recent) < len(messages) else []), *_with_results_within(recent, limit)]
+        replies = [index for index, message in enumerate(messages) if message.role == "assistant"]
+        newest = max([asked, *replies])
+        kept = set(range(newest, len(messages)))
+        for index, source in sources.items():
+            if index == asked or (index > asked and source == "steer"):
+                kept.add(index)
+
+        room = limit * 3 // 4 - len(REMOVED) - sum(sizes[index] for index in kept)
+        for index in reversed(range(newest)):
+            if index in kept:
+                continue
+            if sizes[index] > room:
+                break
+            room -= sizes[index]
+            kept.add(index)
+
+        recent = _with_results_within([messages[index] for index in sorted(kept)], limit)
+        if len(recent) < len(messages):
+            return [REMOVED, *recent]
+        return recent
 
 
 def _with_results_within(messages: list[Message], limit: int) -> list[Message]:
-    results = [each for each in messages if isinstance(each, ToolMessage) and each.output is not None]
-    if not results or (total := sum(map(_size, messages))) <= limit:
+    results = [message for message in messages if isinstance(message, ToolMessage) and message.output is not None]
+    if not results:
         return messages
-    share = max(0, (limit * 3 // 4 - total + sum(map(_size, results))) // len(results) - len(TRUNCATED))
-    return [
-        each.model_copy(update={"output": truncated(each.output, share)})
-        if isinstance(each, ToolMessage) and _size(each) > share + len(TRUNCATED)
-        else each
-        for each in messages
-    ]
+    total = sum(map(_size, messages))
+    if total <= limit:
+        return messages
+    room = limit * 3 // 4 - total + sum(map(_size, results))
+    share = max(0, room // len(results) - len(TRUNCATED))
+    shortened: list[Message] = []
+    for message in messages:
+        if isinstance(message, ToolMessage) and _size(message) > share + len(TRUNCATED):
+            message = message.model_copy(update={"output": truncated(message.output, share)})
+        shortened.append(message)
+    return shortened
 
 
 def _size(message: Message) -> int:

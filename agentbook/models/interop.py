@@ -19,7 +19,18 @@ from agentbook.models.provider_messages import (
 )
 
 __all__ = [
-    "MAX_RESULT_CHARACTERS", "arguments_of", "check_complete", "content_of", "on_this_loop", "own_key",
-    "readable", "recordable_message", "recordable_request", "response_of", "sent_of", "text_of", "truncated",
+    "MAX_RESULT_CHARACTERS",
+    "arguments_of",
+    "check_complete",
+    "content_of",
+    "on_this_loop",
+    "own_key",
+    "readable",
+    "recordable_message",
+    "recordable_request",
+    "response_of",
+    "sent_of",
+    "text_of",
+    "truncated",
     "usage_of",
-]  # fmt: skip
+]

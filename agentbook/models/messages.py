@@ -82,8 +82,10 @@ def arguments_of(arguments: str | dict[str, Any] | None) -> JsonValue:
     """Parse a call's arguments. Invalid JSON is returned as a string, which the tool then rejects."""
     if not isinstance(arguments, str):
         return arguments or {}
+    if not arguments.strip():
+        return {}
     try:
-        return from_json(arguments, allow_inf_nan=False) if arguments.strip() else {}
+        return from_json(arguments, allow_inf_nan=False)
     except ValueError:
         return arguments
 
@@ -129,8 +131,10 @@ class Image(_Message):
         return f"Image({self.url:.60})"
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        if not self.url.startswith("data:") or not with_detected_type(self.url):
+            return {}
         kind, _separator, data = self.url.removeprefix("data:").partition(";base64,")
-        return {kind: data} if self.url.startswith("data:") and with_detected_type(self.url) else {}
+        return {kind: data}
 
 
 def image_type(data: bytes) -> str | None:
@@ -236,8 +240,10 @@ class ToolMessage(_Message):
     @field_validator("error", mode="after")
     @classmethod
     def _without_traceback(cls, error: ErrorInfo | None) -> ErrorInfo | None:
+        if error is None:
+            return None
         # Tracebacks differ between processes, and would change the request's digest on replay.
-        return None if error is None else ErrorInfo(type=error.type, message=error.message)
+        return ErrorInfo(type=error.type, message=error.message)
 
     @model_validator(mode="after")
     def _one_outcome(self) -> Self:
@@ -266,12 +272,14 @@ def restored(messages: object) -> list[Message]:
 
 def from_state(items: list[JsonValue], cache: dict[int, Message]) -> list[Message]:
     """Return the conversation in an agent's serialized state. `cache` keeps the messages from one turn to the next."""
-    if new := [item for item in items if id(item) not in cache]:
+    new = [item for item in items if id(item) not in cache]
+    if new:
         for item, message in zip(new, restored(codec.decode(new)), strict=True):
             object.__setattr__(message, "_in_state", item)  # this also keeps the item's id from being reused
             cache[id(item)] = message
-    for dropped in cache.keys() - map(id, items) if len(cache) > len(items) else ():
-        del cache[dropped]
+    if len(cache) > len(items):
+        for dropped in cache.keys() - map(id, items):
+            del cache[dropped]
     return [cache[id(item)] for item in items]
 
 

@@ -103,9 +103,8 @@ def as_model(model: object) -> Model:
     if is_provided(model):
         return ProviderModel(model)
     if isinstance(model, Model):
-        if not isinstance(cast(object, model.name), str) or not (
-            is_async(model.respond) or is_generator(model.respond)
-        ):
+        has_name = isinstance(cast(object, model.name), str)
+        if not has_name or not (is_async(model.respond) or is_generator(model.respond)):
             raise ConfigError(
                 f"Invalid model {model!r}: `name` must be a string and `respond` must be async. {_ACCEPTED}"
             )
@@ -169,7 +168,9 @@ async def collect_reply(
     finally:
         if isinstance(answer, AsyncGenerator):
             await answer.aclose()
-    return as_reply("".join(chunks), index, model_name) if reply is None else reply
+    if reply is not None:
+        return reply
+    return as_reply("".join(chunks), index, model_name)
 
 
 async def ask(model: Model, request: ModelRequest, on_text: Callable[[str], None]) -> ModelReply:
@@ -182,9 +183,11 @@ async def ask(model: Model, request: ModelRequest, on_text: Callable[[str], None
     request = as_read(request)
     stream = next(filter(is_generator, (getattr(model, "stream", None), model.respond)), None)
     if stream is None:
-        return reject_truncated(as_reply(await model.respond(request), request.replies, model.name), model.name)
-    answer = cast("AsyncIterator[object]", stream(request))
-    return reject_truncated(await collect_reply(answer, request.replies, model.name, on_text), model.name)
+        reply = as_reply(await model.respond(request), request.replies, model.name)
+    else:
+        pieces = cast("AsyncIterator[object]", stream(request))
+        reply = await collect_reply(pieces, request.replies, model.name, on_text)
+    return reject_truncated(reply, model.name)
 
 
 def is_generator(function: object) -> bool:

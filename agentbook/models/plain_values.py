@@ -12,7 +12,7 @@ import dataclasses
 import math
 import sys
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
 from types import SimpleNamespace
 from typing import Any, cast
@@ -54,13 +54,21 @@ def as_sent(message: Message) -> tuple[Message | None, RequestPart]:
 
     The first item is None if the model reads the message unchanged, because caching it would be a reference cycle.
     """
-    if (found := getattr(message, "_as_sent", None)) is None:
-        read = _message(message)
-        values = {name: value for name in ("content", "output") if (value := getattr(read, name, None)) is not None}
-        fields = read.model_dump(exclude_defaults=True, exclude=set(values))
-        found = None if read is message else read, RequestPart.of({"role": read.role, **fields, **values})
-        object.__setattr__(message, "_as_sent", found)
-    return found
+    cached = getattr(message, "_as_sent", None)
+    if cached is not None:
+        return cached
+    read = _message(message)
+    values = {}
+    for name in ("content", "output"):
+        value = getattr(read, name, None)
+        if value is not None:
+            values[name] = value
+    fields = read.model_dump(exclude_defaults=True, exclude=set(values))
+    part = RequestPart.of({"role": read.role, **fields, **values})
+    changed = None if read is message else read
+    converted = (changed, part)
+    object.__setattr__(message, "_as_sent", converted)
+    return converted
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -78,14 +86,17 @@ class Sent(HasParts):
     schemas: Mapping[str, object] = dataclasses.field(default_factory=dict)
 
     def stored_parts(self) -> list[RequestPart]:
-        request, settings = self.request, self.settings if isinstance(self.settings, Mapping) else {}
-        removed = {"removed_replies": request.removed_replies} if request.removed_replies else {}
-        options = {"system": well_formed(request.system), "output": request.output, **removed}
+        request = self.request
+        settings = self.settings if isinstance(self.settings, Mapping) else {}
+        options: dict[str, object] = {"system": well_formed(request.system), "output": request.output}
+        if request.removed_replies:
+            options["removed_replies"] = request.removed_replies
         tools: list[dict[str, Any]] = [
             {"name": tool.name, "description": tool.description, "schema": tool.schema} for tool in request.tools
         ]
         for tool in tools:
-            if (schema := self.schemas.get(tool["name"], tool["schema"])) != tool["schema"]:
+            schema = self.schemas.get(tool["name"], tool["schema"])
+            if schema != tool["schema"]:
                 tool.update(schema=schema, declared=tool["schema"])
         return [
             RequestPart.of({**options, "settings": without_credentials(settings)}),
@@ -117,7 +128,7 @@ def of_stored(stored: Any) -> object:
 def as_json(value: object) -> JsonValue:
     """Return any value as JSON. An object without a JSON form becomes the name of its class."""
     return to_jsonable_python(
-        value, bytes_mode="base64", inf_nan_mode="strings", fallback=lambda each: f"<{type(each).__name__}>"
+        value, bytes_mode="base64", inf_nan_mode="strings", fallback=lambda other: f"<{type(other).__name__}>"
     )
 
 
@@ -153,8 +164,8 @@ def readable(value: Any) -> object:
             return _of_fields(value)
         case SimpleNamespace():
             return _of_fields(vars(value))
-        case tuple() if names := getattr(value, "_fields", None):
-            return _object(zip(names, value, strict=True))
+        case tuple() if getattr(value, "_fields", None):
+            return _object(zip(cast("Any", value)._fields, value, strict=True))
         case list() | tuple() | deque():
             return [readable(item) for item in value]
         case set() | frozenset():
@@ -170,7 +181,9 @@ def _simpler(value: Any, library: str) -> object:
     try:
         return to_jsonable_python(value)
     except (ValueError, TypeError):  # pydantic cannot convert the value or one of its parts
-        return str(value) if serializer is None else serializer.to_python(value, by_alias=True, warnings=False)
+        if serializer is None:
+            return str(value)
+        return serializer.to_python(value, by_alias=True, warnings=False)
 
 
 def _of_fields(fields: Mapping[Any, Any]) -> object:
@@ -178,9 +191,13 @@ def _of_fields(fields: Mapping[Any, Any]) -> object:
     match fields:
         case {"kind": str("tool-return"), "return_value": value, "content": more, "metadata": _}:
             # The metadata is for the application, not the model.
-            return readable([value, *([more] if isinstance(more, str) else more)] if more else value)
-        case {"kind": str("binary"), "data": bytes(data)} if kind := image_type(data):
-            return Image(url=data_url(kind, data))
+            if not more:
+                return readable(value)
+            if isinstance(more, str):
+                return readable([value, more])
+            return readable([value, *more])
+        case {"kind": str("binary"), "data": bytes(data)} if image_type(data):
+            return _of_bytes(data)
         case {"kind": str("image-url"), "url": str(url)} if url.startswith(("https://", "http://")):
             return Image(url=url)
         case {"url": str(url)} if len(fields) == 1 and url.startswith("data:image/"):
@@ -220,12 +237,15 @@ def without_images(value: object, images: list[Image]) -> object:
 
 def _image(url: str) -> Image | str:
     shown = with_detected_type(url)
-    return f"(image omitted: the format is not {IMAGE_KINDS})" if shown is None else Image(url=shown)
+    if shown is None:
+        return f"(image omitted: the format is not {IMAGE_KINDS})"
+    return Image(url=shown)
 
 
 def check_prompt(prompt: object) -> None:
     """Raise `UsageError` if a part of a prompt is a file's bytes, which a model would not receive."""
-    for part in prompt if isinstance(prompt, list | tuple) else [prompt]:
+    parts = prompt if isinstance(prompt, list | tuple) else [prompt]
+    for part in parts:
         if isinstance(part, bytes | bytearray) and _of_bytes(bytes(part)) == _OMITTED.format(len(part)):
             raise UsageError(
                 f"Cannot send {len(part):,} bytes starting with {bytes(part[:12])!r} to a model. Pass text, or an "
@@ -234,7 +254,8 @@ def check_prompt(prompt: object) -> None:
 
 
 def _of_bytes(data: bytes) -> str | Image:
-    if kind := image_type(data):
+    kind = image_type(data)
+    if kind:
         return Image(url=data_url(kind, data))
     text = data.decode(errors="replace")
     if "\0" not in text and text.count("\ufffd") * 10 <= len(text):
@@ -251,16 +272,24 @@ def _of_format(value: Any, library: str) -> object:
         return codec.decode(codec.encode(value))
     is_table = hasattr(value, "columns")
     shown = _rows_shown(value) if is_table else MAX_CELLS
-    head, to_list = value[:shown], "to_list" if library == "polars" else "to_pylist"
+    head = value[:shown]
+    to_list = "to_list" if library == "polars" else "to_pylist"
     try:
         if not is_table:
             return [*map(readable, getattr(head, to_list)()), *_left_out(value, shown)]
-        columns = [getattr(column, to_list)() for column in (head if library == "polars" else head.columns)]
+        if library == "polars":
+            names = head.columns
+            columns = [column.to_list() for column in head]
+        else:
+            names = head.column_names
+            columns = [column.to_pylist() for column in head.columns]
     except (ValueError, OverflowError):  # a time that Python's types cannot hold
         return str(value)
-    rows = zip(*columns, strict=True)
-    names = head.columns if library == "polars" else head.column_names
-    return [*(_object(zip(names, row, strict=True)) for row in rows), *_left_out(value, shown)]
+    return [*_rows(names, columns), *_left_out(value, shown)]
+
+
+def _rows(names: Sequence[object], columns: Iterable[list[object]]) -> list[dict[str, object]]:
+    return [_object(zip(names, row, strict=True)) for row in zip(*columns, strict=True)]
 
 
 def _of_numpy(value: Any) -> object:
@@ -269,20 +298,25 @@ def _of_numpy(value: Any) -> object:
         return [*map(readable, value[:shown]), *_left_out(value, shown)]
     if value.dtype.kind in "Mm":
         return None if str(value) == "NaT" else str(value)
-    # Convert through str, because float32(0.1) becomes 0.10000000149011612 as a float.
-    return readable(float(str(value)) if value.dtype.kind == "f" else value.item())
+    if value.dtype.kind == "f":
+        # Convert through str, because float32(0.1) becomes 0.10000000149011612 as a float.
+        return readable(float(str(value)))
+    return readable(value.item())
 
 
 def _of_pandas(value: Any) -> object:
     pd = sys.modules["pandas"]
+    if value is pd.NA or value is pd.NaT:
+        return None
+    if isinstance(value, pd.Timestamp):
+        return value.isoformat()
     if not isinstance(value, pd.DataFrame | pd.Series | pd.Index):
-        if value is pd.NA or value is pd.NaT:
-            return None
-        return value.isoformat() if isinstance(value, pd.Timestamp) else str(value)
+        return str(value)
     if isinstance(value, pd.Index):
         value = pd.Series(value.to_flat_index())
     shown = _rows_shown(value)
-    head, more = value.iloc[:shown], _left_out(value, shown)
+    head = value.iloc[:shown]
+    more = _left_out(value, shown)
     index = head.index
     labelled = index.names != [None] or not index.equals(pd.RangeIndex(len(head)))
     if isinstance(head, pd.Series):
@@ -291,10 +325,12 @@ def _of_pandas(value: Any) -> object:
         if index.is_unique and index.nlevels == 1 and not more:
             return _object(zip(index, _cells(head), strict=True))
         head = head.to_frame("value" if head.name is None else head.name)
-    labels = [index.get_level_values(level) for level in range(index.nlevels)] if labelled else []
-    columns = [*labels, *(column for _, column in head.items())]
+    columns = []
+    if labelled:
+        columns += [index.get_level_values(level) for level in range(index.nlevels)]
+    columns += [column for _, column in head.items()]
     names = ["index" if column.name is None else column.name for column in columns]
-    return [*(_object(zip(names, row, strict=True)) for row in zip(*map(_cells, columns), strict=True)), *more]
+    return [*_rows(names, map(_cells, columns)), *more]
 
 
 def _cells(column: Any) -> list[object]:
@@ -306,4 +342,6 @@ def _rows_shown(table: Any) -> int:
 
 
 def _left_out(table: Any, shown: int) -> list[str]:
-    return [f"(only the first {shown:,} of {len(table):,} rows are shown)"] if len(table) > shown else []
+    if len(table) <= shown:
+        return []
+    return [f"(only the first {shown:,} of {len(table):,} rows are shown)"]

@@ -64,11 +64,12 @@ class ProviderModel:
         self.settings: dict[str, Any] = {**(getattr(model, "settings", None) or {}), **(settings or {})}
         if timeout is not None:
             self.settings["request_timeout"] = timeout
-        self.fallback = tuple(
-            item if isinstance(item, ProviderModel) else ProviderModel(item, settings=settings, retry=retry,
-                                                                       timeout=timeout, stream=stream)
-            for item in fallback
-        )  # fmt: skip
+        fallbacks: list[ProviderModel] = []
+        for other in fallback:
+            if not isinstance(other, ProviderModel):
+                other = ProviderModel(other, settings=settings, retry=retry, timeout=timeout, stream=stream)
+            fallbacks.append(other)
+        self.fallback = tuple(fallbacks)
         self._model = model
         self._streams = stream
         self._client: Client | None = None
@@ -91,14 +92,17 @@ class ProviderModel:
 
     def secrets(self) -> dict[str, str]:
         """Return the API keys of this model and its fallbacks for redaction, keyed by environment variable."""
-        found = keys() if self._client is None else {**keys(), **self._client.keys}
+        found = keys()
+        if self._client is not None:
+            found = found | self._client.keys
         for fallback in self.fallback:
             found |= fallback.secrets()
         return found
 
     async def respond(self, request: ModelRequest) -> ModelReply:
         """Send one request, without retrying. Raises `ModelError` on failure."""
-        return await (await self._ready()).respond(request)
+        client = await self._ready()
+        return await client.respond(request)
 
     async def stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
         """Like `respond`, but yield text chunks before the complete reply."""
@@ -111,7 +115,10 @@ class ProviderModel:
                 yield piece
 
     async def schemas_for(self, request: ModelRequest) -> dict[str, Any]:
-        return (await self._ready()).schemas_for(request) if request.tools else {}
+        if not request.tools:
+            return {}
+        client = await self._ready()
+        return client.schemas_for(request)
 
     async def _ready(self) -> Client:
         # Importing a provider's SDK takes a second or more, and must not block the other runs on this loop.

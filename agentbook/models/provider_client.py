@@ -36,9 +36,13 @@ IDLE_SECONDS = 60.0
 """Idle connections are closed after this many seconds."""
 
 _TRANSIENT = (
-    ai_errors.ModelRateLimitError, ai_errors.ModelUnavailableError, ai_errors.ModelServerError,
-    ai_errors.ModelConnectionError, ai_errors.ModelRequestTimeout, ai_errors.ModelEmptyResponseError,
-)  # fmt: skip
+    ai_errors.ModelRateLimitError,
+    ai_errors.ModelUnavailableError,
+    ai_errors.ModelServerError,
+    ai_errors.ModelConnectionError,
+    ai_errors.ModelRequestTimeout,
+    ai_errors.ModelEmptyResponseError,
+)
 
 _TRANSIENT_STATUSES = frozenset({408, 409, 425, 429})
 
@@ -98,9 +102,11 @@ class Client:
         with failures(self.name, self.keys):
             async with self._loop_connections() as model:
                 response = await direct.model_request(
-                    model, messages_of(request),
-                    model_settings=self._settings, model_request_parameters=parameters_of(request),
-                )  # fmt: skip
+                    model,
+                    messages_of(request),
+                    model_settings=self._settings,
+                    model_request_parameters=parameters_of(request),
+                )
             return reply_of(response, self.name)
 
     async def stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
@@ -108,12 +114,15 @@ class Client:
             async with (
                 self._loop_connections() as model,
                 direct.model_request_stream(
-                    model, messages_of(request),
-                    model_settings=self._settings, model_request_parameters=parameters_of(request),
+                    model,
+                    messages_of(request),
+                    model_settings=self._settings,
+                    model_request_parameters=parameters_of(request),
                 ) as answer,
-            ):  # fmt: skip
+            ):
                 async for event in answer:
-                    if text := text_of(event):
+                    text = text_of(event)
+                    if text:
                         yield text
                 response = answer.get()
             yield reply_of(response, self.name)
@@ -133,9 +142,11 @@ class Client:
         model = self._resolve()
         client: object = getattr(model.provider, "client", None)
         for name in ("api_key", "auth_token"):
-            if isinstance(raw_key := getattr(client, name, None), str):
+            raw_key = getattr(client, name, None)
+            if isinstance(raw_key, str):
                 key = bare(raw_key)
-                if invalid := re.search(r"[^ -~]", key):
+                invalid = re.search(r"[^ -~]", key)
+                if invalid:
                     raise ConfigError(
                         f"The API key for {self.name} contains the invalid character {invalid[0]!r} at position "
                         f"{invalid.end()}. Copy the key again, with nothing before or after it."
@@ -152,7 +163,8 @@ class Client:
         try:
             return infer_model(f"{_RENAMED.get(provider, provider)}:{name}", _provider)
         except UserError as error:
-            if found := re.search(r"`([A-Z][A-Z0-9_]+)` environment variable", str(error)):
+            found = re.search(r"`([A-Z][A-Z0-9_]+)` environment variable", str(error))
+            if found:
                 raise ConfigError(
                     f"Model {self.name} needs {found[1]}, which is not set. To set it: import os, getpass; "
                     f"os.environ[{found[1]!r}] = getpass.getpass()"
@@ -183,7 +195,9 @@ def _provider(name: str) -> Provider[Any]:
 def own_key(model: Model) -> dict[str, str]:
     client: object = getattr(model.provider, "client", None)
     key = getattr(client, "api_key", None)
-    return {"API key": key} if isinstance(key, str) and len(key) >= MIN_KEY_LENGTH else {}
+    if isinstance(key, str) and len(key) >= MIN_KEY_LENGTH:
+        return {"API key": key}
+    return {}
 
 
 def maker_of(model: Model) -> Callable[[], Model] | None:
@@ -214,9 +228,11 @@ def _with_provider(model: Callable[..., Model], provider: Callable[[], object]) 
 
 def _address(model: Model) -> list[object]:
     client: object = getattr(model.provider, "client", None)
-    sent: list[dict[str, object]] = [getattr(client, name, {}) for name in ("default_headers", "default_query")]
-    texts = [item for mapping in sent for item in mapping.items() if isinstance(item[1], str)]
-    return [model.model_id, model.base_url, getattr(client, "api_key", None), *texts]
+    address: list[object] = [model.model_id, model.base_url, getattr(client, "api_key", None)]
+    for attribute in ("default_headers", "default_query"):
+        sent: dict[str, object] = getattr(client, attribute, {})
+        address += [(name, value) for name, value in sent.items() if isinstance(value, str)]
+    return address
 
 
 _loop_copies: dict[tuple[int, asyncio.AbstractEventLoop], Connections | None] = {}
@@ -291,30 +307,40 @@ def failures(model: str, keys: Mapping[str, str]) -> Generator[None]:
 def _failure(model: str, error: Exception, keys: Mapping[str, str]) -> ModelError:
     status = error.status_code if isinstance(error, ai_errors.ModelHTTPError) else None
     message = without_keys(" ".join(_provider_message(error).split()), keys)[:_MAX_MESSAGE_CHARS]
-    too_long = status in (400, 413, 422) and _TOO_LONG.search(message)
-    error_type = ai_errors.ModelContextWindowExceededError if too_long else type(error)
-    kind, why = next((item for item in _REASONS if issubclass(error_type, item[0])), (None, type(error).__name__))
-    text = f"Request to {model} failed: {why}" + (f" ({status})" if status else "")
-    text += f". {_ADVICE[kind]} Provider message" if kind in _ADVICE else ""
-    return ModelError(
-        text + (f": {message}" if message else ""),
-        retriable=_is_transient(error, status),
-        retry_after=error.retry_after if isinstance(error, ai_errors.ModelAPIError) else None,
-        status=status,
-    )
+    error_type = type(error)
+    if status in (400, 413, 422) and _TOO_LONG.search(message):
+        error_type = ai_errors.ModelContextWindowExceededError
+    kind, why = _reason_for(error_type)
+    text = f"Request to {model} failed: {why}"
+    if status:
+        text += f" ({status})"
+    if kind in _ADVICE:
+        text += f". {_ADVICE[kind]} Provider message"
+    if message:
+        text += f": {message}"
+    retry_after = error.retry_after if isinstance(error, ai_errors.ModelAPIError) else None
+    return ModelError(text, retriable=_is_transient(error, status), retry_after=retry_after, status=status)
+
+
+def _reason_for(error_type: type[Exception]) -> tuple[type[Exception] | None, str]:
+    for kind, reason in _REASONS:
+        if issubclass(error_type, kind):
+            return kind, reason
+    return None, error_type.__name__
 
 
 def _is_transient(error: Exception, status: int | None) -> bool:
-    hint = error.provider_retry_hint if isinstance(error, ai_errors.ModelHTTPError) else None
-    if hint is not None:
-        return hint
+    if isinstance(error, ai_errors.ModelHTTPError) and error.provider_retry_hint is not None:
+        return error.provider_retry_hint
     if isinstance(error, ai_errors.ModelQuotaExceededError):
         return False  # even though the status may be 429
     return isinstance(error, _TRANSIENT) or (status is not None and (status in _TRANSIENT_STATUSES or status >= 500))
 
 
 def _provider_message(error: Exception) -> str:
-    body = error.body if isinstance(error, ai_errors.ModelAPIError) else None
+    if not isinstance(error, ai_errors.ModelAPIError):
+        return str(error)
+    body = error.body
     for _ in range(2):
         if isinstance(body, dict):
             fields = cast("dict[str, object]", body)

@@ -62,8 +62,13 @@ CALL = "call"
 """In a stored response part, the key that holds the index of the matching entry in `ModelReply.tool_calls`."""
 
 _KEPT = (
-    "model_name", "provider_name", "canonical_system", "provider_response_id", "provider_details", "timestamp",
-)  # fmt: skip
+    "model_name",
+    "provider_name",
+    "canonical_system",
+    "provider_response_id",
+    "provider_details",
+    "timestamp",
+)
 """The response fields that a later request may need."""
 
 _CALL_FIELDS = ("tool_name", "args", "tool_call_id")
@@ -98,13 +103,22 @@ def parameters_of(request: ModelRequest) -> ModelRequestParameters:
 def content_of(content: object) -> str | list[str | ImageUrl | BinaryContent]:
     """Convert a value to text, or to a list of text and image parts. Nested images follow the text that held them."""
     value = readable(content)
-    items = cast("list[object]", value) if isinstance(value, list) else []
+    items = [value]
+    if isinstance(value, list):
+        listed = cast("list[object]", value)
+        if any(isinstance(item, Image) for item in listed):
+            items = listed
     parts: list[str | ImageUrl | BinaryContent] = []
-    for item in items if any(isinstance(item, Image) for item in items) else [cast(object, value)]:
+    for item in items:
+        if isinstance(item, Image):
+            parts.append(_image(item))
+            continue
         images: list[Image] = []
-        text = as_text(without_images(item, images))
-        parts += [_image(item)] if isinstance(item, Image) else [text, *map(_image, images)]
-    return parts[0] if len(parts) == 1 and isinstance(parts[0], str) else parts
+        parts.append(as_text(without_images(item, images)))
+        parts.extend(map(_image, images))
+    if len(parts) == 1 and isinstance(parts[0], str):
+        return parts[0]
+    return parts
 
 
 def _result(message: ToolMessage) -> ToolReturnPart:
@@ -114,15 +128,16 @@ def _result(message: ToolMessage) -> ToolReturnPart:
     if message.interrupted is not None:
         content = UNKNOWN_CALL.format(cause=message.interrupted.cause)
         if message.interrupted.partial:
-            content += " Partial output before the interruption: " + as_text(
-                without_images(message.interrupted.partial, [])
-            )
+            output = as_text(without_images(message.interrupted.partial, []))
+            content += f" Partial output before the interruption: {output}"
         return ToolReturnPart(message.name, content, message.call_id, outcome="interrupted")
     return ToolReturnPart(message.name, content_of(message.output), message.call_id)
 
 
 def _image(image: Image) -> ImageUrl | BinaryContent:
-    return BinaryContent.from_data_uri(image.url) if image.url.startswith("data:") else ImageUrl(image.url)
+    if image.url.startswith("data:"):
+        return BinaryContent.from_data_uri(image.url)
+    return ImageUrl(image.url)
 
 
 def response_of(message: AssistantMessage) -> ModelResponse:
@@ -141,8 +156,10 @@ def _part(kept: dict[str, JsonValue], message: AssistantMessage) -> dict[str, Js
     if CALL in kept:
         call = _call(message.tool_calls[cast(int, kept[CALL])])
         named: dict[str, JsonValue] = {
-            "tool_name": call.tool_name, "args": cast("JsonValue", call.args), "tool_call_id": call.tool_call_id,
-        }  # fmt: skip
+            "tool_name": call.tool_name,
+            "args": cast("JsonValue", call.args),
+            "tool_call_id": call.tool_call_id,
+        }
         return {**{name: value for name, value in kept.items() if name != CALL}, **named}
     return kept
 
@@ -161,12 +178,14 @@ def reply_of(response: ModelResponse, model: str) -> ModelReply:
         if response.state == "suspended":
             raise ModelError(f"{model} paused its reply, and agentbook cannot continue a paused reply.")
         check_complete(response, model)
-    text = response.text or (response.provider_details or {}).get("refusal") if finish else response.text
     message = message_of(response)
-    reply = ModelReply(
-        text=text, tool_calls=message.tool_calls, usage=usage_of(response),
-        provider=None if finish else message.provider, finish=finish,
-    )  # fmt: skip
+    text = response.text
+    provider = message.provider
+    if finish:
+        text = text or (response.provider_details or {}).get("refusal")
+        provider = None
+    usage = usage_of(response)
+    reply = ModelReply(text=text, tool_calls=message.tool_calls, usage=usage, provider=provider, finish=finish)
     return reject_truncated(reply, model)
 
 
@@ -223,11 +242,11 @@ def _provider_data(response: ModelResponse) -> ProviderData | None:
     return ProviderData(adapter=PYDANTIC_AI, response={**fields, "parts": parts})
 
 
-def recordable_request(history: Sequence[ModelMessage], given: ModelRequestParameters) -> ModelRequest:
+def recordable_request(history: Sequence[ModelMessage], parameters: ModelRequestParameters) -> ModelRequest:
     """Convert a request for a recording. An output schema counts as a tool, in every output mode."""
-    request = _request_of(history, given)
-    if given.output_object is not None and not given.output_tools:
-        request.tools.append(ToolSpec("output", "", given.output_object.json_schema))
+    request = _request_of(history, parameters)
+    if parameters.output_object is not None and not parameters.output_tools:
+        request.tools.append(ToolSpec("output", "", parameters.output_object.json_schema))
     return request
 
 
@@ -239,10 +258,10 @@ def recordable_message(response: ModelResponse) -> AssistantMessage:
 
 
 def sent_of(
-    model: Model, history: Sequence[ModelMessage], given: ModelSettings | None, parameters: ModelRequestParameters
+    model: Model, history: Sequence[ModelMessage], overrides: ModelSettings | None, parameters: ModelRequestParameters
 ) -> Sent:
     """Return a request as `model` sends it: with its own settings, its dialect of schemas and its output mode."""
-    merged, prepared = model.prepare_request(given, parameters)
+    merged, prepared = model.prepare_request(overrides, parameters)
     settings: dict[str, object] = {**(merged or {})}
     if prepared.thinking is not None:
         settings["thinking"] = prepared.thinking
@@ -253,15 +272,17 @@ def sent_of(
     return Sent(_request_of(history, prepared), settings)
 
 
-def _request_of(history: Sequence[ModelMessage], given: ModelRequestParameters) -> ModelRequest:
+def _request_of(history: Sequence[ModelMessage], parameters: ModelRequestParameters) -> ModelRequest:
     parts = history[0].parts if history else ()
-    system = [*(each for each in parts if isinstance(each, SystemPromptPart)), *(given.instruction_parts or ())]
+    system = [*(part for part in parts if isinstance(part, SystemPromptPart)), *(parameters.instruction_parts or ())]
     tools = [
-        ToolSpec(each.name, each.description or "", each.parameters_json_schema)
-        for each in (*given.function_tools, *given.output_tools)
+        ToolSpec(tool.name, tool.description or "", tool.parameters_json_schema)
+        for tool in (*parameters.function_tools, *parameters.output_tools)
     ]
-    messages = [each for n, message in enumerate(history) for each in _our_messages(message, is_first=not n)]
-    return ModelRequest(system="\n\n".join(each.content for each in system), messages=messages, tools=tools)
+    messages: list[Message] = []
+    for index, message in enumerate(history):
+        messages.extend(_our_messages(message, is_first=index == 0))
+    return ModelRequest(system="\n\n".join(part.content for part in system), messages=messages, tools=tools)
 
 
 def _our_messages(message: ModelMessage, *, is_first: bool) -> Iterator[Message]:

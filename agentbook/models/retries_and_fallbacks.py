@@ -29,14 +29,18 @@ def following(model: Model, failed: Sequence[FailedRequest], seed: str) -> Next 
     tried in order. A model without these attributes gets one attempt. `seed` makes the jitter deterministic.
     """
     models = [model, *getattr(model, "fallback", ())]
-    index, attempts, pause = 0, 0, 0.0
+    index = 0
+    attempts = 0
+    pause = 0.0
     for failure in failed:
         policy: RetryPolicy | None = getattr(models[index], "retry", None)
         attempts += 1
         if policy is not None and _should_retry(policy, attempts, failure):
             pause = policy.pause(attempts, f"{seed}.{index}.{attempts}", failure.retry_after)
             continue
-        index, attempts, pause = index + 1, 0, 0.0
+        index += 1
+        attempts = 0
+        pause = 0.0
         if index == len(models):
             return None
     return Next(models[index], pause)
@@ -44,8 +48,10 @@ def following(model: Model, failed: Sequence[FailedRequest], seed: str) -> Next 
 
 def exhausted_error(failed: Sequence[FailedRequest]) -> ModelError:
     last = failed[-1]
-    several = f" (the last of {len(failed)} requests)" if len(failed) > 1 else ""
-    return ModelError(last.error.message + several, retriable=last.retriable, retry_after=last.retry_after)
+    message = last.error.message
+    if len(failed) > 1:
+        message += f" (the last of {len(failed)} requests)"
+    return ModelError(message, retriable=last.retriable, retry_after=last.retry_after)
 
 
 def _should_retry(policy: RetryPolicy, attempts: int, failure: FailedRequest) -> bool:

@@ -115,7 +115,8 @@ class ScriptedModel:
                     async for piece in pieces:
                         yield piece
                 return
-            answer = await answer if inspect.isawaitable(answer) else answer
+            if inspect.isawaitable(answer):
+                answer = await answer
             if isinstance(answer, Exception):
                 raise answer
         reply = as_reply(answer, index, self.name)
