@@ -10,7 +10,8 @@ from agentbook.adapters.unstored_state import Session
 from agentbook.base.errors import OperationRejected
 from agentbook.durable.journal.error_locations import warn
 
-_RETURNED, _RESUMED = "deferred/turn-", "deferred/resumed-"
+_RETURNED = "deferred/turn-"
+_RESUMED = "deferred/resumed-"
 
 
 class DeferredCalls:
@@ -26,17 +27,22 @@ class DeferredCalls:
 
     def __init__(self, session: Session, calls: Collection[AdapterCall], settled: Collection[str]) -> None:
         self.brought = False
-        self._session, self._calls, self._settled = session, calls, settled
+        self._session = session
+        self._calls = calls
+        self._settled = settled
         self._unrecorded: dict[str, tuple[str, list[str]]] = {}
 
     def continues(self) -> bool:
         """Return True if the session resumes deferred calls. Raise `OperationRejected` if they were resumed before."""
-        returned = Counter(id_ for _, ids in self._session.values(_RETURNED, whole_run=True) for id_ in ids)
-        returned.subtract(
-            value[0] for _, value in self._session.values(_RESUMED, whole_run=True) if value[0] in returned
-        )
+        returned = Counter[str]()
+        for _, needs in self._session.values(_RETURNED, whole_run=True):
+            returned.update(needs.keys())
+        for _, (resumed, _) in self._session.values(_RESUMED, whole_run=True):
+            if resumed in returned:
+                returned[resumed] -= 1
         ids = [str(call.id) for call in self._calls if call.id in returned]
-        if twice := [id_ for id_ in ids if returned[id_] <= 0 and id_ not in self._settled]:
+        twice = [id_ for id_ in ids if returned[id_] <= 0 and id_ not in self._settled]
+        if twice:
             raise OperationRejected(
                 f"Run {self._session.run_id} has already resumed call {twice[0]}, with another prompt or message "
                 "history. Pass the same ones, or continue from the messages of its latest result. Under a new id, "
@@ -55,9 +61,13 @@ class DeferredCalls:
         Raises:
             OperationRejected: (``run_conflict``) the run has acted on another decision about one of the calls.
         """
-        self.brought, run, recorded = True, self._session.run_id, dict(self._session.values(_RESUMED))
-        for id_, given in {**results, **decisions}.items():
-            name, value = self._unrecorded[id_] = _step("decision" if id_ in decisions else "result", id_, given)
+        self.brought = True
+        run = self._session.run_id
+        recorded = dict(self._session.values(_RESUMED))
+        for id_, supplied in {**results, **decisions}.items():
+            kind = "decision" if id_ in decisions else "result"
+            name, value = _step(kind, id_, supplied)
+            self._unrecorded[id_] = (name, value)
             if id_ in decisions and recorded.get(name, value) != value:
                 raise OperationRejected(
                     f"Run {run} has continued with another decision about call {id_}, and that decision stands. Pass "
@@ -75,7 +85,8 @@ class DeferredCalls:
 
     async def act_on(self, call: AdapterCall | None = None) -> None:
         """Record the caller's decision or result for one deferred call, or for all, before the agent acts on it."""
-        for id_ in sorted(self._unrecorded) if call is None else [call.id]:
+        ids = sorted(self._unrecorded) if call is None else [call.id]
+        for id_ in ids:
             if id_ in self._unrecorded:
                 await self._session.record(*self._unrecorded.pop(id_))
 

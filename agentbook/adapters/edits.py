@@ -192,8 +192,10 @@ class EarlierExecutions:
 
     def _is_of_other_code(self, name: str, code: object) -> bool:
         step = self._session._facts.steps.get(name)
-        outcome = step and (step.value or step.error)
-        if outcome is None or code is None:
+        if step is None or code is None:
+            return False
+        outcome = step.value or step.error
+        if outcome is None:
             return False
         provenance = provenance_of(code)
         return bool(provenance and provenance.changes(outcome.made_by))
@@ -258,7 +260,9 @@ class EarlierExecutions:
 
     async def match_by_key(self, call: AdapterCall) -> None:
         """Count the earlier calls that have this call's effect key as matched, whatever their arguments."""
-        key = self.done_key(call) if self.unmatched else None
+        if not self.unmatched:
+            return
+        key = self.done_key(call)
         for step, earlier in list(self.unmatched.items()):
             if key is not None and earlier.effect_key == key:
                 self.unmatched.pop(step, None)

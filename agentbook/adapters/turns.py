@@ -63,12 +63,24 @@ class SessionAgent(WrappedAgent):
     """
 
     def __init__(
-        self, agent: object, name: str, loop: LoopBounds, *, budget: Budget | None = None,
-        retry: RetryPolicy | None = None, timeout: float | None = None, version: str | None = None,
-    ) -> None:  # fmt: skip
-        self.agent, self.name, self.loop = agent, check_name("agent", name), loop
+        self,
+        agent: object,
+        name: str,
+        loop: LoopBounds,
+        *,
+        budget: Budget | None = None,
+        retry: RetryPolicy | None = None,
+        timeout: float | None = None,
+        version: str | None = None,
+    ) -> None:
+        self.agent = agent
+        self.name = check_name("agent", name)
+        self.loop = loop
         check_timeout(f"agent {name}", timeout)
-        self.budget, self.retry, self.timeout, self.version = budget, retry, timeout, check_version(version)
+        self.budget = budget
+        self.retry = retry
+        self.timeout = timeout
+        self.version = check_version(version)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name})"
@@ -109,48 +121,59 @@ class SessionAgent(WrappedAgent):
     async def turn(self, ctx: Turn) -> None:
         run = await ctx.durable_run()
         await ctx.tally(self.budget)
+        state = await self._load_state(ctx)
+        history = None
+        messages: list[object] = []
+        if state is not None:
+            history = state["history"]
+            messages = [message.content for message in await ctx.opening_inputs()]
+            if not messages:  # they were withdrawn
+                await _end_turn(ctx, codec.decode(state["answer"], self.returns))
+                return
+        limit = (ctx.task.snapshot.step.loop or LoopBounds()).max_iterations  # an operator may have raised it
+        try:
+            with WorkflowControl(run).code():
+                turn = ConversationTurn(ctx.input, history, messages, limit)
+                if ctx.task.stop or original_stop(await ctx.journal()):
+                    turn = turn._replace(stopped=await record_stop(ctx))
+                answer, history = await self.answer(turn)
+        except RequestLimitReached:
+            over = Overrun(run=ctx.run, bound="max_iterations", limit=limit or 0, reached=limit or 0)
+            cause = f"Run {ctx.run} has reached max_iterations={limit} without a final answer"
+            journal = await ctx.journal()
+            raise await journal.block([HaltSignal(ctx.run, cause, over=over)]) from None
+        if isinstance(answer, AnswerStopped):
+            ctx.checkpoint({"history": history, "answer": None})
+            await end_stopped(ctx)
+            return
+        if not is_serializable(answer):
+            answer = as_json(answer)
+        ctx.checkpoint({"history": history, "answer": codec.encode(answer, "answer")})
+        await _end_turn(ctx, answer)
+
+    async def _load_state(self, ctx: Turn) -> dict[str, Any] | None:
         checkpoint = await ctx.load_checkpoint()
         if checkpoint is not None and not (isinstance(checkpoint, dict) and checkpoint.keys() == {"history", "answer"}):
             raise ConfigError(
                 f"Run {ctx.run} was started by another kind of agent, whose history {self!r} cannot read. Restore the "
                 "old agent and resume the run. Use the new one for new runs."
             )
-        state = cast("dict[str, Any] | None", checkpoint)
-        messages = [] if state is None else [each.content for each in await ctx.opening_inputs()]
-        if state is not None and not messages:  # they were withdrawn
-            await _end_turn(ctx, codec.decode(state["answer"], self.returns))
-            return
-        limit = (ctx.task.snapshot.step.loop or LoopBounds()).max_iterations  # an operator may have raised it
-        try:
-            with WorkflowControl(run).code():
-                turn = ConversationTurn(
-                    ctx.input,
-                    state and state["history"],
-                    messages,
-                    limit,
-                    await record_stop(ctx) if ctx.task.stop or original_stop(await ctx.journal()) else None,
-                )
-                answer, history = await self.answer(turn)
-        except RequestLimitReached:
-            over = Overrun(run=ctx.run, bound="max_iterations", limit=limit or 0, reached=limit or 0)
-            cause = f"Run {ctx.run} has reached max_iterations={limit} without a final answer"
-            raise await (await ctx.journal()).block([HaltSignal(ctx.run, cause, over=over)]) from None
-        stopped = isinstance(answer, AnswerStopped)
-        answer = answer if stopped or is_serializable(answer) else as_json(answer)
-        ctx.checkpoint({"history": history, "answer": None if stopped else codec.encode(answer, "answer")})
-        await (end_stopped(ctx) if stopped else _end_turn(ctx, answer))
+        return cast("dict[str, Any] | None", checkpoint)
 
 
 def variable_name(agent: object, name: str | None) -> str:
     """Return `name` as one word. Without a name, use that of the module-level variable that holds the agent."""
-    modules = [module for module_name, module in sys.modules.copy().items() if module_name != "__main__"]
-    variables = (
-        variable
-        for module in (*modules, sys.modules["__main__"])
-        for variable, value in dict(getattr(module, "__dict__", {})).items()
-        if value is agent and not variable.startswith("_")
-    )
-    return re.sub(r"[^A-Za-z0-9_-]+", "-", name or next(variables, "")).strip("-_")[:64] or "agent"
+    word = re.sub(r"[^A-Za-z0-9_-]+", "-", name or _variable_holding(agent))
+    return word.strip("-_")[:64] or "agent"
+
+
+def _variable_holding(agent: object) -> str:
+    modules = [module for name, module in sys.modules.copy().items() if name != "__main__"]
+    for module in (*modules, sys.modules["__main__"]):
+        for variable, value in dict(getattr(module, "__dict__", {})).items():
+            if value is agent and not variable.startswith("_"):
+                return variable
+    return ""
 
 
 async def _end_turn(ctx: Turn, answer: object) -> None:

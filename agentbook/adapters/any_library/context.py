@@ -19,9 +19,17 @@ from agentbook.adapters.base import AnswerStopped, CallerStep, RequestLimitReach
 T = TypeVar("T")
 
 _REFUSALS = (
-    AnswerStopped, ConfigError, JournalError, OperationRejected, RequestLimitReached, RunHalted, Signal, UsageError,
-    ValueNotJournalable, futures.CancelledError,
-)  # fmt: skip
+    AnswerStopped,
+    ConfigError,
+    JournalError,
+    OperationRejected,
+    RequestLimitReached,
+    RunHalted,
+    Signal,
+    UsageError,
+    ValueNotJournalable,
+    futures.CancelledError,
+)
 
 
 class BlockStopped(BaseException):
@@ -41,7 +49,8 @@ class OpenBlock:
     """
 
     def __init__(self, journal: LoopJournal) -> None:
-        self.journal, self._pid = journal, os.getpid()
+        self.journal = journal
+        self._pid = os.getpid()
         self.resources = ProviderResources(journal)
         self.refusal: BaseException | None = None
         self.is_closed = self.is_abandoned = self.in_generator = False

@@ -143,7 +143,9 @@ class Exchange:
         if head.status != 200 or not self.call.is_unread(live):
             return None
         reader = self.outgoing.request.reader_for(head, journaled_names())
-        return reader and StreamRelay(self, head, reader)
+        if reader is None:
+            return None
+        return StreamRelay(self, head, reader)
 
     def settle(self, live: Any, content: bytes) -> RequestFailed | None:
         """Make a complete response the step's result, or return the reason why it is not a reply."""

@@ -123,7 +123,9 @@ class ChatCompletionsFormat(WireFormat):
         return "".join(text_of(delta.get("content")) for delta in self._deltas(event))
 
     def started_calls(self, event: Json) -> list[str | None]:
-        calls = (call for delta in self._deltas(event) for call in delta.get("tool_calls") or ())
+        calls = []
+        for delta in self._deltas(event):
+            calls += delta.get("tool_calls") or ()
         return [(call.get("function") or call.get("custom") or {}).get("name") for call in calls]
 
     def _deltas(self, event: Json) -> list[Json]:
@@ -191,16 +193,19 @@ class ResponsesFormat(WireFormat):
             yield _assistant(None, [_call(item["call_id"], item["name"], item.get("arguments", item.get("input")))])
         elif item.get("role") == "user":
             yield _user(item["content"])
+        elif kind == "message":
+            yield _assistant(item.get("content"), [])
         else:
-            yield _assistant(item.get("content") if kind == "message" else None, [])
+            yield _assistant(None, [])
 
     def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
         if reply.get("error"):
             raise ValueError(reply["error"])
         usage = reply.get("usage") or {}
         cached = (usage.get("input_tokens_details") or {}).get("cached_tokens")
-        messages = [message for item in reply["output"] for message in self.messages(item)]
-        own = [message for message in messages if message["role"] == "assistant"]
+        own = []
+        for item in reply["output"]:
+            own += [message for message in self.messages(item) if message["role"] == "assistant"]
         [message] = merged([_assistant(None, []), *own])
         return message, _tokens(usage.get("input_tokens"), usage.get("output_tokens"), cached)
 
@@ -350,9 +355,13 @@ class GeminiFormat(WireFormat):
     def comparable(self, body: Json) -> Json:
         """Join the model's pieces of text, so that a secret which spans them is redacted as it is in a replay."""
         contents = []
+        media = []
         for item in self.items(body):
-            contents += self.messages(item) if item.get("role") == "model" else [{"role": "user", **item}]
-        media = [part for item in self.items(body) for part in self._parts(item) if "inline_data" in part]
+            if item.get("role") == "model":
+                contents += self.messages(item)
+            else:
+                contents.append({"role": "user", **item})
+            media += [part for part in self._parts(item) if "inline_data" in part]
         return {**body, "contents": [merged(contents), media]}
 
     def _parts(self, item: Json) -> list[Json]:
@@ -436,7 +445,9 @@ def _json_schema(schema: Any) -> Any:
 
 def _as_list(value: Any) -> list[Any]:
     """Return a repeated field, for which Google's APIs also accept a single object."""
-    return [value] if isinstance(value, dict) else value or []
+    if isinstance(value, dict):
+        return [value]
+    return value or []
 
 
 class OllamaChatFormat(WireFormat):
@@ -500,7 +511,9 @@ class OllamaChatFormat(WireFormat):
 
     def assemble(self, events: list[Json]) -> Json:
         text = "".join(map(self.text_piece, events))
-        calls = [call for event in events for call in self._texts(event).get("tool_calls") or ()]
+        calls = []
+        for event in events:
+            calls += self._texts(event).get("tool_calls") or ()
         return {**events[-1], "message": {"content": text, "tool_calls": calls}}
 
     def as_stream(self, events: list[Json]) -> str:
@@ -559,7 +572,9 @@ def _call(id_: str | None, name: str, arguments: Any) -> Json:
     if isinstance(arguments, str):
         with suppress(ValueError):
             arguments = json.loads(arguments or "{}")
-    return {"id": id_ or "", "name": name, "input": {} if arguments is None else arguments}
+    if arguments is None:
+        arguments = {}
+    return {"id": id_ or "", "name": name, "input": arguments}
 
 
 def _user(content: Any) -> Json:

@@ -169,13 +169,19 @@ class LoopTurns:
     def inherited_results(self, request: WireRequest) -> set[str | None]:
         """Return the ids of a request's tool results that this execution has not produced. Ids may repeat."""
         results = Counter[str | None](message["call_id"] for message in request.messages if message["role"] == "tool")
-        if results:
-            results -= Counter(call.id for turn in self.made if turn.is_answered for call in turn.calls)
-        return set(results)
+        if not results:
+            return set()
+        for turn in self.made:
+            if turn.is_answered:
+                results.subtract(call.id for call in turn.calls)
+        return {id_ for id_, count in results.items() if count > 0}
 
     def open_calls(self, tool: str) -> list[AdapterCall]:
         """Return a tool's open calls, those of the newest reply first. Thread-safe."""
-        return [call for turn in self.made[::-1] for call in turn.open_calls if call.name == tool]
+        calls: list[AdapterCall] = []
+        for turn in self.made[::-1]:
+            calls += [call for call in turn.open_calls if call.name == tool]
+        return calls
 
     def requested_calls(self, tool: str, arguments: dict[str, Any], id_: str | None) -> list[AdapterCall]:
         """Return the calls in the model's replies that a call by the loop may be."""
@@ -186,8 +192,11 @@ class LoopTurns:
         if len(open_calls) == 1 and not self.by_number[open_calls[0].turn].made_calls(tool):
             return open_calls  # the library has converted the arguments
         # A checkpoint may have been older than the turn that its first call was taken for.
-        resumed = (turn for turn in self.made if turn.is_checkpointed and not turn.is_answered)
-        return fitting_calls([call for turn in resumed for call in turn.made_calls(tool)], arguments, id_)
+        resumed: list[AdapterCall] = []
+        for turn in self.made:
+            if turn.is_checkpointed and not turn.is_answered:
+                resumed += turn.made_calls(tool)
+        return fitting_calls(resumed, arguments, id_)
 
 
 def fitting_calls(calls: list[AdapterCall], arguments: dict[str, Any], id_: str | None) -> list[AdapterCall]:

@@ -183,7 +183,9 @@ def read_request(http: HttpRequest, earlier_parts: object = None) -> tuple[WireR
             return conversation, [target, conversation.format.comparable(http.body)]
     identity = [target, http.body or http.content_digest, earlier_parts]
     request = _other_inference(http, identity) or _resource(http, identity)
-    return request and (request, identity)
+    if request is None:
+        return None
+    return request, identity
 
 
 def _conversation(http: HttpRequest) -> WireRequest | None:

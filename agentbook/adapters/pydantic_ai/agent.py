@@ -26,9 +26,20 @@ from agentbook.adapters.pydantic_ai.tools import function_tools
 from agentbook.models.interop import MAX_RESULT_CHARACTERS, content_of, own_key, readable, truncated
 
 _OPTIONS = (
-    "capabilities", "deps", "event_stream_handler", "instructions", "message_history", "metadata", "model",
-    "model_settings", "output_type", "retries", "toolsets", "usage_limits", "user_id",
-)  # fmt: skip
+    "capabilities",
+    "deps",
+    "event_stream_handler",
+    "instructions",
+    "message_history",
+    "metadata",
+    "model",
+    "model_settings",
+    "output_type",
+    "retries",
+    "toolsets",
+    "usage_limits",
+    "user_id",
+)
 
 
 class PydanticAgent(SessionAgent):
@@ -58,34 +69,50 @@ class PydanticAgent(SessionAgent):
 
     Example:
         >>> support = PydanticAgent(  # doctest: +SKIP
-        ...     agent, deps_factory=lambda given: Deps(given["customer"], db), prompt=lambda given: given["text"]
+        ...     agent, deps_factory=lambda ticket: Deps(ticket["customer"], db), prompt=lambda ticket: ticket["text"]
         ... )
         >>> book.start(support, {"customer": 7, "text": "Refund my order."})  # doctest: +SKIP
     """
 
     def __init__(
-        self, agent: AbstractAgent[Any, Any], *, name: str | None = None,
-        deps_factory: Callable[[Any], object] | None = None, prompt: Callable[[Any], object] | None = None,
-        replay: Replay = "unsafe", on_unknown: OnUnknown = "ask", stream: bool = True, budget: Budget | None = None,
-        retry: RetryPolicy | None = None, timeout: float | None = None, max_duration: float | None = None,
-        max_result_characters: int | None = MAX_RESULT_CHARACTERS, version: str | None = None, **options: Any,
-    ) -> None:  # fmt: skip
+        self,
+        agent: AbstractAgent[Any, Any],
+        *,
+        name: str | None = None,
+        deps_factory: Callable[[Any], object] | None = None,
+        prompt: Callable[[Any], object] | None = None,
+        replay: Replay = "unsafe",
+        on_unknown: OnUnknown = "ask",
+        stream: bool = True,
+        budget: Budget | None = None,
+        retry: RetryPolicy | None = None,
+        timeout: float | None = None,
+        max_duration: float | None = None,
+        max_result_characters: int | None = MAX_RESULT_CHARACTERS,
+        version: str | None = None,
+        **options: Any,
+    ) -> None:
         if not isinstance(agent, AbstractAgent):  # pyright: ignore[reportUnnecessaryIsInstance] - user code
             raise ConfigError(f"Invalid agent {agent!r:.80}: PydanticAgent expects a pydantic_ai.Agent.")
         self._limits: UsageLimits = options.get("usage_limits") or UsageLimits()
         loop = LoopBounds(max_iterations=self._limits.request_limit, max_duration=max_duration)
         name = name or base.variable_name(agent, agent.name)
         super().__init__(agent, name, loop, budget=budget, retry=retry, timeout=timeout, version=version)
-        if unknown := sorted(options.keys() - _OPTIONS):
+        unknown = sorted(options.keys() - _OPTIONS)
+        if unknown:
             raise ConfigError(f"PydanticAgent has no option {unknown[0]}. It passes on {', '.join(_OPTIONS)}.")
         if deps_factory is not None and "deps" in options:
             raise ConfigError(f"Agent {self.name}: pass deps= for all runs or deps_factory= for each, not both.")
-        self._deps_factory, self._prompt, self._options, self._stream = deps_factory, prompt, options, stream
+        self._deps_factory = deps_factory
+        self._prompt = prompt
+        self._options = options
+        self._stream = stream
         self._result_limit = [] if max_result_characters is None else [_ResultLimit(max_result_characters)]
         self._policy: dict[str, Any] = {"replay": replay, "on_unknown": on_unknown}
         if base.ToolPolicy(replay, on_unknown) != base.ToolPolicy() and Durable.from_agent(agent) is not None:
             raise ConfigError(f"Agent {self.name} has a Durable capability: pass replay= and on_unknown= to that.")
-        self.parts, self._output_type = _parts_of(agent), options.get("output_type") or agent.output_type
+        self.parts = _parts_of(agent)
+        self._output_type = options.get("output_type") or agent.output_type
 
     @property
     def _model(self) -> Model | str | None:
@@ -93,7 +120,9 @@ class PydanticAgent(SessionAgent):
 
     @property
     def model_name(self) -> str:
-        return self._model.model_id if isinstance(self._model, Model) else self._model or ""
+        if isinstance(self._model, Model):
+            return self._model.model_id
+        return self._model or ""
 
     def models(self, settings: dict[str, Any]) -> Sequence[ProviderModel]:
         return [] if self._model is None else [ProviderModel(self._model, settings=settings)]
@@ -101,11 +130,14 @@ class PydanticAgent(SessionAgent):
     @property
     def returns(self) -> object:
         first, *more = _outputs(self._output_type)
-        return None if more or first is str or inspect.isroutine(first) else first
+        if more or first is str or inspect.isroutine(first):
+            return None
+        return first
 
     @property
     def replays(self) -> dict[str, Replay]:
-        policy = own.policy if (own := Durable.from_agent(self.agent)) else base.ToolPolicy(**self._policy)
+        own = Durable.from_agent(self.agent)
+        policy = own.policy if own else base.ToolPolicy(**self._policy)
         tools = function_tools(self.agent.toolsets)
         return {tool.name: policy.for_tool(tool.name, tool.metadata).replay for tool in tools}
 
@@ -115,20 +147,27 @@ class PydanticAgent(SessionAgent):
     @property
     def read_only(self) -> bool:
         toolsets = [*self.agent.toolsets, *self._options.get("toolsets", ())]
-        has_function = any(map(inspect.isroutine, _outputs(self._output_type)))
-        return not has_function and all(isinstance(each, FunctionToolset) and not each.tools for each in toolsets)
+        if any(map(inspect.isroutine, _outputs(self._output_type))):
+            return False
+        return all(isinstance(toolset, FunctionToolset) and not toolset.tools for toolset in toolsets)
 
     @property
     def made_of(self) -> dict[str, object]:
         options = {name: _comparable(value) for name, value in sorted(self._options.items()) if name != "output_type"}
-        deps, settings = options.pop("deps", None), options.pop("model_settings", None)
+        deps = options.pop("deps", None)
+        settings = options.pop("model_settings", None)
         (model, *tools), instructions = cast("list[list[object]]", _parts_of(self.agent))
-        outputs = [_form_of(each) for each in _outputs(self._output_type)]
+        outputs = [_form_of(output) for output in _outputs(self._output_type)]
         return {
-            "name": ["pydantic_ai", self.name, *self._policy.values()], "model": model, "tools": tools,
-            "instructions": instructions, "output": outputs, "deps": [deps, self._deps_factory], "settings": settings,
+            "name": ["pydantic_ai", self.name, *self._policy.values()],
+            "model": model,
+            "tools": tools,
+            "instructions": instructions,
+            "output": outputs,
+            "deps": [deps, self._deps_factory],
+            "settings": settings,
             "options": [self._prompt, *map(list, options.items())],
-        }  # fmt: skip
+        }
 
     @property
     def tool_code(self) -> dict[str, object]:
@@ -144,7 +183,8 @@ class PydanticAgent(SessionAgent):
     def lacks(self) -> str | None:
         if self._model is None:
             return 'has no model. Start agentbook.PydanticAgent(agent, model="openai:gpt-5")'
-        if (own := Durable.from_agent(self.agent)) is not None and own.run_id is not None:
+        own = Durable.from_agent(self.agent)
+        if own is not None and own.run_id is not None:
             return "has a Durable capability with an id. Remove the id, and call book.start(agent, …, run_id=…)"
         if self.agent.deps_type in (object, None, type(None)) or self._deps_factory or "deps" in self._options:
             return super().lacks
@@ -158,14 +198,18 @@ class PydanticAgent(SessionAgent):
         return own_key(self._model) if isinstance(self._model, Model) else {}
 
     async def answer(self, turn: base.ConversationTurn) -> tuple[object, Any]:
-        options, messages, usage = dict(self._options), turn.messages, RunUsage()
+        options = dict(self._options)
+        messages = turn.messages
+        usage = RunUsage()
         if turn.history is None:
             messages = [turn.input if self._prompt is None else self._prompt(turn.input)]
         else:
             options["message_history"] = ModelMessagesTypeAdapter.validate_python(turn.history)
         if self._deps_factory is not None:
             deps = self._deps_factory(turn.input)
-            options["deps"] = await deps if inspect.isawaitable(deps) else deps
+            if inspect.isawaitable(deps):
+                deps = await deps
+            options["deps"] = deps
         options["usage_limits"] = replace(self._limits, request_limit=turn.max_requests)
         options["capabilities"] = [*options.get("capabilities", ()), *self._result_limit]
         if Durable.from_agent(self.agent) is None:
@@ -197,7 +241,8 @@ class _ResultLimit(AbstractCapability[Any]):
             return replace(returned, return_value=await self.after_tool_execute(ctx, result=returned.return_value))
         if has_library_content(result):  # a document or a recording cannot be truncated
             return result
-        short = truncated(full := readable(result), self.characters)
+        full = readable(result)
+        short = truncated(full, self.characters)
         return result if short is full else content_of(short)
 
 
@@ -231,7 +276,9 @@ def _instructions(agent: AbstractAgent[Any, Any]) -> Iterator[object]:
     while isinstance(agent, WrapperAgent):
         agent = agent.wrapped
     for held in vars(agent).values():
-        for item in cast("Sequence[object]", held) if isinstance(held, list | tuple) else ():
+        if not isinstance(held, list | tuple):
+            continue
+        for item in cast("Sequence[object]", held):
             found = getattr(item, "instruction", None) or getattr(item, "function", item)
             if isinstance(found, str) or inspect.isroutine(found):
                 yield _comparable(found)
@@ -244,22 +291,29 @@ def _comparable(value: object) -> object:
         return value.model_id
     if isinstance(value, AbstractToolset):
         tools = function_tools([cast("AbstractToolset[Any]", value)])
-        value = [value.id, *([each.name, each.requires_approval, each.metadata, each.function] for each in tools)]
+        value = [value.id, *([tool.name, tool.requires_approval, tool.metadata, tool.function] for tool in tools)]
     if isinstance(value, UsageLimits):
         value = {name: limit for name, limit in vars(value).items() if limit}
     if isinstance(value, dict):
-        return [[str(name), _comparable(each)] for name, each in cast("dict[object, object]", value).items()]
+        return [[str(name), _comparable(item)] for name, item in cast("dict[object, object]", value).items()]
     if isinstance(value, list):
-        return [_comparable(each) for each in cast("list[object]", value)]
-    return None if str(getattr(value, "__module__", "")).startswith("pydantic_ai.") else value
+        return [_comparable(item) for item in cast("list[object]", value)]
+    if str(getattr(value, "__module__", "")).startswith("pydantic_ai."):
+        return None
+    return value
 
 
 def _outputs(spec: object) -> list[object]:
     """Return the types and functions of an `output_type`, without the markers of their output modes."""
     if isinstance(spec, list | tuple):
-        return [found for each in cast("Sequence[object]", spec) for found in _outputs(each)]
+        outputs: list[object] = []
+        for alternative in cast("Sequence[object]", spec):
+            outputs += _outputs(alternative)
+        return outputs
+    if type(spec).__module__ != "pydantic_ai.output":
+        return [spec]
     marked = (getattr(spec, name) for name in ("output", "outputs", "output_function") if hasattr(spec, name))
-    return _outputs(next(marked, str)) if type(spec).__module__ == "pydantic_ai.output" else [spec]
+    return _outputs(next(marked, str))
 
 
 def _form_of(output: object) -> object:

@@ -38,7 +38,8 @@ class Tapped(WrapperModel):
 
     def __init__(self, wrapped: Model, session: AgentSession, *, always: bool) -> None:
         super().__init__(wrapped)
-        self._session, self._always = session, always
+        self._session = session
+        self._always = always
 
     async def request(self, *args: Any, **kwargs: Any) -> ModelResponse:
         async with self._connected() as model:
@@ -55,7 +56,8 @@ class Tapped(WrapperModel):
             async for _ in self._events(stream, None):
                 pass
         try:
-            check_complete(response := stream.get(), model.model_id)
+            response = stream.get()
+            check_complete(response, model.model_id)
         except ModelError as error:
             advice = "To request whole replies, pass stream=False to agentbook.PydanticAgent or Durable."
             raise ModelError(f"{str(error).rstrip('.')}. {advice}", retriable=True) from None
@@ -72,7 +74,8 @@ class Tapped(WrapperModel):
 
     async def _events(self, stream: StreamedResponse, relay: _Relay | None) -> Events:
         async for event in stream:
-            if text := text_of(event):
+            text = text_of(event)
+            if text:
                 self._session.stream(text)
             if relay is not None:
                 await relay.send(stream, event)
@@ -97,8 +100,10 @@ class Relayed(WrapperModel):
         step = asyncio.create_task(request())
         try:
             first = await relay.queue.get()
-            live = relay.live
-            yield await step if live is None else stream_proxy(live, relay.events(first, step), get=relay.get)
+            if relay.live is None:
+                yield await step
+            else:
+                yield stream_proxy(relay.live, relay.events(first, step), get=relay.get)
         finally:
             if relay.live is not None and relay.live.cancelled:
                 relay.wanted.set()  # the caller continues with the partial reply, so that is recorded
@@ -148,5 +153,5 @@ def _can_stream(model: Model) -> bool:
     if isinstance(model, FallbackModel):
         return False  # a stream would fall back in fewer cases
     # A subclass that overrides only `request` must not be bypassed.
-    own = next(vars(each) for each in type(model).__mro__ if {"request", "request_stream"} & vars(each).keys())
+    own = next(vars(kind) for kind in type(model).__mro__ if {"request", "request_stream"} & vars(kind).keys())
     return "request_stream" in own and (not isinstance(model, WrapperModel) or _can_stream(model.wrapped))

@@ -57,10 +57,12 @@ async def run_call(
 
     `is_server` is True for a tool of an MCP server, whose errors arrive only as text.
     """
-    running, tool = cast("RunningCall", base.running_call.get()), getattr(params, "tool", None)
+    running = cast("RunningCall", base.running_call.get())
+    tool = getattr(params, "tool", None)
     if running.changes:
         params = replace(params, tool_args=await _approved_args(params, tool, running.changes))
-    if (is_unsafe := call.policy.replay == "unsafe") and hasattr(tool, "call_func"):
+    is_unsafe = call.policy.replay == "unsafe"
+    if is_unsafe and hasattr(tool, "call_func"):
         params = replace(params, tool=_watched(tool, running))
     token = _unsafe_call.set(session if is_unsafe else None)
     try:
@@ -95,8 +97,10 @@ async def _approved_args(params: Any, tool: Any, changes: Mapping[str, object]) 
     ctx = params.ctx
     try:
         arguments = _changed_args(params, changes)
-        if tool.args_validator_func and inspect.isawaitable(checked := tool.args_validator_func(ctx, **arguments)):
-            await checked
+        if tool.args_validator_func:
+            checked = tool.args_validator_func(ctx, **arguments)
+            if inspect.isawaitable(checked):
+                await checked
     except Exception as error:
         raise EditRejected(f"The approved arguments are invalid, so the call did not start: {error}") from error
     return arguments
@@ -117,7 +121,8 @@ def with_key_arguments(call: AdapterCall, params: Any) -> AdapterCall:
         return call
     declared = base.properties_of(call.parameters)
     # The schema of a tool whose only parameter is a model shows that model's fields instead.
-    function_schema = getattr(getattr(getattr(params, "tool", None), "call_func", None), "__self__", None)
+    call_func = getattr(getattr(params, "tool", None), "call_func", None)
+    function_schema = getattr(call_func, "__self__", None)
     if getattr(function_schema, "single_arg_name", None):
         declared = dict.fromkeys(params.tool_args)
     base.check_once(call.policy.once, declared or None, call.name)
@@ -131,16 +136,23 @@ def with_key_arguments(call: AdapterCall, params: Any) -> AdapterCall:
 
 def _watched(tool: Any, running: RunningCall) -> Any:
     """Wrap a function tool to report a result that arrives after it was cancelled."""
-    call, returned = tool.call_func, Future[Any]()
-    if not tool.is_async and hasattr(schema := copy.copy(getattr(call, "__self__", None)), "function"):
-        function = cast("Any", schema).function
+    call = tool.call_func
+    returned = Future[Any]()
+    schema: Any = getattr(call, "__self__", None)
+    if not tool.is_async and hasattr(schema, "function"):
+        function = schema.function
 
         def in_thread(*args: object, **kwargs: object) -> object:
-            if not inspect.isawaitable(value := function(*args, **kwargs)):
-                returned.set_result(cast("Any", value).return_value if isinstance(value, ToolReturn) else value)
+            value = function(*args, **kwargs)
+            if isinstance(value, ToolReturn):
+                returned.set_result(cast("Any", value).return_value)
+            elif not inspect.isawaitable(value):
+                returned.set_result(value)
             return cast("object", value)
 
-        cast("Any", schema).function, call = in_thread, cast("Any", schema).call
+        schema = copy.copy(schema)
+        schema.function = in_thread
+        call = schema.call
 
     async def call_func(*args: object) -> object:
         try:
@@ -174,9 +186,12 @@ def revealing(leaf: AbstractToolset[Any]) -> AbstractToolset[Any]:
     async def resolve(ctx: RunContext[Any]) -> AbstractToolset[Any] | None:
         nonlocal wrapper
         toolset = leaf.toolset_func(ctx)
-        toolset = await toolset if inspect.isawaitable(toolset) else toolset
-        if toolset is not (wrapper and wrapper.wrapped):  # the library keeps an unchanged toolset connected
-            wrapper = toolset and _Revealing(toolset)
+        if inspect.isawaitable(toolset):
+            toolset = await toolset
+        if toolset is None:
+            wrapper = None
+        elif wrapper is None or toolset is not wrapper.wrapped:  # the library keeps an unchanged toolset connected
+            wrapper = _Revealing(toolset)
         return wrapper
 
     return DynamicToolset(resolve, per_run_step=leaf.per_run_step, id=leaf.id)
@@ -185,11 +200,14 @@ def revealing(leaf: AbstractToolset[Any]) -> AbstractToolset[Any]:
 class WithId(_Revealing, FunctionToolset[Any]):  # pyright: ignore[reportIncompatibleMethodOverride]
     """Presents any toolset as a function toolset with an id, so that only its tool calls become steps."""
 
-    apply, visit_and_replace = AbstractToolset[Any].apply, AbstractToolset[Any].visit_and_replace
+    apply = AbstractToolset[Any].apply
+    visit_and_replace = AbstractToolset[Any].visit_and_replace
     id: Any = None  # in place of a read-only property
 
     def __init__(self, wrapped: AbstractToolset[Any], id_: str) -> None:
-        self.wrapped, self.id, self.tools = wrapped, id_, {}
+        self.wrapped = wrapped
+        self.id = id_
+        self.tools = {}
 
     async def for_run(self, ctx: RunContext[Any]) -> Self:
         self.wrapped = await self.wrapped.for_run(ctx)  # in place: the steps are bound to this object
@@ -206,23 +224,29 @@ def stand_ins(ctx: RunContext[Any], names: set[str], unapproved: Collection[str]
     async def unavailable(**_: object) -> None:
         raise ToolFailed("The call did not take effect, and the tool is no longer available.")
 
-    declared = {tool.name: tool.metadata for tool in function_tools(ctx.agent.toolsets if ctx.agent else ())}
+    toolsets = ctx.agent.toolsets if ctx.agent else ()
+    declared = {tool.name: tool.metadata for tool in function_tools(toolsets)}
     tools = [Tool[Any].from_schema(unavailable, name, None, {"type": "object"}) for name in sorted(names)]
     for tool in tools:
-        tool.metadata, tool.requires_approval = declared.get(tool.name), tool.name in unapproved
+        tool.metadata = declared.get(tool.name)
+        tool.requires_approval = tool.name in unapproved
     return FunctionToolset(tools, id="stand-ins")
 
 
 def leaves_of(trees: Iterable[Any], kind: type) -> list[Any]:
     """Return the leaves of one class in toolsets or capabilities."""
     leaves: list[object] = []
-    for tree in (each for each in trees if hasattr(each, "apply")):  # others are functions
-        tree.apply(leaves.append)
-    return [each for each in leaves if isinstance(each, kind)]
+    for tree in trees:
+        if hasattr(tree, "apply"):  # others are functions
+            tree.apply(leaves.append)
+    return [leaf for leaf in leaves if isinstance(leaf, kind)]
 
 
 def function_tools(toolsets: Iterable[object]) -> list[Tool[Any]]:
-    return [tool for each in leaves_of(toolsets, FunctionToolset) for tool in each.tools.values()]
+    tools: list[Tool[Any]] = []
+    for toolset in leaves_of(toolsets, FunctionToolset):
+        tools += toolset.tools.values()
+    return tools
 
 
 class ResultNotSerializable(UserError):
@@ -258,7 +282,7 @@ def _tool_results(_events: frozenset[type]) -> TypeAdapter[Any]:
 
 
 def _event_classes(classes: Sequence[type] = (CustomEvent, CapabilityEvent)) -> frozenset[type]:
-    return frozenset(classes).union(*(_event_classes(each.__subclasses__()) for each in classes))
+    return frozenset(classes).union(*(_event_classes(kind.__subclasses__()) for kind in classes))
 
 
 def dump_tool_result(result: Any, codec: Any) -> AdapterResult:
@@ -283,7 +307,8 @@ def dump_tool_result(result: Any, codec: Any) -> AdapterResult:
         case {"result": _}:
             return AdapterResult(dumped.pop("result"), payload=payload)
         case {"kind": "validation_error", "errors": errors}:
-            return AdapterResult(None, ToolError("ValidationError", "; ".join(each["msg"] for each in errors)), payload)
+            message = "; ".join(error["msg"] for error in errors)
+            return AdapterResult(None, ToolError("ValidationError", message), payload)
         case {"message": message}:
             return AdapterResult(None, ToolError(dumped["kind"].title().replace("_", ""), message), payload)
         case _:
@@ -327,13 +352,18 @@ def with_reviewer_note(result: Any, stored: AdapterResult) -> Any:
 
 def deferred_result_of(part: ToolReturnPart) -> object:
     """Return the result of a deferred call from which the library builds `part` again."""
+    if part.outcome == "retried":
+        return ModelRetry(str(as_json(part.content)))
     if part.outcome != "success":
-        return (ModelRetry if part.outcome == "retried" else ToolFailed)(str(as_json(part.content)))
-    return part.content if part.metadata is None else ToolReturn(part.content, metadata=part.metadata)
+        return ToolFailed(str(as_json(part.content)))
+    if part.metadata is None:
+        return part.content
+    return ToolReturn(part.content, metadata=part.metadata)
 
 
 def tool_result_of(part: ToolReturnPart, codec: Any) -> Any:
     """Return the `CallToolResult` from which the library builds `part` again."""
-    if isinstance(result := deferred_result_of(part), ModelRetry | ToolFailed):
+    result = deferred_result_of(part)
+    if isinstance(result, ModelRetry | ToolFailed):
         return load_tool_result(AdapterResult(None, ToolError(type(result).__name__, result.message)), codec)
     return replace(codec.load({"kind": "tool_return", "result": None}), result=result)
