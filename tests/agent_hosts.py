@@ -192,7 +192,7 @@ class HandWrittenLoop(base.SessionAgent):
         call = base.AdapterCall(hosted.name, wanted["input"], turn, position, wanted["id"], policy)
 
         async def work():
-            return base.AdapterResult(await hosted.function(base.running_call.get().key, given))
+            return base.AdapterResult(await hosted.function(base.RunningCall.innermost().key, given))
 
         if hosted.approve and (denial := await session.approval(call)) is not None:
             return Entry("denied", denial, given)

@@ -113,6 +113,7 @@ def _abandon_started_agents() -> None:
 import_module("concurrent.futures.thread")
 cast("Any", threading)._register_atexit(_abandon_started_agents)
 
+# These two are not scopes, because hooks.py carries them, and nothing else, into the threads of a pool.
 current_block: ContextVar[OpenBlock | None] = ContextVar("current_block", default=None)
 """The block around the current code; None inside a journaled tool, of which only the result is recorded."""
 

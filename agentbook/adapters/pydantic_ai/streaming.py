@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any
 
@@ -22,15 +21,13 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.wrapper import WrapperModel
 
 from agentbook import ModelError
-from agentbook.adapters.base import AgentSession, stream_proxy
+from agentbook.adapters.base import AgentSession, Scope, stream_proxy
 from agentbook.models.interop import check_complete, on_this_loop, text_of
 
 Events = AsyncIterator[ModelResponseStreamEvent]
 
 _STREAM_REFUSED = (400, 403, 404, 405, 406, 415, 422, 501)
 """HTTP statuses after which a request is retried without streaming, since the provider may reject only streams."""
-
-_relay: ContextVar[_Relay | None] = ContextVar("relay", default=None)
 
 
 class Tapped(WrapperModel):
@@ -66,7 +63,7 @@ class Tapped(WrapperModel):
     @asynccontextmanager
     async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncGenerator[StreamedResponse]:
         async with self._connected() as model, model.request_stream(*args, **kwargs) as stream:
-            yield stream_proxy(stream, self._events(stream, _relay.get()))
+            yield stream_proxy(stream, self._events(stream, _Relay.innermost()))
 
     def _connected(self) -> AbstractAsyncContextManager[Model]:
         """Return the model for use on this loop. The book's loop cannot use connections that a notebook has opened."""
@@ -90,7 +87,7 @@ class Relayed(WrapperModel):
         relay = _Relay()
 
         async def request() -> StreamedResponse:
-            _relay.set(relay)
+            relay.enter()  # until this task ends
             try:
                 async with self.wrapped.request_stream(*args, **kwargs) as recorded:
                     return recorded
@@ -113,7 +110,7 @@ class Relayed(WrapperModel):
                 await asyncio.gather(step, return_exceptions=True)  # a remaining listener has received any error
 
 
-class _Relay:
+class _Relay(Scope):
     """Passes stream events from a step to the caller one at a time, so that `get` reflects only delivered events."""
 
     def __init__(self) -> None:

@@ -11,8 +11,6 @@ import inspect
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import nullcontext
-from contextvars import ContextVar
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any, Self, cast
@@ -26,7 +24,7 @@ from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolse
 
 from agentbook import OutcomeUnknown, ToolCall, ToolError
 from agentbook.adapters import base
-from agentbook.adapters.base import AdapterCall, AdapterResult, AgentSession, RunningCall, as_json
+from agentbook.adapters.base import AdapterCall, AdapterResult, RunningCall, as_json
 from agentbook.adapters.pydantic_ai.messages import FILES, plain_images, restore_plain_images
 from agentbook.models.interop import content_of
 
@@ -42,29 +40,23 @@ _INTERRUPTED = re.compile(
 TOLD_TO_MODEL = (ModelRetry, RunCancelled, ToolFailed, ToolRetryError, ValidationError)
 """The errors that Pydantic AI turns into a call's result, without their chain."""
 
-_unsafe_call: ContextVar[AgentSession | None] = ContextVar("unsafe_call", default=None)
-"""The session of the unsafe tool call that is running, if any."""
-
 
 class EditRejected(Exception):
     """A tool's own validators reject the arguments of its approval, so the tool does not start."""
 
 
-async def run_call(
-    session: AgentSession, call: AdapterCall, params: Any, run: Callable[[Any], Awaitable[Any]], *, is_server: bool
-) -> Any:
+async def run_call(call: AdapterCall, params: Any, run: Callable[[Any], Awaitable[Any]], *, is_server: bool) -> Any:
     """Run a tool within its step, with the arguments of its approval. Return its `CallToolResult`.
 
     `is_server` is True for a tool of an MCP server, whose errors arrive only as text.
     """
-    running = cast("RunningCall", base.running_call.get())
+    running = cast("RunningCall", RunningCall.innermost())
     tool = getattr(params, "tool", None)
     if running.changes:
         params = replace(params, tool_args=await _approved_args(params, tool, running.changes))
     is_unsafe = call.policy.replay == "unsafe"
     if is_unsafe and hasattr(tool, "call_func"):
         params = replace(params, tool=_watched(tool, running))
-    token = _unsafe_call.set(session if is_unsafe else None)
     try:
         result = await run(params)
     except UserError as error:
@@ -78,8 +70,6 @@ async def run_call(
         if is_unsafe and is_server and base.names_interruption(str(error)):
             raise OutcomeUnknown(str(error)) from error
         raise
-    finally:
-        _unsafe_call.reset(token)
     if is_unsafe and is_server and base.names_interruption(getattr(result, "message", "")):
         raise OutcomeUnknown(result.message)
     if is_unsafe and result.kind == "model_retry" and _INTERRUPTED.match(result.message):
@@ -170,8 +160,10 @@ class _Revealing(WrapperToolset[Any]):
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
-        session = _unsafe_call.get()
-        with session.revealing_unknown(*TOLD_TO_MODEL) if session else nullcontext():
+        running = RunningCall.innermost()
+        if running is None or running.revealing_unknown is None:
+            return await super().call_tool(name, tool_args, ctx, tool)
+        with running.revealing_unknown(*TOLD_TO_MODEL):
             return await super().call_tool(name, tool_args, ctx, tool)
 
 
