@@ -308,6 +308,17 @@ def test_rotating_the_token_of_a_remote_mcp_server_sends_nothing(client, provide
     assert len(provider.asked) == 1
 
 
+def test_the_chat_shows_a_prompt_that_follows_an_embedding_and_an_upload(book, client, provider):
+    provider.routes["/v1/files"] = lambda _: {"id": "file-1"}
+    provider.routes["/v1/embeddings"] = lambda _: {"data": [{"embedding": [0.5]}]}
+    provider.say(Answer(FINAL))
+    with journaled("r"):
+        client.embeddings.create(model="text-embedding-3-small", input="bees")
+        client.files.create(file=b"text", purpose="user_data")
+        client.chat.completions.create(model="gpt-5", messages=[{"role": "user", "content": "Why do bees dance?"}])
+    assert str(book.get("r").chat).count("Why do bees dance?") == 1
+
+
 def test_embeddings_and_uploads_count_only_their_usage(book, client, provider):
     def search(_):
         client.files.create(file=b"text", purpose="user_data")
