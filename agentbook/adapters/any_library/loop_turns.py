@@ -1,4 +1,4 @@
-"""The requests of an agent loop, in all its versions, and which of them continues which (internals/any-library.md). Pure."""
+"""The requests of an agent loop, in all its versions, and which continues which (internals/any-library.md). Pure."""
 
 from __future__ import annotations
 

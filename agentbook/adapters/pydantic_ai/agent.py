@@ -1,4 +1,4 @@
-"""`PydanticAgent`: a Pydantic AI agent that a book starts and a worker runs (reference/pydantic-ai.md, Started agents)."""
+"""`PydanticAgent`: a Pydantic AI agent that a book starts (reference/pydantic-ai.md, Started agents)."""
 
 from __future__ import annotations
 
