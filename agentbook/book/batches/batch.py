@@ -82,9 +82,19 @@ class Batch:
     """
 
     def __init__(
-        self, name: str, what: Runnable, inputs: Iterable[object], *, times: int, limit: int, per_minute: float | None,
-        keep_old: bool, append: bool, parts: Mapping[str, object] | None = None, fork: Fork | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        name: str,
+        what: Runnable,
+        inputs: Iterable[object],
+        *,
+        times: int,
+        limit: int,
+        per_minute: float | None,
+        keep_old: bool,
+        append: bool,
+        parts: Mapping[str, object] | None = None,
+        fork: Fork | None = None,
+    ) -> None:
         """Derive the run ids. `parts` are options that count as part of the agent, by their names for users."""
         if not isinstance(name, str) or not name:  # pyright: ignore[reportUnnecessaryIsInstance] - user code
             raise ConfigError(f"Invalid name={name!r:.80}: expected a non-empty string that identifies the batch.")
@@ -93,20 +103,26 @@ class Batch:
                 raise ConfigError(f"Invalid {option}={value!r}: expected a whole number of at least 1.")
         if per_minute is not None and not 0 < per_minute < math.inf:
             raise ConfigError(f"Invalid per_minute={per_minute!r}: expected a positive number, or None for no limit.")
-        self.name, self.what, self.times, self.keep_old = name, what, times, keep_old
-        self.limit, self.per_minute, self.append, self.fork = limit, per_minute, append, fork
+        self.name = name
+        self.what = what
+        self.times = times
+        self.keep_old = keep_old
+        self.limit = limit
+        self.per_minute = per_minute
+        self.append = append
+        self.fork = fork
         self.provenance = provenance_of(what, entries=True, **(parts or {}))
         self.labels = {BATCH_LABEL: name, CODE_LABEL: self.provenance.stored}
         self._own = provenance_of(what)
-        plain = re.fullmatch(r"[A-Za-z0-9_-]{1,32}", name)
-        self._prefix = name if plain else f"{re.sub(r'[^A-Za-z0-9_-]', '-', name)[:23]}-{text_token(name)[:8]}"
+        self._prefix = _id_prefix(name)
         self.rows = list(self._rows(inputs))
         self.counts = Counter[str]()
         self.causes: dict[tuple[str, str], tuple[int, str]] = {}
         self.notes: list[str] = []
         self.started = time.monotonic()
         self.is_over = False
-        self.executed = self.judged = 0
+        self.executed = 0
+        self.judged = 0
         self.cost = 0.0
         self.fatal_row: BatchRow | None = None
         self._error_types = Counter[str | None]()  # of the new rows; None for those that have not failed
@@ -173,14 +189,20 @@ class Batch:
         """Add a row's result to the progress. `earlier` means that the row had ended before this call."""
         assert row.status is not None
         self.cost += row.cost or 0
-        self.executed += not earlier
-        if not earlier and _error_type(row) == "UnwrappedTool":
-            self.fatal_row = self.fatal_row or row
-        if row.is_new and not earlier:
-            self._error_types[_error_type(row)] += 1
-        self.counts["earlier" if earlier and row.status == "completed" else row.status] += 1
+        if not earlier:
+            self.executed += 1
+            error_type = _error_type(row)
+            if error_type == "UnwrappedTool" and self.fatal_row is None:
+                self.fatal_row = row
+            if row.is_new:
+                self._error_types[error_type] += 1
+        if earlier and row.status == "completed":
+            self.counts["earlier"] += 1
+        else:
+            self.counts[row.status] += 1
         if row.status != "completed":
-            cause = row.status, (row.error or "").partition("\n")[0].replace(row.run, "…")
+            first_line = (row.error or "").partition("\n")[0]
+            cause = (row.status, first_line.replace(row.run, "…"))
             number, example = self.causes.get(cause, (0, row.run))
             self.causes[cause] = number + 1, example
 
@@ -189,16 +211,33 @@ class Batch:
         import pandas as pd
 
         dtypes = {
-            "input": object, "repetition": int, "output": object, "status": object, "error": object, "tokens": "Int64",
-            "cost": float, "seconds": float, "run": object, "changed": object,
-        }  # fmt: skip
-        omitted = {"repetition": self.times == 1, "changed": not self.keep_old}
-        columns = {
-            name: pd.Series([getattr(row, name) for row in self.rows], dtype=cast("Any", dtype))
-            for name, dtype in dtypes.items()
-            if not omitted.get(name)
+            "input": object,
+            "repetition": int,
+            "output": object,
+            "status": object,
+            "error": object,
+            "tokens": "Int64",
+            "cost": float,
+            "seconds": float,
+            "run": object,
+            "changed": object,
         }
+        if self.times == 1:
+            del dtypes["repetition"]
+        if not self.keep_old:
+            del dtypes["changed"]
+        columns: dict[str, pd.Series[Any]] = {}
+        for name, dtype in dtypes.items():
+            values = [getattr(row, name) for row in self.rows]
+            columns[name] = pd.Series(values, dtype=cast("Any", dtype))
         return pd.DataFrame(columns).infer_objects().set_axis(index.repeat(self.times))
+
+
+def _id_prefix(name: str) -> str:
+    if re.fullmatch(r"[A-Za-z0-9_-]{1,32}", name):
+        return name
+    readable = re.sub(r"[^A-Za-z0-9_-]", "-", name)
+    return f"{readable[:23]}-{text_token(name)[:8]}"
 
 
 def _error_type(row: BatchRow) -> str | None:
@@ -233,5 +272,13 @@ def read_table(inputs: object) -> tuple[Sequence[object], pd.Index[Any]]:
     if isinstance(inputs, Mapping):
         return list(table.values()), pd.Index(list(table))
     values: list[Any] = table.tolist() if hasattr(table, "tolist") else list(table)
-    values = [value.item() if getattr(value, "shape", None) == () else value for value in values]  # numpy's scalars
-    return values, table.index if isinstance(inputs, pd.Series) else pd.RangeIndex(len(values))
+    values = [_without_numpy_scalar(value) for value in values]
+    if isinstance(inputs, pd.Series):
+        return values, table.index
+    return values, pd.RangeIndex(len(values))
+
+
+def _without_numpy_scalar(value: Any) -> object:
+    if getattr(value, "shape", None) == ():
+        return value.item()
+    return value

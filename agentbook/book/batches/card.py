@@ -47,9 +47,12 @@ class _Cell(NamedTuple):
     note: str = ""
 
     def to_html(self) -> str:
-        text = self.text and f'<bdi class="ab-{self.style}">{escape(self.text)}</bdi>'
-        note = self.note and f" <small><bdi>{escape(self.note)}</bdi></small>"
-        return text + note
+        html = ""
+        if self.text:
+            html += f'<bdi class="ab-{self.style}">{escape(self.text)}</bdi>'
+        if self.note:
+            html += f" <small><bdi>{escape(self.note)}</bdi></small>"
+        return html
 
     def __str__(self) -> str:
         return joined(self.text, self.note)
@@ -70,7 +73,9 @@ class BatchCard:
         done = batch.counts.total()
         total = len(batch.rows)
         size = plural(total, self._noun)
-        parts = [size if done == total else f"{done:,} of {size}"]
+        if done != total:
+            size = f"{done:,} of {size}"
+        parts = [size]
         if batch.counts["earlier"]:
             parts.append(f"{batch.counts['earlier']:,} from before")
         if batch.counts["skipped"]:
@@ -79,8 +84,8 @@ class BatchCard:
         if batch.is_over and done < total:
             parts.append("interrupted")
         elif batch.executed >= batch.limit and done < total:
-            left = math.ceil((time.monotonic() - batch.started) / batch.executed * (total - done))
-            parts.append(f"about {left} s left" if left < 90 else f"about {round(left / 60):,} min left")
+            seconds_per_row = (time.monotonic() - batch.started) / batch.executed
+            parts.append(_time_left(math.ceil(seconds_per_row * (total - done))))
         return joined(*parts)
 
     def headline(self) -> str:
@@ -125,7 +130,9 @@ class BatchCard:
         """Return the static card as HTML and text. `graph` is the HTML of the batch's graph, if it has been drawn."""
         found = self._rows()
         rows = found[:_STATIC_ROWS]
-        omitted = f"… and {plural(len(found) - len(rows), f'more {self._noun}')}" if found[_STATIC_ROWS:] else ""
+        omitted = ""
+        if len(found) > len(rows):
+            omitted = "… and " + plural(len(found) - len(rows), f"more {self._noun}")
         parts = [f'<div class="ab-top">{self._head()}</div>']
         if not self._batch.is_over:
             parts.append(f'<progress value="{self._fraction()}" aria-label="Progress"></progress>')
@@ -148,7 +155,9 @@ class BatchCard:
         batch = self._batch
         if batch.is_over:
             return None
-        total = len(batch.rows) * (2 if self._is_evaluation else 1)
+        total = len(batch.rows)
+        if self._is_evaluation:
+            total *= 2
         return round((batch.counts.total() + batch.judged) / max(total, 1), 3)
 
     def _head(self) -> str:
@@ -167,12 +176,14 @@ class BatchCard:
         return cells
 
     def _summary(self) -> str:
-        parts = [
-            f"<span><bdi>{escape(name)}</bdi> <b><bdi>{escape(value)}</bdi></b> {omits and f'({omits})'}</span>"
-            for name, value, omits in self._averages()
-        ]
+        parts: list[str] = []
+        for name, value, omits in self._averages():
+            remark = f"({omits})" if omits else ""
+            parts.append(f"<span><bdi>{escape(name)}</bdi> <b><bdi>{escape(value)}</bdi></b> {remark}</span>")
         parts += [f"<div><bdi>{escape(note)}</bdi></div>" for note in self._notes()]
-        return f'<div class="ab-averages">{" ".join(parts)}</div>' if parts else ""
+        if not parts:
+            return ""
+        return f'<div class="ab-averages">{" ".join(parts)}</div>'
 
     def _notes(self) -> list[str]:
         # A few failures explain themselves in the first rows.
@@ -218,7 +229,8 @@ class BatchCard:
 
     def _verdict(self, row: BatchRow) -> _Verdict:
         if row.status is None:
-            return _Verdict(3, "left running" if self._batch.is_over else "running", "●", "replayed")
+            word = "left running" if self._batch.is_over else "running"
+            return _Verdict(3, word, "●", "replayed")
         if self._is_evaluation:
             return _verdict_of_case(row)
         if row.status in ("waiting", "halted"):
@@ -237,11 +249,14 @@ class BatchCard:
     def _cells(self, row: BatchRow) -> list[_Cell]:
         """Return the cells that follow a row's name."""
         verdict = self._verdict(row)
-        output = _Cell(_text(row.output), note=gist(row.error, 200) if row.error else "")
-        scores = [_describe(score) for score in row.scores if score.value is not True]
-        changed = row.changed and f"changed since: {_text(row.changed)}"
-        score = _Cell(f"{verdict.sign} {verdict.word}", verdict.tone, joined(*scores, changed))
-        calls = [name if count == 1 else f"{name} ×{count:,}" for name, count in row.tools.items()]
+        output = _Cell(_text(row.output))
+        if row.error:
+            output = output._replace(note=gist(row.error, 200))
+        notes = [_describe(score) for score in row.scores if score.value is not True]
+        if row.changed:
+            notes.append(f"changed since: {_text(row.changed)}")
+        score = _Cell(f"{verdict.sign} {verdict.word}", verdict.tone, joined(*notes))
+        calls = [_with_count(name, count) for name, count in row.tools.items()]
         tools = _Cell(_text(", ".join(calls)), "position")
         if self._is_evaluation:
             return [output, _expected(row), score, tools]
@@ -270,7 +285,21 @@ def _verdict_of_case(row: BatchRow) -> _Verdict:
         return _Verdict(1, "error", "!", "again")
     if assertions:
         return _Verdict(3, "passed", "✓", "ok")
-    return _Verdict(3, "scored" if values else "not judged", "○", "quiet")
+    if values:
+        return _Verdict(3, "scored", "○", "quiet")
+    return _Verdict(3, "not judged", "○", "quiet")
+
+
+def _time_left(seconds: int) -> str:
+    if seconds < 90:
+        return f"about {seconds} s left"
+    return f"about {round(seconds / 60):,} min left"
+
+
+def _with_count(name: str, count: int) -> str:
+    if count == 1:
+        return name
+    return f"{name} ×{count:,}"
 
 
 def _name(row: BatchRow) -> str:
@@ -293,7 +322,9 @@ def _text(value: object, limit: int = _LONGEST) -> str:
         return ""
     text = value if isinstance(value, str) else _brief.repr(value)
     line = " ".join(redacted(text).split())
-    return line and sentence(line, limit)
+    if not line:
+        return ""
+    return sentence(line, limit)
 
 
 def _describe(score: Score) -> str:
@@ -302,7 +333,9 @@ def _describe(score: Score) -> str:
         text += f" {score.value}"
     elif score.value is not None and not isinstance(score.value, bool):
         text += f" {score.value:.4g}"
-    return _text(f"{text}: {score.reason}" if score.reason else text, _LONGEST_REASON)
+    if score.reason:
+        text += f": {score.reason}"
+    return _text(text, _LONGEST_REASON)
 
 
 def _average(values: Sequence[float | str]) -> str:

@@ -48,7 +48,8 @@ class Report(EvaluationReport[Any, Any, Any]):
     display: Callable[[], object] | None = None
 
     def _ipython_display_(self) -> None:
-        (self.display or self.print)()
+        display = self.display or self.print
+        display()
 
     def __getstate__(self) -> dict[str, object]:
         return {**vars(self), "display": None}  # it refers to the book, which cannot be copied
@@ -98,12 +99,7 @@ async def report_on(batch: Batch, dataset: Dataset[Any, Any, Any], once: Once) -
             _row.set(rows[id(self.case)].pop(0))
 
         async def prepare_context(self, ctx: EvaluatorContext[Any, Any, Any]) -> EvaluatorContext[Any, Any, Any]:
-            row = _row.get()
-            metrics = {name: value for name in ("tokens", "cost") if (value := getattr(row, name)) is not None}
-            attributes = {name: value for name in ("run", "changed") if (value := getattr(row, name))}
-            # Without the error, an evaluator of spans would score the empty tree of `_output`.
-            spans = SpanTreeRecordingError(_NO_SPANS)
-            return replace(ctx, duration=row.seconds or 0, metrics=metrics, attributes=attributes, _span_tree=spans)
+            return _context_of_row(ctx, _row.get())
 
         async def teardown(self, result: ReportCase | ReportCaseFailure | None) -> None:
             if result is not None:
@@ -111,9 +107,35 @@ async def report_on(batch: Batch, dataset: Dataset[Any, Any, Any], once: Once) -
             batch.judged += 1
 
     report = await judged.evaluate(
-        _output, name=batch.name, task_name=batch.what.name, max_concurrency=batch.limit, repeat=batch.times,
-        lifecycle=Lifecycle, progress=False,
-    )  # fmt: skip
+        _output,
+        name=batch.name,
+        task_name=batch.what.name,
+        max_concurrency=batch.limit,
+        repeat=batch.times,
+        lifecycle=Lifecycle,
+        progress=False,
+    )
+    _warn_of_failures(batch, report)
+    batch.notes += [f"{failure.name} raised {failure.error_message}" for failure in report.report_evaluator_failures]
+    batch.notes += [f"{analysis.title}: see report.print()" for analysis in report.analyses]
+    return Report(**vars(report))
+
+
+def _context_of_row(ctx: EvaluatorContext[Any, Any, Any], row: BatchRow) -> EvaluatorContext[Any, Any, Any]:
+    metrics: dict[str, float] = {}
+    if row.tokens is not None:
+        metrics["tokens"] = row.tokens
+    if row.cost is not None:
+        metrics["cost"] = row.cost
+    attributes = {"run": row.run}
+    if row.changed:
+        attributes["changed"] = row.changed
+    # Without the error, an evaluator of spans would score the empty tree of `_output`.
+    spans = SpanTreeRecordingError(_NO_SPANS)
+    return replace(ctx, duration=row.seconds or 0, metrics=metrics, attributes=attributes, _span_tree=spans)
+
+
+def _warn_of_failures(batch: Batch, report: EvaluationReport[Any, Any, Any]) -> None:
     if report.failures:
         cause = report.failures[0].error_message.removeprefix("CaseNotCompleted: ").partition("\n")[0]
         warn(
@@ -127,22 +149,21 @@ async def report_on(batch: Batch, dataset: Dataset[Any, Any, Any], once: Once) -
             f"An evaluator failed on {len(unjudged)} of {len(report.cases)} cases, and the averages leave out those "
             f"judgements. The first was {first.name}: {first.error_message:.200}"
         )
-    batch.notes += [f"{failure.name} raised {failure.error_message}" for failure in report.report_evaluator_failures]
-    batch.notes += [f"{analysis.title}: see report.print()" for analysis in report.analyses]
-    return Report(**vars(report))
 
 
 def _scores_of(case: ReportCase | ReportCaseFailure) -> list[Score]:
     if isinstance(case, ReportCaseFailure):
-        # A row that has not completed has its own error.
-        return [Score("judging", None, case.error_message)] if _row.get().status == "completed" else []
+        if _row.get().status != "completed":
+            return []  # the row has its own error
+        return [Score("judging", None, case.error_message)]
     results = {**case.assertions, **case.scores, **case.labels}
     scores = [Score(name, result.value, result.reason) for name, result in results.items()]
     return scores + [Score(failure.name, None, failure.error_message) for failure in case.evaluator_failures]
 
 
 async def _output(_: object) -> object:
-    if (row := _row.get()).status != "completed":
+    row = _row.get()
+    if row.status != "completed":
         raise CaseNotCompleted(f"{row.error} (run {row.run}, {row.status})")
     return row.output
 
@@ -173,7 +194,9 @@ class _JournaledEvaluator(Evaluator[Any, Any, Any]):
         async def judge() -> object:  # pydantic-evals validates the value, and explains what is wrong
             # In a thread, a plain evaluator may block and use the book.
             judgement = await in_thread(self.evaluator.evaluate, [ctx], {})
-            return await judgement if inspect.isawaitable(judgement) else judgement
+            if inspect.isawaitable(judgement):
+                return await judgement
+            return judgement
 
         key = f"{JUDGE_TITLE}{self.get_default_evaluation_name()} of {ctx.attributes['run']} ({digest})"
         return await self.once(key, judge, replay="safe")

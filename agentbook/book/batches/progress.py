@@ -34,7 +34,8 @@ def bar(batch: Batch) -> Generator[None]:
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn
 
-    name, state = (TextColumn(f"{{task.{field}}}", markup=False) for field in ("description", "fields[state]"))
+    name = TextColumn("{task.description}", markup=False)
+    state = TextColumn("{task.fields[state]}", markup=False)
     console = Console(stderr=True)
     card = BatchCard(batch)
     # Redirecting standard output would send a tool's prints to the terminal, even if the user has piped them.

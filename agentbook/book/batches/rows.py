@@ -90,7 +90,8 @@ async def read_existing(book: BookBase, batch: Batch) -> list[BatchRow]:
     await for_each(found, _READERS, read)
     # Interrupted rows come first: the worker declines their queued tasks until they are started here.
     interrupted = {run.run for run in runs.values() if run.status == "running"}
-    return sorted((row for row in batch.rows if row.status is None), key=lambda row: row.run not in interrupted)
+    remaining = [row for row in batch.rows if row.status is None]
+    return sorted(remaining, key=lambda row: row.run not in interrupted)
 
 
 async def _runs_to_keep(connection: Connection, ids: Collection[str]) -> dict[str, RunSnapshot]:
@@ -145,9 +146,11 @@ async def _with_other_calls(
     book: BookBase, batch: Batch, agent: WrappedAgent, finished: Sequence[RunSnapshot]
 ) -> list[str]:
     """Return the finished runs whose replay makes a new call. If a sample has none, the others are not replayed."""
-    by_age = sorted(finished, key=lambda run: run.created)
-    # After `keep_old`, the oldest and the newest row come from different code.
-    for run in by_age[:1] + by_age[1:][-1:]:
+    sample = sorted(finished, key=lambda run: run.created)
+    if len(sample) > 2:
+        # After `keep_old`, the oldest and the newest row come from different code.
+        sample = [sample[0], sample[-1]]
+    for run in sample:
         new_call = await _new_call(book, agent, run)
         if new_call is None:
             continue
@@ -198,10 +201,12 @@ async def _refuse_changed_fields(
 
     That happens if the outputs are stored in a new column, or the class of the inputs is edited.
     """
-    new = {fields_of(codec.encode(row.input)) for row in rows} - {fields_of(codec.encode(row.input)) for row in found}
+    new = {fields_of(codec.encode(row.input)) for row in rows}
+    new -= {fields_of(codec.encode(row.input)) for row in found}
     before = ""
     for run in omitted:
-        stored = await storage.with_input(connection, (await storage.require(connection, run)).snapshot)
+        versioned = await storage.require(connection, run)
+        stored = await storage.with_input(connection, versioned.snapshot)
         if stored.status != "purged":  # else its input is gone
             before = fields_of(stored.input)
             new.discard(before)
@@ -220,21 +225,27 @@ async def _refuse_edited_rows(connection: Connection, batch: Batch, omitted: Seq
     """Refuse new rows if an omitted row has made an unsafe call, or still may: one of them may be that row, edited."""
     for name in omitted:
         run = (await storage.require(connection, name)).snapshot
-        has_effect = run.reserved or await made_unsafe_call(connection, run)
-        if has_effect or not (run.ended or (isinstance(batch.what, BaseAgent) and batch.what.read_only)):
-            what, advice = ("made unsafe calls", "") if has_effect else ("is unfinished", ", or cancel that run")
-            raise OperationRejected(
-                f"The inputs of batch {batch.name!r} omit the row of run {name}, which {what}, and have new "
-                "rows. If one of them is that row with another value or type, its work would be done twice. Nothing "
-                f"was started.\nPass the earlier rows too, unchanged{advice}. Or, if all new rows are new work, pass "
-                "append=True.",
-                "run_conflict",
-            )
+        if run.reserved or await made_unsafe_call(connection, run):
+            what = "made unsafe calls"
+            advice = ""
+        elif run.ended or (isinstance(batch.what, BaseAgent) and batch.what.read_only):
+            continue
+        else:
+            what = "is unfinished"
+            advice = ", or cancel that run"
+        raise OperationRejected(
+            f"The inputs of batch {batch.name!r} omit the row of run {name}, which {what}, and have new "
+            "rows. If one of them is that row with another value or type, its work would be done twice. Nothing "
+            f"was started.\nPass the earlier rows too, unchanged{advice}. Or, if all new rows are new work, pass "
+            "append=True.",
+            "run_conflict",
+        )
 
 
 async def read_result(connection: Connection, row: BatchRow, run: RunSnapshot) -> None:
     info = info_of(run)
-    row.status, row.error = info.status, info.cause or info.waiting_for or info.warning
+    row.status = info.status
+    row.error = info.cause or info.waiting_for or info.warning
     if info.status == "purged":
         row.error = "The run was purged. To run this input again, use another name."
         return
@@ -253,11 +264,13 @@ async def read_result(connection: Connection, row: BatchRow, run: RunSnapshot) -
         usages = await _usages(connection, records)
         tokens = [usage.tokens for usage in usages if usage.tokens is not None]
         costs = [usage.cost for usage in usages if usage.cost is not None]
-        row.tokens, row.cost = int(sum(tokens)) if tokens else None, sum(costs) if costs else None
+        row.tokens = int(sum(tokens)) if tokens else None
+        row.cost = sum(costs) if costs else None
         if info.status == "completed":
             row.output = await storage.output_of(connection, run)
     if unreadable:
-        row.status, row.error = "unreadable", str(unreadable[run.run])
+        row.status = "unreadable"
+        row.error = str(unreadable[run.run])
 
 
 async def _usages(connection: Connection, records: Sequence[Record]) -> list[Usage]:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
 
 from pydantic import JsonValue
 
@@ -48,6 +48,13 @@ class Comparable(Protocol):
     def _loaded(self) -> _Loaded: ...
 
 
+class _Arguments(NamedTuple):
+    """A step's name in the code, and the digest of its arguments. Only a plain step has a digest."""
+
+    name: str
+    digest: str
+
+
 @dataclass(frozen=True, slots=True)
 class _Outline:
     """The parts of one run that are compared. `tokens` and `cost` omit the replies that a fork copied.
@@ -67,10 +74,13 @@ class _Outline:
 
     @property
     def totals(self) -> str:
-        new = "new " if any(call.source and call.kind == "model" for call in self.calls) else ""
         parts = [words.status(self.status), words.plural(len(self.calls), "call")]
-        parts += [] if self.tokens is None else [f"{self.tokens:,.0f} {new}tokens"]
-        parts += [words.spent("", self.cost)] if self.cost else []
+        if self.tokens is not None:
+            has_copied_replies = any(call.source and call.kind == "model" for call in self.calls)
+            unit = "new tokens" if has_copied_replies else "tokens"
+            parts.append(f"{self.tokens:,.0f} {unit}")
+        if self.cost:
+            parts.append(words.spent("", self.cost))
         return " · ".join([*parts, words.duration(self.seconds * 1000)])
 
 
@@ -85,12 +95,16 @@ class Comparison:
 
     def __init__(self, runs: Sequence[_Outline]) -> None:
         self._runs = runs
-        self._views, self._points = zip(*(_side_by_side(runs[0], other) for other in runs[1:]), strict=True)
+        compared = [_side_by_side(runs[0], other) for other in runs[1:]]
+        self._views = [view for view, _ in compared]
+        self._points = [point for _, point in compared]
         self.summary: str = "\n".join(view.summary for view in self._views)
         self.diverges_at: str | None = self._points[0]
 
     def __repr__(self) -> str:
-        return self._views[0].text() if len(self._views) == 1 else tables.text(*self._table())
+        if len(self._views) == 1:
+            return self._views[0].text()
+        return tables.text(*self._table())
 
     def _repr_html_(self) -> str:
         if len(self._views) == 1:
@@ -121,10 +135,11 @@ class Comparison:
 
     def _table(self) -> tuple[Sequence[str], tables.Rows]:
         summaries = ["", *(view.summary for view in self._views)]
-        rows = zip(self._runs, summaries, strict=True)
-        return ("run", "result", "totals", "difference"), [
-            (visible(run.id), sentence(run.result, 60), run.totals, summary) for run, summary in rows
+        rows = [
+            (visible(run.id), sentence(run.result, 60), run.totals, summary)
+            for run, summary in zip(self._runs, summaries, strict=True)
         ]
+        return ("run", "result", "totals", "difference"), rows
 
 
 def compare(*runs: Comparable) -> Comparison:
@@ -143,7 +158,8 @@ def compare(*runs: Comparable) -> Comparison:
         >>> print(agentbook.compare(run, run.fork(code=kinder)).summary)  # doctest: +SKIP
         The runs diverge at call 2.0: the model's reply is ‘refund(cents=590)’ in the first, and ...
     """
-    if wrong := [run for run in runs if not hasattr(run, "_loaded")]:
+    wrong = [run for run in runs if not hasattr(run, "_loaded")]
+    if wrong:
         raise UsageError(
             f"Cannot compare {sentence(repr(wrong[0]), 60)}: expected a run. Get one with book.get(ID) or "
             "agentbook.load(FILE), and pass several as compare(*runs)."
@@ -160,26 +176,51 @@ def compare_named(runs: Mapping[str, Comparable]) -> Comparison:
 
 def _outline(handle: Comparable) -> _Outline:
     run = handle._loaded()  # pyright: ignore[reportPrivateUsage] - hidden from users
-    snapshot, listed = run.snapshot.shown, run.calls()
-    calls = list(_depth_first(call for call in listed if call.parent is None))
-    setup: dict[str, dict[str, str]] = {}
-    for call in reversed(calls):  # the last request, because the first ones of a fork stand for the original's
-        if (agent := call.parent.name if call.parent else "") not in setup and (request := call.request):
-            setup[agent] = dict(request.model_copy(update={"messages": []}).sections())
-    given = {} if snapshot.input is None else {"input": _text(codec.plain(snapshot.input))}
-    setup[""] = given | setup.get("", {})
-    output, cause = None, facts_of(snapshot).cause
-    result = f"({words.status(snapshot.status)}{f': {cause}' if cause else ''})"
+    snapshot = run.snapshot.shown
+    calls = list(_depth_first(call for call in run.calls() if call.parent is None))
+    setup = _setup_of(snapshot, calls)
     if snapshot.status == "completed":
-        result = _text(output := run.output(plain=True))
-    elif words.status(snapshot.status, snapshot.step.wait) == words.YOUR_TURN:
-        result = next((_outcome(call) for call in reversed(calls) if call.kind == "model" and not call.parent), result)
+        output = run.output(plain=True)
+        result = _text(output)
+    else:
+        output = None
+        result = _result_without_output(snapshot, calls)
     usage = Counter[str]()
     for call in calls:
-        usage.update({} if call.source else call.usage)
+        if not call.source:
+            usage.update(call.usage)
     spent = read_usage(dict(usage))
     seconds = run.timeline.head.seconds
     return _Outline(snapshot.run, snapshot.status, setup, calls, output, result, spent.tokens, spent.cost, seconds)
+
+
+def _setup_of(snapshot: RunSnapshot, calls: Sequence[Call]) -> dict[str, dict[str, str]]:
+    setup: dict[str, dict[str, str]] = {}
+    for call in reversed(calls):  # the last request, because the first ones of a fork stand for the original's
+        agent = call.parent.name if call.parent else ""
+        if agent in setup:
+            continue
+        request = call.request
+        if request:
+            without_messages = request.model_copy(update={"messages": []})
+            setup[agent] = dict(without_messages.sections())
+    setup.setdefault("", {})
+    if snapshot.input is not None:
+        setup[""] = {"input": _text(codec.plain(snapshot.input)), **setup[""]}
+    return setup
+
+
+def _result_without_output(snapshot: RunSnapshot, calls: Sequence[Call]) -> str:
+    """Return the last answer of a conversation that waits for a message, and otherwise the run's status."""
+    if words.status(snapshot.status, snapshot.step.wait) == words.YOUR_TURN:
+        for call in reversed(calls):
+            if call.kind == "model" and not call.parent:
+                return _outcome(call)
+    status = words.status(snapshot.status)
+    cause = facts_of(snapshot).cause
+    if cause:
+        return f"({status}: {cause})"
+    return f"({status})"
 
 
 def _depth_first(calls: Iterable[Call]) -> Iterator[Call]:
@@ -190,18 +231,14 @@ def _depth_first(calls: Iterable[Call]) -> Iterator[Call]:
 
 
 def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, str | None]:
-    setup = [
-        Pair(f"{label} of {agent}" if agent else label, old.get(label), new.get(label))
-        for agent, old in sorted(first.setup.items())
-        for new in [second.setup.get(agent, old)]
-        for label in old | new
-        if old.get(label) != new.get(label)
-    ]
+    setup = list(_setup_changes(first, second))
     calls = list(_matched(first.calls, second.calls))
-    before, after = (Counter(map(_arguments, run.calls)) for run in (first, second))
+    before = Counter(map(_arguments, first.calls))
+    after = Counter(map(_arguments, second.calls))
     shared = {arguments for arguments, count in before.items() if after[arguments] == count}
     pairs = _with_moves([_pair(left, right, shared) for left, right in calls])
-    result, point = Pair("result", first.result, second.result), None
+    result = Pair("result", first.result, second.result)
+    point = None
     changed = next((at for at, pair in enumerate(pairs) if not pair.same and not pair.moved), None)
     if changed is not None:
         point = next((left.position for left, _ in calls[changed:] if left), None)
@@ -211,60 +248,97 @@ def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, str | 
         ending = "and have the same result" if result.same else "but their results differ"
         count = sum(call.kind not in words.NOT_CALLS for call in first.calls)
         summary = f"The runs make the same {words.plural(count, 'call')}{order}, {ending}."
-    return SideBySide((first.id, second.id), summary, setup, pairs, result, (first.totals, second.totals)), point
+    view = SideBySide((first.id, second.id), summary, setup, pairs, result, (first.totals, second.totals))
+    return view, point
+
+
+def _setup_changes(first: _Outline, second: _Outline) -> Iterator[Pair]:
+    for agent, old in sorted(first.setup.items()):
+        new = second.setup.get(agent, old)
+        for section in old | new:
+            if old.get(section) != new.get(section):
+                label = f"{section} of {agent}" if agent else section
+                yield Pair(label, old.get(section), new.get(section))
 
 
 def _matched(left: Sequence[Call], right: Sequence[Call]) -> Iterator[tuple[Call | None, Call | None]]:
     """Pair identical calls, and between those, calls of the same tool, step or question."""
-    for _, before, after in aligned(*([(_identity(call), _described(call)) for call in run] for run in (left, right))):
-        old, new = left[before.start : before.stop], right[after.start : after.stop]
-        for _, in_old, in_new in aligned(list(map(_identity, old)), list(map(_identity, new))):
-            for one, other in zip_longest((old[at] for at in in_old), (new[at] for at in in_new)):
-                is_split = one and other and one.kind != other.kind
-                yield from [(one, None), (None, other)] if is_split else [(one, other)]
+    left_keys = [(_identity(call), _described(call)) for call in left]
+    right_keys = [(_identity(call), _described(call)) for call in right]
+    for _, before, after in aligned(left_keys, right_keys):
+        yield from _matched_by_identity(left[before.start : before.stop], right[after.start : after.stop])
+
+
+def _matched_by_identity(left: Sequence[Call], right: Sequence[Call]) -> Iterator[tuple[Call | None, Call | None]]:
+    left_keys = [_identity(call) for call in left]
+    right_keys = [_identity(call) for call in right]
+    for _, before, after in aligned(left_keys, right_keys):
+        old = [left[index] for index in before]
+        new = [right[index] for index in after]
+        for one, other in zip_longest(old, new):
+            if one and other and one.kind != other.kind:
+                yield one, None
+                yield None, other
+            else:
+                yield one, other
 
 
 def _identity(call: Call) -> tuple[str, str]:
-    return call.kind, "" if call.kind == "model" else call.name
+    if call.kind == "model":
+        return call.kind, ""
+    return call.kind, call.name
 
 
-def _arguments(call: Call) -> tuple[str, str]:
-    """Return a plain step's name in the code, and the digest of its arguments. Other calls have no digest."""
-    records = (event.record for event in reversed(call.events) if call.kind == "step" and call.input is None)
-    digests = (getattr(record, field, None) for record in records for field in ("approved", "args"))
-    return call.name.partition("·")[0], next(filter(None, digests), "")[:8]
+def _arguments(call: Call) -> _Arguments:
+    name = call.name.partition("·")[0]
+    if call.kind == "step" and call.input is None:
+        for event in reversed(call.events):
+            digest = getattr(event.record, "approved", None) or getattr(event.record, "args", None)
+            if digest:
+                return _Arguments(name, digest[:8])
+    return _Arguments(name, "")
 
 
-def _pair(left: Call | None, right: Call | None, shared: set[tuple[str, str]]) -> Pair:
+def _pair(left: Call | None, right: Call | None, shared: set[_Arguments]) -> Pair:
     """Pair two calls. `shared` has the `_arguments` that occur equally often in both runs, in any order."""
 
     def note(call: Call | None) -> str:
         if call is None:
             return ""
-        source = f" (source: {visible(call.source)})" if call.source else ""
-        return visible(call.position) + source
+        if call.source:
+            return f"{visible(call.position)} (source: {visible(call.source)})"
+        return visible(call.position)
 
     either = left or right
     assert either is not None
-    old, new, moved = left and _described(left), right and _described(right), False
+    old = _described(left) if left else None
+    new = _described(right) if right else None
+    moved = False
     # The arguments of a step and of a fork's copy of it may differ in their idempotency keys.
     if left and right and old == new and _origins(left).isdisjoint(_origins(right)):
-        one, other = _arguments(left), _arguments(right)
-        if one[1] and other[1] and one != other and not (moved := {one, other} <= shared):
-            old, new = f"{old} (arguments {one[1]})", f"{new} (arguments {other[1]})"
+        one = _arguments(left)
+        other = _arguments(right)
+        if one.digest and other.digest and one != other:
+            moved = one in shared and other in shared
+            if not moved:
+                old = f"{old} (arguments {one.digest})"
+                new = f"{new} (arguments {other.digest})"
     return Pair(either.kind, old, new, (note(left), note(right)), moved)
 
 
 def _origins(call: Call) -> set[str | None]:
     """Return references to a call and to the call that it was copied from, in the form of `Call.source`."""
     own = f"{root_of(call.run)}#{call.position}"
-    return {own, call.source if call.is_copied else own}
+    if call.is_copied:
+        return {own, call.source}
+    return {own}
 
 
 def _with_moves(pairs: list[Pair]) -> list[Pair]:
     """Mark the steps that both runs have at different positions. Concurrent steps are recorded as they finish."""
     steps = [pair for pair in pairs if pair.label == "step" and not pair.same]
-    left, right = Counter(pair.left for pair in steps), Counter(pair.right for pair in steps)
+    left = Counter(pair.left for pair in steps)
+    right = Counter(pair.right for pair in steps)
     moved = {None, *(text for text in left if left[text] == right[text])}
     moves = {pair: replace(pair, moved=True) for pair in steps if {pair.left, pair.right} <= moved}
     return [moves.get(pair, pair) for pair in pairs]
@@ -275,40 +349,63 @@ def _divergence(left: Call | None, right: Call | None) -> str:
     assert either is not None
     if left is None or right is None:
         kind = "model reply" if either.kind == "model" else either.kind
-        what = f"only the {'first' if left else 'second'} has the {kind} {_quoted(_described(either))}"
+        side = "first" if left else "second"
+        what = f"only the {side} has the {kind} {_quoted(_described(either))}"
     elif _described(left) == _described(right):
         what = f"the step {_quoted(left.name)} has other arguments"
     else:
-        subject, old, new = "", _described(left), _described(right)
-        if left.kind == "model":
-            subject = "the model's reply is "
-        elif left.kind == "input":
-            subject = "the message is "
-        elif _asked(left) == _asked(right):
-            subject, old, new = f"the outcome of {sentence(_asked(left), _QUOTED)} is ", _outcome(left), _outcome(right)
-        (shared, same), *_ = word_diff(old, new)
-        start = shared.rfind(" ", 0, -_QUOTED // 3) + 1 if shared == same and len(shared) > _QUOTED // 2 else 0
-        old, new = (_quoted("…" * bool(start) + text[start:]) for text in (old, new))
-        what = f"{subject}{old} in the first, and {new} in the second"
+        what = _contrast(left, right)
     return f"The runs diverge at call {visible(either.position)}: {what}."
+
+
+def _contrast(left: Call, right: Call) -> str:
+    subject = ""
+    old = _described(left)
+    new = _described(right)
+    if left.kind == "model":
+        subject = "the model's reply is "
+    elif left.kind == "input":
+        subject = "the message is "
+    elif _asked(left) == _asked(right):
+        subject = f"the outcome of {sentence(_asked(left), _QUOTED)} is "
+        old = _outcome(left)
+        new = _outcome(right)
+    start = _start_of_quote(old, new)
+    if start:
+        old = f"…{old[start:]}"
+        new = f"…{new[start:]}"
+    return f"{subject}{_quoted(old)} in the first, and {_quoted(new)} in the second"
+
+
+def _start_of_quote(old: str, new: str) -> int:
+    """Return how much of a long common prefix to skip, so that the quotes reach the first difference."""
+    old_prefix, new_prefix = next(iter(word_diff(old, new)))
+    if old_prefix != new_prefix or len(old_prefix) <= _QUOTED // 2:
+        return 0
+    return old_prefix.rfind(" ", 0, -_QUOTED // 3) + 1
 
 
 def _quoted(text: str) -> str:
     short = sentence(" ".join(text.split()), _QUOTED)
-    return short if len(short) > 1 and short[0] == short[-1] == '"' else f"‘{short}’"
+    has_quotes = len(short) > 1 and short[0] == short[-1] == '"'
+    return short if has_quotes else f"‘{short}’"
 
 
 def _described(call: Call) -> str:
     """Return all that is compared of a call, in full."""
     if call.kind in ("model", "input"):
         return _outcome(call)
-    return _asked(call) if call.kind == "sleep" else f"{_asked(call)} → {_outcome(call)}"
+    if call.kind == "sleep":
+        return _asked(call)
+    return f"{_asked(call)} → {_outcome(call)}"
 
 
 def _asked(call: Call) -> str:
     if call.kind == "question":
         return _text(call.input)
-    return call.name if call.kind == "sleep" or call.input is None else _invocation(call.name, call.input)
+    if call.kind == "sleep" or call.input is None:
+        return call.name
+    return _invocation(call.name, call.input)
 
 
 def _outcome(call: Call) -> str:
@@ -316,20 +413,36 @@ def _outcome(call: Call) -> str:
         return f"{call.error.type}: {call.error.message}"
     if call.status != "completed":
         return f"({call.status})"
-    match call.output if call.kind == "model" else None:
+    if call.kind == "model":
+        return _reply_text(call.output)
+    if call.kind == "input":
+        return _text(call.output)
+    return _json(call.output)
+
+
+def _reply_text(output: JsonValue) -> str:
+    match output:
         case {"tool_calls": [_, *_] as requested} as reply:
-            calls = [_invocation(str(one.get("name")), one.get("input")) for one in requested if isinstance(one, dict)]
-            return "\n".join([*([_text(reply["text"])] if reply.get("text") else []), *calls])
+            lines: list[str] = []
+            if reply.get("text"):
+                lines.append(_text(reply["text"]))
+            for call in requested:
+                if isinstance(call, dict):
+                    lines.append(_invocation(str(call.get("name")), call.get("input")))
+            return "\n".join(lines)
         case {"text": str() as text}:
             return text
         case _:
-            return _text(call.output) if call.kind == "input" else _json(call.output)
+            return _json(output)
 
 
 def _invocation(name: str, arguments: JsonValue) -> str:
+    if arguments is None:
+        return f"{name}()"
     if not isinstance(arguments, dict):
-        return f"{name}({'' if arguments is None else _json(arguments)})"
-    return f"{name}({', '.join(f'{key}={_json(value)}' for key, value in sorted(arguments.items()))})"
+        return f"{name}({_json(arguments)})"
+    keywords = ", ".join(f"{key}={_json(value)}" for key, value in sorted(arguments.items()))
+    return f"{name}({keywords})"
 
 
 def _text(value: object) -> str:
@@ -345,8 +458,9 @@ def _without_binary(value: Any) -> object:
     """Replace the encoded tables and arrays in plain data with their rows, and each image with a digest."""
     match value:
         case _ if codec.is_tabular(value):
-            is_whole = len(json.dumps(value)) <= MAX_CELLS  # a cell takes at least one character
-            return of_stored(value) if is_whole else [of_stored(value), f"(digest {codec.digest(value)[:8]})"]
+            if len(json.dumps(value)) <= MAX_CELLS:  # a cell takes at least one character, so none is omitted
+                return of_stored(value)
+            return [of_stored(value), f"(digest {codec.digest(value)[:8]})"]
         case {"url": str(url)} if value.keys() == {"url"} and url.startswith("data:image/"):
             return f"(image {codec.digest(url)[:8]})"
         case dict():

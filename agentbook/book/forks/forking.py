@@ -44,8 +44,12 @@ class Forking(Starting):
             >>> def investigate(book, kinder):
             ...     return book.fork(agentbook.load("order-42.jsonl"), at="2.1", code=kinder).wait()
         """
-        source = original.id if isinstance(original, Run) else original
-        source = load(str(source)) if isinstance(source, PathLike) else source
+        if isinstance(original, Run):
+            source = original.id
+        elif isinstance(original, PathLike):
+            source = load(str(original))
+        else:
+            source = original
         run, is_new = self.core.service.call(operations.fork, self, source, ForkChange(run_id, **change)).value
         return Run(self, run, is_new=is_new, is_fork=True)
 
@@ -56,11 +60,13 @@ class Forking(Starting):
         was: RunSnapshot = original.snapshot
         _check_forkable(was, change)
         origin = _origin_of_try(was)
-        generated = new_run_id() if origin is None else fork_id(was.run, new_run_id())
-        run_id = generated if change.run_id is None else check_run_id(change.run_id)
-        what = None if was.driver == "cell" else self._code_of_fork(was, change, elsewhere)
+        run_id = _id_of_fork(was, change, origin)
+        what = None
+        if was.driver != "cell":
+            what = self._code_of_fork(was, change, elsewhere)
         fork, frozen = self._frozen(original, change)
-        labels, budget = {"fork": was.run}, change.budget or was.budget
+        labels = {"fork": was.run}
+        budget = change.budget or was.budget
         if what is None:
             first = self._first_without_code(was, run_id, change).model_copy(update={"budget": budget})
             first = first.model_copy(update={"labels": first.labels | labels, "origin": origin or first.origin})
@@ -70,9 +76,8 @@ class Forking(Starting):
         check_startable(what, **modes)
         with self._first(what, run_input, run_id, labels, None, {**modes, "fork": fork}) as snapshot:
             first = snapshot.model_copy(update={"origin": origin})
-            return run_id, self.core.service.call(
-                self._create, first, fork, frozen, self.core.definitions.as_started(what)
-            )
+            started = self.core.definitions.as_started(what)
+            return run_id, self.core.service.call(self._create, first, fork, frozen, started)
 
     def _frozen(self, original: LoadedRun, change: ForkChange) -> tuple[Fork, bytes]:
         """Return the settings of a fork, and its serialized list of the original's calls."""
@@ -80,11 +85,13 @@ class Forking(Starting):
         calls = views.call_list.CallList(original.id, call_tree(histories[original.id], histories.get))
         point = None if change.at is None else calls.find(change.at)
         fork = fork_of_nothing(self.core.redactor, change.live, change.pretend).model_copy(update={"of": original.id})
-        given, value = [] if change.value is NO_VALUE else [change.value], list[JsonValue]()
+        value: list[JsonValue] = []  # empty unless the user replaces the outcome, which may be None
         if point is not None:
             originals.check_point(point)
-            of_agent = point.run != original.id or original.snapshot.what == "agent"
-            value = [self.core.redactor.value(originals.stored_value(point, v, of_agent=of_agent)) for v in given]
+            if change.value is not NO_VALUE:
+                of_agent = point.run != original.id or original.snapshot.what == "agent"
+                stored = originals.stored_value(point, change.value, of_agent=of_agent)
+                value.append(self.core.redactor.value(stored))
             where = {"at": point.position, "place": originals.place_of_call(point), "change": codec.digest(value)}
             fork = fork.model_copy(update=where)
         fork = fork.model_copy(update={"instructions": self._instructions(original.snapshot, point, change)})
@@ -93,7 +100,9 @@ class Forking(Starting):
 
     def _instructions(self, was: RunSnapshot, point: Call | None, change: ForkChange) -> dict[str, str]:
         """Return a fork's edited instructions. It keeps those of its original, unless it has other code."""
-        edited = dict(was.fork.instructions) if was.fork and change.code is None else {}
+        edited: dict[str, str] = {}
+        if was.fork and change.code is None:
+            edited.update(was.fork.instructions)
         if change.instructions is not None:
             journal = originals.journal_of(point.run if point else was.run)
             edited[journal] = self.core.redactor.text(str(change.instructions))
@@ -102,22 +111,25 @@ class Forking(Starting):
     def _code_of_fork(self, was: RunSnapshot, change: ForkChange, elsewhere: bool) -> Runnable | None:
         """Return the code that was passed, or else this process's definition of the original's code."""
         if change.code is not None:
-            code = (
-                self.core.service.call(self.core.definitions.by_name, change.code)
-                if isinstance(change.code, str)
-                else change.code
-            )
-            if isinstance(what := check_startable(code), Handler) and was.what != "handler":
+            code = change.code
+            if isinstance(code, str):
+                code = self.core.service.call(self.core.definitions.by_name, code)
+            what = check_startable(code)
+            if isinstance(what, Handler) and was.what != "handler":
                 raise UsageError(f"Cannot fork run {was.run} with handler {what.name}, which may have no journal.")
             return what
         registered = self.core.worker.known.registered.get(was.type)
-        defined = set(variables_named(was.type).values()) or ({registered} if registered else set[Runnable]())
+        defined = set(variables_named(was.type).values())
+        if not defined and registered:
+            defined.add(registered)
         known = [what for what in (*defined, *self.core.definitions.started) if what.name == was.type]
         same = [what for what in known if what.code == was.digest and not provenance_of(what).changes(was.made_by)]
         if len(defined) == 1 and was.fork is None:
             return defined.pop()  # it may have been edited since
-        if same or elsewhere:
-            return next(iter(same), None)
+        if same:
+            return same[0]
+        if elsewhere:
+            return None
         raise UsageError(
             f"Cannot tell which `{was.type}` should execute the fork of run {was.run}. Pass it: fork(…, code=…)."
         )
@@ -129,14 +141,28 @@ class Forking(Starting):
             return control.first_of_cell(
                 run_id, book=self.core.id, created=now, origin=here(), agent=was.labels.get("agent")
             )
-        run_input = (
-            was.input if change.input is NO_VALUE else self.core.redactor.value(codec.encode(change.input, "input"))
+        run_input = was.input
+        if change.input is not NO_VALUE:
+            run_input = self.core.redactor.value(codec.encode(change.input, "input"))
+        step = StepSnapshot(
+            retry=was.step.retry,
+            timeout=was.step.timeout,
+            loop=was.step.loop,
+            self_timed=was.step.self_timed,
         )
-        step = StepSnapshot(**{name: getattr(was.step, name) for name in ("retry", "timeout", "loop", "self_timed")})
         return RunSnapshot(
-            run=run_id, what=was.what, type=was.type, code=was.pin or was.code, made_by=was.made_by, input=run_input,
-            created=now, step=step, conversation=was.conversation, saga=was.saga, version=was.version,
-        )  # fmt: skip
+            run=run_id,
+            what=was.what,
+            type=was.type,
+            code=was.pin or was.code,
+            made_by=was.made_by,
+            input=run_input,
+            created=now,
+            step=step,
+            conversation=was.conversation,
+            saga=was.saga,
+            version=was.version,
+        )
 
     async def _create(self, first: RunSnapshot, fork: Fork, frozen: bytes, started: Any) -> bool:
         """Create the fork and return True, or attach to it. An existing fork keeps the calls that it has."""
@@ -152,6 +178,14 @@ class Forking(Starting):
         else:
             idempotent_start.attachable(existing.snapshot, first)
         return existing is None
+
+
+def _id_of_fork(was: RunSnapshot, change: ForkChange, origin: Origin | None) -> str:
+    if change.run_id is not None:
+        return check_run_id(change.run_id)
+    if origin is None:
+        return new_run_id()
+    return fork_id(was.run, new_run_id())
 
 
 def _origin_of_try(was: RunSnapshot) -> Origin | None:

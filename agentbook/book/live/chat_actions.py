@@ -28,28 +28,29 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None) ->
     Raises:
         AgentbookError: the command was rejected.
     """
-    book, subject, since, text = run.book, *(_text(message, name) for name in ("subject", "since", "text"))
+    book = run.book
+    subject = _text(message, "subject")
+    since = _text(message, "since")
+    text = _text(message, "text")
     if since and any(waiting.since != since for waiting in await _pending(run, subject)):
         raise OperationRejected(f"Run {run.id} has continued and halted again. Check it, then decide.", "moved_on")
     match message.get("type"):
         case "say":
-            sent = await operations.send(
-                book, run.id, _text(message, "mode"), _nonempty(text), _text(message, "request"), by
-            )
+            mode = _text(message, "mode")
+            sent = await operations.send(book, run.id, mode, _nonempty(text), _text(message, "request"), by)
             if sent.warning:
                 raise UsageError(sent.warning)
         case "withdraw":
-            if not (result := await operations.withdraw(book, run.id, _text(message, "request"))).ok:
+            result = await operations.withdraw(book, run.id, _text(message, "request"))
+            if not result.ok:
                 raise UsageError(result.text)
         case "answer":
-            await operations.answer(book, run.id, subject, await _answer(run, subject, message), by=by)
+            answer = await _answer(run, subject, message)
+            await operations.answer(book, run.id, subject, answer, by=by)
         case "approve" | "deny" as decision:
             await operations.decide(book, run.id, subject, decision == "approve", by=by, reason=text.strip() or None)
         case "edit_arguments":
-            changes = message.get("changes")
-            texts = cast("dict[str, object]", changes if isinstance(changes, dict) else {})
-            arguments = {name: parse_json(name, str(text)) for name, text in texts.items()}
-            await operations.decide(book, run.id, subject, True, by=by, arguments=arguments)
+            await operations.decide(book, run.id, subject, True, by=by, arguments=_edited_arguments(message))
         case "pretend":
             await operations.decide(book, run.id, subject, True, by=by, value=json_or_text(text))
         case "resolve":
@@ -58,7 +59,8 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None) ->
             await operations.resolve(book, run.id, subject, **outcome, by=by)
         case "rule":
             change = _text(message, "ruling")
-            await operations.override(book, run.id, change, await _steps(run, subject, since, change), by)
+            steps = await _steps(run, subject, since, change)
+            await operations.override(book, run.id, change, steps, by)
         case "raise":
             await operations.resume(book, run.id, {subject: _nonempty(text)}, remote=by is not None)
         case "resume":
@@ -68,7 +70,8 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None) ->
         case "stop":
             await operations.stop(book, run.id, by=by)
         case "cancel":
-            if (await operations.cancel(book, run.id, by=by or current_user())).value == "halted":
+            cancelled = await operations.cancel(book, run.id, by=by or current_user())
+            if cancelled.value == "halted":
                 raise UsageError(f"Run {run.id} is halted in its rollback, which cannot be cancelled. Resume it.")
         case _:
             return False
@@ -84,11 +87,11 @@ async def sample(run: Run, message: Mapping[str, object]) -> Message:
         sampler = run._sampler(call, None, "", True, quiet=True)  # pyright: ignore[reportPrivateUsage] - hidden from users
         if message.get("type") == "sample":
             return repr(sample_counts.sample(sampler, _SAMPLES))
-        return sampling.Sampling(sampler.call, sampler.model, [sampler.unchanged], _SAMPLES, bool).estimate(
-            confirm=True
-        )
+        planned = sampling.Sampling(sampler.call, sampler.model, [sampler.unchanged], _SAMPLES, bool)
+        return planned.estimate(confirm=True)
 
-    return {"type": "done", "id": str(message.get("id")), "text": str(await in_thread(describe, [], {}))}
+    text = await in_thread(describe, [], {})
+    return {"type": "done", "id": str(message.get("id")), "text": str(text)}
 
 
 async def act_on_book(book: Book, message: Mapping[str, object], by: str | None = None) -> Message | None:
@@ -97,7 +100,9 @@ async def act_on_book(book: Book, message: Mapping[str, object], by: str | None 
     Without `runs`, all runs are resumed, and none is cancelled. All other fields are the command's options.
     """
     runs = message.get("runs")
-    only = set(map(str, cast("list[object]", runs))) if isinstance(runs, list) else None
+    only = None
+    if isinstance(runs, list):
+        only = {str(run) for run in cast("list[object]", runs)}
     options = {name: value for name, value in message.items() if name not in ("type", "id", "runs")}
     match message.get("type"):
         case "resume_all":
@@ -109,12 +114,22 @@ async def act_on_book(book: Book, message: Mapping[str, object], by: str | None 
     return {"type": "done", "id": str(message.get("id")), "report": str(result)}
 
 
+def _edited_arguments(message: Mapping[str, object]) -> dict[str, object]:
+    changes = message.get("changes")
+    if not isinstance(changes, dict):
+        return {}
+    texts = cast("dict[str, object]", changes)
+    return {name: parse_json(name, str(text)) for name, text in texts.items()}
+
+
 async def _steps(run: Run, subject: str, since: str, change: str) -> tuple[str, ...]:
     """Return the step names to override, read from the halt that the user saw instead of from the client's message."""
-    refused = next((waiting.mismatch for waiting in await _pending(run, subject) if waiting.since == since), None)
+    pending = await _pending(run, subject)
+    refused = next((waiting.mismatch for waiting in pending if waiting.since == since), None)
     if refused is None:
         raise OperationRejected(f"Run {run.id} is no longer halted for that call. Check its state.", "moved_on")
-    if (names := refused.rulings.get(change)) is None:
+    names = refused.rulings.get(change)
+    if names is None:
         raise UsageError(f"Invalid override {change!r:.40}: expected one of {', '.join(refused.rulings)}.")
     return names
 
@@ -129,15 +144,14 @@ async def _answer(run: Run, question: str, message: Mapping[str, object]) -> obj
 
 
 async def _pending(run: Run, subject: str) -> list[Waiting]:
-    if (refused := run.book.core.cells.refused.get(run.id)) is not None and refused.subject == subject:
+    core = run.book.core
+    refused = core.cells.refused.get(run.id)
+    if refused is not None and refused.subject == subject:
         return [refused]
-    if (current := await storage.load(run.book.core.connection, run.id)) is None:
+    current = await storage.load(core.connection, run.id)
+    if current is None:
         return []
-    return [
-        waiting
-        async for waiting in waiting_in(run.book.core.connection, current.snapshot)
-        if waiting.subject == subject
-    ]
+    return [waiting async for waiting in waiting_in(core.connection, current.snapshot) if waiting.subject == subject]
 
 
 def parse_json(name: str, text: str) -> object:

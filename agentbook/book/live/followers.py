@@ -16,7 +16,7 @@ from concurrent.futures import Future
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import cast
+from typing import NamedTuple, cast
 
 from pydantic import JsonValue
 
@@ -74,6 +74,19 @@ _ASKS_SECONDS = 2.0
 _ASKS_SHARE = 20  # rereading pending requests takes at most a twentieth of the time
 
 
+class _IdleState(NamedTuple):
+    status: str
+    last_seq: int
+
+
+class _TokenCount(NamedTuple):
+    """A run's tokens up to the record `last_seq`, counted when its snapshot had the sequence `snapshot_seq`."""
+
+    snapshot_seq: int = 0
+    last_seq: int = 0
+    tokens: int | None = None
+
+
 class LiveRun:
     """Follows one run while any of its views is shown, and refreshes those views.
 
@@ -99,12 +112,14 @@ class LiveRun:
         self._changed = asyncio.Event()
         self._idle_callbacks: list[Callable[[], None]] = []
         self._idle = asyncio.Event()
-        self._idle_state: tuple[str, int] | None = None
+        self._idle_state: _IdleState | None = None
         self._following: asyncio.Task[None] | None = None
         self._happened = time.monotonic()
-        self._refresh_started, self._took = 0.0, (0.0, 0.0)
+        self._refresh_started = 0.0
+        self._took = (0.0, 0.0)
         self._snapshot: RunSnapshot | None = None
-        self._loaded = self._announced = 0.0
+        self._loaded = 0.0
+        self._announced = 0.0
         self._at_work = RunFacts()
         self._asking: asyncio.Task[RunFacts] | None = None
         self._records_when_asked = 0
@@ -146,8 +161,10 @@ class LiveRun:
         """Wait until the run waits, halts or ends, and the `on_idle` callbacks have run. A lost holder is ignored."""
         self._snapshot = None
         final = (await self._load()).shown.final
-        last = (final and final.journal_seq) or 0  # it may have been idle before, after an earlier answer
-        while self._idle_state is None or self._idle_state[0] in _AT_WORK or self._idle_state[1] < last:
+        last = 0
+        if final and final.journal_seq:
+            last = final.journal_seq  # it may have been idle before, after an earlier answer
+        while self._idle_state is None or self._idle_state.status in _AT_WORK or self._idle_state.last_seq < last:
             await self._wait_for_idle()
 
     async def _wait_for_idle(self) -> None:
@@ -191,7 +208,8 @@ class LiveRun:
         }
         async with AsyncExitStack() as subscriptions:
             for subject, handler in handlers.items():
-                subscriptions.push_async_callback((await connection.subscribe(subject, handler)).close)
+                subscription = await connection.subscribe(subject, handler)
+                subscriptions.push_async_callback(subscription.close)
             await self._catch_up()
             async with asyncio.TaskGroup() as group:
                 beside = [group.create_task(self._read()), group.create_task(self._watch_connection())]
@@ -209,15 +227,22 @@ class LiveRun:
 
     async def _throttle(self) -> None:
         not_before = self._refresh_started + max(_BATCH_SECONDS, _SHARE * min(self._took))
-        run = self._snapshot
-        # Refreshing a long run every second is too expensive while it only waits.
-        still = run is not None and (run.finished or (len(self.records) > _LONG and run.status not in _AT_WORK))
-        idle = still and self._refresh_started > self._happened + _POLL_SECONDS
-        pause = _FINISHED_SECONDS if idle else _POLL_SECONDS
         with suppress(TimeoutError):
-            async with asyncio.timeout(_BATCH_SECONDS if self._is_saved() else pause):
+            async with asyncio.timeout(self._poll_interval()):
                 await self._changed.wait()
         await asyncio.sleep(not_before - time.monotonic())
+
+    def _poll_interval(self) -> float:
+        if self._is_saved():
+            return _BATCH_SECONDS
+        run = self._snapshot
+        if run is None or self._refresh_started <= self._happened + _POLL_SECONDS:
+            return _POLL_SECONDS
+        # Refreshing a long run every second is too expensive while it only waits.
+        is_long_and_waiting = len(self.records) > _LONG and run.status not in _AT_WORK
+        if run.finished or is_long_and_waiting:
+            return _FINISHED_SECONDS
+        return _POLL_SECONDS
 
     async def _catch_up(self) -> None:
         """Read the stored records in one pass. Rebuilding the views after each page would be too slow."""
@@ -269,8 +294,9 @@ class LiveRun:
             trouble = self._read_error or _trouble(self.book)
             if trouble != self.trouble:
                 self.trouble = trouble
-                for view in self._views if trouble else ():  # Otherwise the next refresh updates them.
-                    view.publish(view.troubled())
+                if trouble:  # otherwise the next refresh updates the views
+                    for view in self._views:
+                        view.publish(view.troubled())
                 self.mark_changed()
             await asyncio.sleep(_CONNECTION_SECONDS)
 
@@ -291,17 +317,25 @@ class LiveRun:
         except JournalError as error:
             log.debug("run %s: could not load the snapshot: %s", self.run, error)
             return True
-        known, views = facts(self.book, run, await self._holder(run)), list(self._views)
+        holder = await self._holder(run)
+        known = facts(self.book, run, holder)
+        views = list(self._views)
         for view in views:
             await view.reload(run)
         async with self._building:
             if known.no_holder and len(self.records) > self._records_when_asked:
                 known = replace(known, no_holder=False)  # the probe may have come between two turns
                 self.mark_changed()
-            build = partial(self._build, known, views)
-            timeline, took = await asyncio.to_thread(build) if len(self.records) > _LONG else build()
-        self.trouble = self._read_error or ("" if run.ended else _trouble(self.book))
-        complete, started = self._caught_up(run.shown), time.thread_time()
+            if len(self.records) > _LONG:
+                timeline, took = await asyncio.to_thread(self._build, known, views)
+            else:
+                timeline, took = self._build(known, views)
+        if run.ended:
+            self.trouble = self._read_error
+        else:
+            self.trouble = self._read_error or _trouble(self.book)
+        complete = self._caught_up(run.shown)
+        started = time.thread_time()
         for view in views:
             view.publish(view.rebuild(timeline))
         # Keep two measurements: one may include a garbage collection.
@@ -325,9 +359,11 @@ class LiveRun:
         """Return the run's snapshot. Reload it only if it may have changed: most records do not change it."""
         now = time.monotonic()
         if self._snapshot is None or self._is_saved() or now > self._loaded + _POLL_SECONDS:
-            if (versioned := await storage.load(self.book.core.connection, self.run)) is None:
+            versioned = await storage.load(self.book.core.connection, self.run)
+            if versioned is None:
                 raise RunNotFound(f"Run {self.run!r} does not exist in this book.")
-            self._snapshot, self._loaded = versioned.snapshot, now
+            self._snapshot = versioned.snapshot
+            self._loaded = now
         return self._snapshot
 
     async def _holder(self, run: RunSnapshot) -> RunFacts:
@@ -339,7 +375,8 @@ class LiveRun:
             self._asking = asyncio.create_task(at_work(self.book.core.connection, run), name=f"who works on {self.run}")
         await asyncio.wait([self._asking], timeout=_ANSWER_SECONDS)
         if self._asking.done():
-            self._at_work, self._asking = self._asking.result(), None
+            self._at_work = self._asking.result()
+            self._asking = None
             if self._at_work.no_holder:
                 await self._catch_up()  # the holder's commit may not have arrived yet
         else:
@@ -351,7 +388,7 @@ class LiveRun:
         return time.monotonic() < self._announced + _SAVED_SECONDS
 
     def _notify_idle(self, run: RunSnapshot, *, lost: bool) -> None:
-        state = (run.status, next(reversed(self.records), 0))
+        state = _IdleState(run.status, last_seq=next(reversed(self.records), 0))
         if run.status in _AT_WORK and not lost:
             self._idle.clear()
         elif state != self._idle_state:
@@ -367,11 +404,14 @@ class LiveRun:
 
 def _trouble(book: BookBase) -> str:
     trouble = book.core.connection.trouble
-    return trouble and visible(trouble, 600)
+    return visible(trouble, 600) if trouble else ""
 
 
 def report(task: asyncio.Task[None] | Future[None]) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
+    if task.cancelled():
+        return
+    error = task.exception()
+    if error is not None:
         log.error("a live view failed: %s", error, exc_info=error)
 
 
@@ -403,7 +443,9 @@ class LiveView(ABC):
         self._listeners.pop(key, None)
 
     def publish(self, messages: list[ViewMessage]) -> None:
-        for listener in list(self._listeners.values()) if messages else ():
+        if not messages:
+            return
+        for listener in list(self._listeners.values()):
             listener(messages)
 
     def previewed(self, preview: Preview) -> None:  # noqa: B027 - most views show only records
@@ -463,7 +505,9 @@ class LiveChat(LiveView):
         self._large: deque[Record] = deque()
         self._drafts = Drafts()
         self._shown: tuple[Draft, ...] = ()
-        self._flushed = self._rendering = self._alive = 0.0
+        self._flushed = 0.0
+        self._rendering = 0.0
+        self._alive = 0.0
         self._flushing: asyncio.TimerHandle | None = None
         self._polled = 0.0
         self._seen: RunSnapshot | None = None
@@ -473,7 +517,8 @@ class LiveChat(LiveView):
         return self._update(self.chat)
 
     def _update(self, chat: Chat) -> list[ViewMessage]:
-        if trouble := self.live.trouble:
+        trouble = self.live.trouble
+        if trouble:
             chat = replace(chat, frame=replace(chat.frame, state=trouble, tone="bad", since=None))
         changed = chat_display.changes(self.chat, chat, self._shown) if self._listeners else []
         self.chat = chat
@@ -492,7 +537,8 @@ class LiveChat(LiveView):
 
     def previewed(self, preview: Preview) -> None:
         if self._drafts.receive(preview) and self._flushing is None:
-            wait = max(0.0, self._flushed + max(FLUSH_SECONDS, _SHARE * self._rendering) - time.monotonic())
+            interval = max(FLUSH_SECONDS, _SHARE * self._rendering)
+            wait = max(0.0, self._flushed + interval - time.monotonic())
             self._flushing = asyncio.get_running_loop().call_later(wait, self._flush)
 
     def recorded(self, record: Record) -> None:
@@ -508,8 +554,9 @@ class LiveChat(LiveView):
         shown = self._rendered()
         self._rendering = time.monotonic() - self._flushed
         # Keep a draft until its record is shown, so that the text does not disappear in between.
-        there = {draft.id for draft in shown}
-        self.publish(self._drafted((*shown, *(draft for draft in self._shown if draft.id not in there))))
+        streaming = {draft.id for draft in shown}
+        kept = tuple(draft for draft in self._shown if draft.id not in streaming)
+        self.publish(self._drafted(shown + kept))
 
     def _rendered(self) -> tuple[Draft, ...]:
         return tuple(replace(draft, text=chat_display.render_draft(draft)) for draft in self._drafts.shown())
@@ -545,12 +592,15 @@ class LiveChat(LiveView):
         now = time.monotonic()
         if not self.live.inputs_changed and run == self._seen and now < self._polled + _POLL_SECONDS:
             return
-        self.live.inputs_changed, self._polled = False, now
+        self.live.inputs_changed = False
+        self._polled = now
         connection = self.live.book.core.connection
         try:
             # The run's other views wait for this. The first call reads the whole journal.
             async with asyncio.timeout(_POLL_SECONDS * (1 + len(self.live.records) / _LONG)):
-                self._pending = (await inputs_of(connection, run), await asks_of(self.live.book, run))
+                inputs = await inputs_of(connection, run)
+                asks = await asks_of(self.live.book, run)
+                self._pending = (inputs, asks)
         except (AgentbookError, TimeoutError) as error:
             self.live.inputs_changed = True
             log.debug("run %s: could not read its inputs: %s", self.live.run, error)
@@ -573,7 +623,7 @@ class LiveRuns:
         self._asks_took = 0.0
         self._reading_asks = asyncio.Lock()
         self._stored: dict[str, int] = {}  # run, of sub-agents too -> the sequence of its snapshot
-        self._counted: dict[str, tuple[int, int, int | None]] = {}  # run -> snapshot, last record, tokens so far
+        self._counted: dict[str, _TokenCount] = {}
         self._children: dict[str, list[str]] = {}  # root -> the runs of its sub-agents
         self._shown: dict[str, None] = {}
         self._reached = 0
@@ -596,10 +646,10 @@ class LiveRuns:
 
     def now(self, limit: int, query: RunQuery) -> Dashboard:
         shown = dashboard(list(self._lines.values()), limit, query, trouble=self._trouble)
-        # To be sorted by their tokens, all must be counted.
-        wanted = dict.fromkeys(
-            self._lines if query.by == "tokens" else (line.run for line in shown.lines if not line.size)
-        )
+        if query.by == "tokens":  # to be sorted by their tokens, all must be counted
+            wanted = dict.fromkeys(self._lines)
+        else:
+            wanted = dict.fromkeys(line.run for line in shown.lines if not line.size)
         if not wanted.keys() <= self._shown.keys():
             self._shown.update(wanted)
             self._changed.set()
@@ -682,7 +732,8 @@ class LiveRuns:
             self._runs.pop(run, None)
         else:
             asks = self._lines[run].asks if run in self._lines else ()
-            self._runs[run], self._lines[run] = snapshot, line_of(snapshot, self._total(run))
+            self._lines[run] = line_of(snapshot, self._total(run))
+            self._runs[run] = snapshot
             if asks and self._may_ask(run):  # keep them until they are reloaded: a user may be typing an answer
                 self._update(run, asks=asks)
             self._asks_read.discard(run)
@@ -690,18 +741,24 @@ class LiveRuns:
         self._stored[run] = stored.seq
 
     def _update(self, run: str, **fields: object) -> None:
-        if (line := replace(self._lines[run], **fields)) != self._lines[run]:
+        line = replace(self._lines[run], **fields)
+        if line != self._lines[run]:
             self._lines[run] = line
             self._changed.set()
 
     def _may_ask(self, run: str) -> bool:
         snapshot = self._runs[run]
-        return not snapshot.ended and (snapshot.driver == "cell" or (run in self._shown and line_of(snapshot).person))
+        if snapshot.ended:
+            return False
+        if snapshot.driver == "cell":
+            return True
+        return run in self._shown and line_of(snapshot).person
 
     async def _poll_asks(self) -> None:
         """Poll for pending requests: a question asked in a cell, or one resolved halt of many, changes no snapshot."""
         while True:
-            took, self._asks_took = self._asks_took, 0.0
+            took = self._asks_took
+            self._asks_took = 0.0
             await asyncio.sleep(max(_ASKS_SECONDS, _ASKS_SHARE * took))
             if self._asks_read:
                 self._asks_read.clear()
@@ -709,7 +766,10 @@ class LiveRuns:
 
     async def _read_asks(self) -> None:
         started = time.monotonic()
-        unread = {run: each for run, each in self._runs.items() if run not in self._asks_read and self._may_ask(run)}
+        unread: dict[str, RunSnapshot] = {}
+        for run, snapshot in self._runs.items():
+            if run not in self._asks_read and self._may_ask(run):
+                unread[run] = snapshot
         for run, snapshot in unread.items():
             if self._runs.get(run) is not snapshot:
                 continue
@@ -726,9 +786,15 @@ class LiveRuns:
     async def _read_answers(self) -> None:
         for run in self._shown.keys() - self._answers_read:
             self._answers_read.add(run)
-            if (snapshot := self._runs.get(run)) is None or not (resting(snapshot) or snapshot.status == "completed"):
+            snapshot = self._runs.get(run)
+            if snapshot is None:
                 continue
-            read = newest_answer if resting(snapshot) else storage.output_of
+            if resting(snapshot):
+                read = newest_answer
+            elif snapshot.status == "completed":
+                read = storage.output_of
+            else:
+                continue
             try:
                 answer = cast("JsonValue", await read(self._book.core.connection, snapshot, lambda stored: stored))
             except (AgentbookError, LookupError) as error:  # a conversation may have continued in the meantime
@@ -738,7 +804,8 @@ class LiveRuns:
 
     async def _watch_connection(self) -> None:
         while True:
-            if (trouble := _trouble(self._book)) != self._trouble:
+            trouble = _trouble(self._book)
+            if trouble != self._trouble:
                 self._trouble = trouble
                 self._notify()  # `_watch` may be blocked in a read
                 self._changed.set()
@@ -751,7 +818,7 @@ class LiveRuns:
                 continue
             for member in self._family(run):
                 counted = self._counted.get(member)
-                if counted is None or counted[0] != self._stored[member]:
+                if counted is None or counted.snapshot_seq != self._stored[member]:
                     try:
                         await self._count_run(member, self._stored[member])
                     except JournalError as error:
@@ -761,20 +828,21 @@ class LiveRuns:
                 self._update(run, tokens=self._total(run))
 
     async def _count_run(self, run: str, stored: int) -> None:
-        _, last, total = self._counted.get(run, (0, 0, None))
+        _, last, total = self._counted.get(run, _TokenCount())
         connection = self._book.core.connection
         async for entry in connection.read(JOURNAL, connection.names.journal(run, "*"), start=last + 1):
             last = entry.seq
             with storage.unless_unreadable(run):
                 record = decode(entry.data, entry.seq)
-                if (more := tokens(record)) is not None:
+                more = tokens(record)
+                if more is not None:
                     total = (total or 0) + more
-        self._counted[run] = (stored, last, total)
+        self._counted[run] = _TokenCount(stored, last, total)
 
     def _family(self, run: str) -> list[str]:
         return [run, *self._children.get(run, ())]
 
     def _total(self, run: str) -> int | None:
-        amounts = [self._counted[member][2] for member in self._family(run) if member in self._counted]
+        amounts = [self._counted[member].tokens for member in self._family(run) if member in self._counted]
         known = [amount for amount in amounts if amount is not None]
         return sum(known) if known else None

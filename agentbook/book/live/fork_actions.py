@@ -53,7 +53,10 @@ async def edit_or_fork(run: Run, message: Mapping[str, object], by: str | None =
     """
     done: Message = {"type": "done", "id": str(message.get("id"))}
     position = str(message.get("position", ""))
-    point = (await asyncio.to_thread(run.calls)).find(position) if position else None
+    point = None
+    if position:
+        calls = await asyncio.to_thread(run.calls)
+        point = calls.find(position)
     editable = await _editable(run, point, on_request=message.get("tab") == "request")
     if message.get("type") == "edit":
         return done | _form(editable)
@@ -105,14 +108,20 @@ async def _editable(run: Run, point: Call | None, *, on_request: bool) -> _Edita
     check_point(point)
     of_agent = snapshot.what == "agent" or point.run != run.id
     if point.kind == "model":
-        return _instructions(point, of_agent=of_agent) if on_request else _reply(point)
+        if on_request:
+            return _instructions(point, of_agent=of_agent)
+        return _reply(point)
     stored = point.end.value if point.end else None
     if point.kind == "input":
         return _read_by_model("Message", stored)
     if point.kind == "tool" and (of_agent or point.call_id is not None):
         error = point.error
-        return _read_by_model("Result", f"{error.type}: {error.message}" if error else stored)
-    return _read_by_code("Answer" if point.kind == "question" else "Result", stored)
+        if error:
+            return _read_by_model("Result", f"{error.type}: {error.message}")
+        return _read_by_model("Result", stored)
+    if point.kind == "question":
+        return _read_by_code("Answer", stored)
+    return _read_by_code("Result", stored)
 
 
 def _instructions(call: Call, *, of_agent: bool) -> _Editable:
@@ -129,7 +138,9 @@ def _reply(call: Call) -> _Editable:
     if not isinstance(call.output, dict) or not call.output.keys() >= {"text", "tool_calls"}:
         return _read_by_code("Response", call.end.value if call.end else None)
     calls: JsonValue = [{"name": requested["name"], "input": requested["input"]} for requested in reply["tool_calls"]]
-    return _Editable("Response", {"tool_calls": calls} if calls else reply["text"])
+    if calls:
+        return _Editable("Response", {"tool_calls": calls})
+    return _Editable("Response", reply["text"])
 
 
 def _read_by_model(label: str, stored: JsonValue) -> _Editable:

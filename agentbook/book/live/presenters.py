@@ -201,6 +201,7 @@ class DashboardPresenter:
 
     def _refresh(self) -> None:
         new = self._live.now(self._limit, self._query)
-        if (change := dashboard.change(self._sent, new)) is not None:
+        change = dashboard.change(self._sent, new)
+        if change is not None:
             self._sent = new
             self._send(change)

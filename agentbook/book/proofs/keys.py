@@ -82,10 +82,17 @@ class PrivateKey:
 
 def _parse_key(text: str) -> PublicKey | PrivateKey | None:
     match = _KEY.fullmatch(text.removeprefix(_PRIVATE))
-    if match is None or not text.isprintable() or not (raw := from_base64(match[3])).startswith(_ED25519):
+    if match is None or not text.isprintable():
         return None
-    key = (PrivateKey if text.startswith(_PRIVATE) else PublicKey)(match[1], raw[1:])
-    return key if _public(key).id.hex() == match[2] else None
+    name, key_id, encoded = match.groups()
+    raw = from_base64(encoded)
+    if not raw.startswith(_ED25519):
+        return None
+    key_class = PrivateKey if text.startswith(_PRIVATE) else PublicKey
+    key = key_class(name, raw.removeprefix(_ED25519))
+    if _public(key).id.hex() != key_id:
+        return None
+    return key
 
 
 def _public(key: PublicKey | PrivateKey) -> PublicKey:
@@ -100,7 +107,8 @@ def public_keys(texts: str | Iterable[str]) -> list[PublicKey]:
     except TypeError:
         raise ConfigError(f"Invalid public key of type {type(texts).__name__}: expected the key as text.") from None
     for text in joined.split():
-        if not isinstance(key := _parse_key(text), PublicKey):
+        key = _parse_key(text)
+        if not isinstance(key, PublicKey):
             problem = "This is a private key. Keep it secret" if _PRIVATE in text else "Invalid public key"
             raise ConfigError(f"{problem}: expected NAME+ID+KEY, as printed by `agentbook key`.")
         keys.append(key)
@@ -116,14 +124,9 @@ def open_note(note: str, trusted: Sequence[PublicKey]) -> tuple[str, PublicKey]:
         ValueError: the note is malformed.
         InvalidProof: no trusted key has signed it, or the signature of one is invalid.
     """
-    text, separator, signatures = note.rpartition("\n\n")
-    lines = signatures.removesuffix("\n").split("\n", _MAX_SIGNATURES)
-    matches = [match for line in lines if (match := _SIGNATURE.fullmatch(line))]
-    if not separator or not note.endswith("\n") or len(matches) < len(lines) or re.search(r"[\0-\t\v-\x1f]", note):
-        raise ValueError("the signed checkpoint is truncated or malformed")
-    text += "\n"
+    text, signatures = _parse_note(note)
     signers: list[PublicKey] = []
-    for name, signature in [(match[1], from_base64(match[2])) for match in matches]:
+    for name, signature in signatures:
         for key in trusted:
             if (key.name, key.id) == (name, signature[:4]):
                 if not key.has_signed(text, signature[4:]):
@@ -133,6 +136,19 @@ def open_note(note: str, trusted: Sequence[PublicKey]) -> tuple[str, PublicKey]:
         expected = " or ".join(f"{key.name}+{key.id.hex()}" for key in trusted)
         raise InvalidProof(f"It is not signed by the key {expected}. Ask its owner for earlier keys.", "wrong_key")
     return text, signers[0]
+
+
+def _parse_note(note: str) -> tuple[str, list[tuple[str, bytes]]]:
+    """Return the signed text of a note, and each signature with the name of its key."""
+    text, separator, footer = note.rpartition("\n\n")
+    lines = footer.removesuffix("\n").split("\n", _MAX_SIGNATURES)
+    matches = [_SIGNATURE.fullmatch(line) for line in lines]
+    is_complete = separator != "" and note.endswith("\n") and all(matches)
+    has_control_character = re.search(r"[\0-\t\v-\x1f]", note) is not None
+    if not is_complete or has_control_character:
+        raise ValueError("the signed checkpoint is truncated or malformed")
+    signatures = [(match[1], from_base64(match[2])) for match in matches if match]
+    return f"{text}\n", signatures
 
 
 class Keyring(NamedTuple):
@@ -155,7 +171,8 @@ class Keyring(NamedTuple):
         keys: list[PublicKey | PrivateKey] = []
         for source, texts in sources.items():
             for text in texts.split():
-                if (key := _parse_key(text)) is None:
+                key = _parse_key(text)
+                if key is None:
                     raise ConfigError(f"Invalid key in {source}: expected {_PRIVATE}NAME+ID+KEY or NAME+ID+KEY.")
                 keys.append(key)
         signer = next((key for key in reversed(keys) if isinstance(key, PrivateKey)), None)
@@ -169,13 +186,17 @@ def secrets_in_environment() -> list[str]:
 
 def signing_key(settings: Settings) -> PrivateKey:
     """Return the key that signs new seals, and create one if there is none. Raises as `create_key`."""
-    while (signer := Keyring.load(settings).signer) is None:
+    while True:
+        signer = Keyring.load(settings).signer
+        if signer is not None:
+            return signer
         create_key(settings)
-    return signer
 
 
 def _folder(settings: Settings) -> Path:
-    return settings.dir / (f"keys-{settings.namespace}" if settings.namespace else "keys")
+    if settings.namespace:
+        return settings.dir / f"keys-{settings.namespace}"
+    return settings.dir / "keys"
 
 
 def _key_files(settings: Settings) -> list[Path]:
@@ -194,13 +215,16 @@ def create_key(settings: Settings, name: str = DEFAULT_NAME) -> Path:
         raise ConfigError(f"Invalid key name {name!r}: expected no spaces and no '+', such as example.com/billing.")
     if os.environ.get(VARIABLE, "").strip():
         raise ConfigError(f"Cannot create a signing key while {VARIABLE} is set. Add a private key to it, or unset it.")
-    key, folder = PrivateKey(name, os.urandom(32)), _folder(settings)
+    key = PrivateKey(name, os.urandom(32))
+    folder = _folder(settings)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     (folder / ".gitignore").write_text("*\n", "utf-8")
     # Each key has its own file, so two processes that create one at the same time cannot lose either.
-    last = max((int(file.name[:4]) for file in _key_files(settings) if file.name[:4].isdecimal()), default=0)
+    prefixes = [file.name[:4] for file in _key_files(settings)]
+    last = max((int(prefix) for prefix in prefixes if prefix.isdecimal()), default=0)
     path = folder / f"{last + 1:04}-{key.public.id.hex()}.key"
-    with os.fdopen(system.create_private(draft := path.with_suffix(".part")), "wb") as file:
+    draft = path.with_suffix(".part")
+    with os.fdopen(system.create_private(draft), "wb") as file:
         file.write(f"{key.encode()}\n".encode())
         file.flush()
         os.fsync(file.fileno())

@@ -21,6 +21,7 @@ from dataclasses import dataclass, replace
 from difflib import SequenceMatcher
 from functools import cached_property
 from hashlib import sha256
+from itertools import chain
 from typing import NamedTuple, cast
 from weakref import WeakValueDictionary
 
@@ -103,11 +104,14 @@ class Seal(BaseModel):
 
     def salted(self, text: bytes) -> bytes:
         """Return the Merkle leaf for a JSON object, by inserting a salt as the object's first member."""
-        return b'{"salt":"%b",%b' % (hmac.digest(self.secret, text, "sha256")[:16].hex().encode(), text[1:])
+        salt = hmac.digest(self.secret, text, "sha256")[:16]
+        return b'{"salt":"%b",%b' % (salt.hex().encode(), text[1:])
 
     def proof_of(self, statement: bytes) -> bytes | None:
         """Return the proof file of a statement, or None if the seal does not contain it."""
-        if (hashed := leaf_hash(leaf := self.salted(statement))) not in self.statements:
+        leaf = self.salted(statement)
+        hashed = leaf_hash(leaf)
+        if hashed not in self.statements:
             return None
         position = self.hashes.index(hashed)
         return InclusionProof(leaf, position, audit_path(self.hashes, position), self.note).encode()
@@ -134,7 +138,8 @@ class _RunTree:
 
 def _digest(record: Record) -> str:
     # Sort the fields, so that the digest does not depend on their order in this version's classes.
-    return sha256(json.dumps(sorted(json.loads(record.encode()).items())).encode()).hexdigest()
+    fields = sorted(json.loads(record.encode()).items())
+    return sha256(json.dumps(fields).encode()).hexdigest()
 
 
 class _Statements:
@@ -146,7 +151,7 @@ class _Statements:
 
     def __init__(self, run: RunSnapshot, journals: Journals, output: JsonValue) -> None:
         self._histories = {name: History(records) for name, records in journals.items()}
-        records = (record for records in journals.values() for record in records)
+        records = chain.from_iterable(journals.values())
         undos = (record for record in records if isinstance(record, SagaCompensated))
         compensated = {undo.of for undo in undos if not (undo.error or undo.skipped)}
         calls = call_tree(self._histories[run.run], self._histories.get)
@@ -156,18 +161,25 @@ class _Statements:
         self._latest_answer: str | None = None
         for answer in answers_in(journals[run.run]):
             self.texts[answer.name] = statements.of_answer(answer, run)
-            self._latest_answer = answer.name if run.finished and not run.ended else None
+            if run.finished and not run.ended:
+                self._latest_answer = answer.name
         if run.ended:
             self.texts[None] = statements.of_end(run, output)
 
     @classmethod
     async def read(cls, connection: Connection, tree: _RunTree) -> _Statements:
-        journals = {
-            name: [record if isinstance(record, Commit) else await filled(connection, record) for record in records]
-            for name, records in tree.journals.items()
-        }
+        journals: Journals = {}
+        for name, records in tree.journals.items():
+            journals[name] = []
+            for record in records:
+                if isinstance(record, Commit):
+                    journals[name].append(record)
+                else:
+                    journals[name].append(await filled(connection, record))
         run = await storage.with_input(connection, tree.snapshot)
-        output = await storage.output_of(connection, run, codec.plain) if run.status == "completed" else None
+        output = None
+        if run.status == "completed":
+            output = await storage.output_of(connection, run, codec.plain)
         return await asyncio.to_thread(cls, run, journals, cast("JsonValue", output))
 
     def find(self, run: str, call: Call | int | str | None) -> bytes:
@@ -200,10 +212,13 @@ async def _read(connection: Connection, root: str, seal: Seal | None) -> _RunTre
     if snapshot.status == "purged":
         raise RunEnded(f"Run {root} was purged with its seal. Proofs that were saved earlier remain valid.")
     journals: Journals = {}
-    runs = [root, *{entry.run: None for entry in (seal.entries if seal else ()) if root_of(entry.run) == root}]
+    runs = [root]
+    if seal:
+        runs += [run for run in _by_run(seal.entries) if root_of(run) == root]
     for run in runs:  # the list grows during the loop
         if run not in journals:
-            journals[run] = await read_journal(connection, run, snapshot.step_name if run == root else AGENT_STEP)
+            step = snapshot.step_name if run == root else AGENT_STEP
+            journals[run] = await read_journal(connection, run, step)
             runs += children_in(journals[run])
     return _RunTree(snapshot, dict(sorted(journals.items())))
 
@@ -239,13 +254,18 @@ def _by_run(entries: Iterable[SealEntry]) -> defaultdict[str, list[SealEntry]]:
 
 def _changes(sealed: list[SealEntry], stored: list[SealEntry], *, may_grow: bool) -> Iterator[tuple[SealEntry, str]]:
     """Compare a journal with its seal. Yield each entry that differs, with the kind of change, such as ``edited``."""
-    if (stored[: len(sealed)] if may_grow else stored) == sealed:
+    covered = stored[: len(sealed)] if may_grow else stored
+    if covered == sealed:
         return
-    before, after = [entry.digest for entry in sealed], [entry.digest for entry in stored]
-    if (after[: len(before)] if may_grow else after) == before:
-        yield next((new, f"renumbered from {old.seq}") for old, new in zip(sealed, stored, strict=False) if old != new)
-        return
-    counts_before, counts_after = Counter(before), Counter(after)
+    before = [entry.digest for entry in sealed]
+    after = [entry.digest for entry in stored]
+    if after[: len(covered)] == before:
+        for old, new in zip(sealed, covered, strict=True):
+            if old != new:
+                yield new, f"renumbered from {old.seq}"
+                return
+    counts_before = Counter(before)
+    counts_after = Counter(after)
     for operation, start, stop, new_start, new_stop in SequenceMatcher(None, before, after, False).get_opcodes():
         if operation == "equal":
             continue
@@ -258,41 +278,59 @@ def _changes(sealed: list[SealEntry], stored: list[SealEntry], *, may_grow: bool
                 yield entry, "edited"
             elif not may_grow or stop < len(sealed) or entry.digest in counts_before:
                 yield entry, "inserted"
-        yield from ((entry, "removed") for entry in missing)
+        for entry in missing:
+            yield entry, "removed"
 
 
 def _violations(seal: Seal, tree: _RunTree) -> list[Violation]:
-    sealed, stored = _by_run(seal.entries), _by_run(tree.entries)
-    records = {record.seq: record for records in tree.journals.values() for record in records}
+    sealed = _by_run(seal.entries)
+    stored = _by_run(tree.entries)
+    records = {record.seq: record for record in chain.from_iterable(tree.journals.values())}
     # The holder of a cancelled or failed run may still record how its last calls ended.
     may_grow = seal.end != "completed"
     found: list[Violation] = []
     for run in sealed | stored:
         for entry, change in _changes(sealed[run], stored[run], may_grow=may_grow):
-            subject = f"this {entry.kind} record of run {run}"
-            if run == _SNAPSHOT:
-                subject = f"the run's {'input' if entry.kind == 'input' else 'outcome'} in its snapshot"
-            involved = (records[entry.seq],) if change != "removed" and entry.seq in records else ()
-            found.append(Violation(RULE, entry.seq, f"{subject} was {change} after the run was sealed", involved))
+            involved = ()
+            if change != "removed" and entry.seq in records:
+                involved = (records[entry.seq],)
+            text = f"{_describe(entry)} was {change} after the run was sealed"
+            found.append(Violation(RULE, entry.seq, text, involved))
     return found
+
+
+def _describe(entry: SealEntry) -> str:
+    if entry.run != _SNAPSHOT:
+        return f"this {entry.kind} record of run {entry.run}"
+    if entry.kind == "input":
+        return "the run's input in its snapshot"
+    return "the run's outcome in its snapshot"
 
 
 def _sign(tree: _RunTree, texts: Iterable[bytes], key: PrivateKey, origin: str, now: str) -> Seal:
     seal = Seal(note="", key=str(key.public), secret=key.derive(f"salts {origin}"), entries=tree.entries, statements=[])
     seal.statements = [leaf_hash(seal.salted(text)) for text in texts]
-    seal.note = key.sign(Checkpoint(origin, len(seal.hashes), root_hash(seal.hashes), (SEALED + now,)).encode())
+    checkpoint = Checkpoint(origin, len(seal.hashes), root_hash(seal.hashes), (SEALED + now,))
+    seal.note = key.sign(checkpoint.encode())
     return seal
 
 
 async def _seal(
     connection: Connection, tree: _RunTree, texts: Sequence[bytes], key: PrivateKey, previous: Seal | None
 ) -> Seal:
-    run, first = tree.snapshot, next(iter(tree.journals[tree.snapshot.run]), None)
+    run = tree.snapshot
+    first = next(iter(tree.journals[run.run]), None)
     # A restored book has a new id, but its runs keep the id that their idempotency keys contain.
-    origin = f"{(isinstance(first, Claim) and first.book) or await read_book_id(connection)}/{run.run}"
+    if isinstance(first, Claim) and first.book:
+        book_id = first.book
+    else:
+        book_id = await read_book_id(connection)
+    origin = f"{book_id}/{run.run}"
     if run.status != "completed" or (previous and previous.end):
         # One origin must never have two inconsistent trees, so a seal that may be replaced gets its own.
-        origin += "/" + key.derive(f"origin {tree.entries} {sha256(b''.join(texts)).hexdigest()}")[:8].hex()
+        digest = sha256(b"".join(texts)).hexdigest()
+        suffix = key.derive(f"origin {tree.entries} {digest}")[:8]
+        origin += f"/{suffix.hex()}"
     seal = await asyncio.to_thread(_sign, tree, texts, key, origin, now_of(connection))
     await store_value(connection, run.run, seal.model_dump_json().encode(), "the seal", name=SEAL_OBJECT)
     return seal
@@ -301,12 +339,16 @@ async def _seal(
 async def _intact(connection: Connection, root: str, keyring: Keyring) -> tuple[Seal | None, _RunTree]:
     """Read a run and its seal. Raises `JournalError` if they disagree, so that no new seal covers up a change."""
     try:
-        if seal := await _load(connection, root):
+        seal = await _load(connection, root)
+        if seal:
             await asyncio.to_thread(_authenticate, seal, keyring.trusted)
     except InvalidProof as error:
         raise JournalError(f"The seal of run {root} cannot be trusted. {error}") from None
     tree = await _read(connection, root, seal)
-    if seal and (violations := await asyncio.to_thread(_violations, seal, tree)):
+    if seal is None:
+        return None, tree
+    violations = await asyncio.to_thread(_violations, seal, tree)
+    if violations:
         raise JournalError(f"Run {root} differs from its seal: {violations[0]}. Restore it from a backup.")
     return seal, tree
 
@@ -318,12 +360,16 @@ def _lock(connection: Connection, root: str) -> asyncio.Lock:
 
 async def prove(connection: Connection, run: str, call: Call | int | str | None, *, may_create_key: bool) -> Proof:
     """Return the proof of a call, or of the run's outcome. Seal the run first if no seal contains that statement."""
-    async with _lock(connection, root := root_of(run)):
+    root = root_of(run)
+    async with _lock(connection, root):
         keyring = Keyring.load(connection.settings)
         seal, tree = await _intact(connection, root, keyring)
         found = await _Statements.read(connection, tree)
         statement = found.find(run, call)
-        while seal is None or (data := await asyncio.to_thread(seal.proof_of, statement)) is None:
+        data = None
+        if seal is not None:
+            data = await asyncio.to_thread(seal.proof_of, statement)
+        while seal is None or data is None:
             signer = keyring.signer
             if may_create_key and seal is None and not keyring.trusted:
                 signer = await asyncio.to_thread(signing_key, connection.settings)
@@ -331,6 +377,7 @@ async def prove(connection: Connection, run: str, call: Call | int | str | None,
                 advice = f"Create one with `agentbook key`, or set {VARIABLE}."
                 raise UsageError(f"Cannot seal run {root}: this process has no signing key. {advice}")
             seal = await _seal(connection, tree, [*found.texts.values()], signer, seal)
+            data = await asyncio.to_thread(seal.proof_of, statement)
     return await asyncio.to_thread(verify, data, seal.key)
 
 
@@ -341,7 +388,8 @@ async def seal_ended(connection: Connection, run: str) -> None:
         if keyring.signer is None or root_of(run) != run:
             return
         async with _lock(connection, run):
-            if (seal := await _load(connection, run)) is None or seal.end is None:
+            seal = await _load(connection, run)
+            if seal is None or seal.end is None:
                 seal, tree = await _intact(connection, run, keyring)
                 found = await _Statements.read(connection, tree)
                 await _seal(connection, tree, [*found.texts.values()], keyring.signer, seal)
@@ -355,28 +403,44 @@ async def seal_ended(connection: Connection, run: str) -> None:
 
 async def check_seal(connection: Connection, run: str, report: CheckReport, keys: Sequence[PublicKey]) -> CheckReport:
     """Add the comparison with the run's seal to an audit. If `keys` are given, one of them must have sealed the run."""
-    root, trusted = root_of(run), keys or Keyring.load(connection.settings).trusted
+    root = root_of(run)
+    trusted = keys or Keyring.load(connection.settings).trusted
 
     def failed(*violations: Violation) -> CheckReport:
         return replace(report, violations=(*violations, *report.violations))
 
     try:
-        deadline = time.monotonic() + (_SETTLE_SECONDS if keys else 0)
-        while (seal := await _load(connection, root)) is None and time.monotonic() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+        seal = await _wait_for_seal(connection, root, timeout_seconds=_SETTLE_SECONDS if keys else 0)
         if seal is None:
             if keys:
                 return failed(Violation(RULE, 0, "the run has no seal", ()))
-            return replace(report, seal="the run is not sealed") if trusted else report
+            if trusted:
+                return replace(report, seal="the run is not sealed")
+            return report
         checkpoint = await asyncio.to_thread(_authenticate, seal, trusted)
         tree = await _read(connection, root, seal)
     except InvalidProof as error:
         return failed(Violation(RULE, 0, f"the seal cannot be trusted. {error}", ()))
     except RunEnded:
         return report
-    if violations := await asyncio.to_thread(_violations, seal, tree):
+    violations = await asyncio.to_thread(_violations, seal, tree)
+    if violations:
         return failed(*violations)
-    text = f"it matches the seal of {' '.join(checkpoint.extensions).removeprefix(SEALED)}, signed by {seal.key}"
-    if later := sorted(entry.seq for entry in set(tree.entries) - set(seal.entries) if entry.seq):
+    sealed_at = " ".join(checkpoint.extensions).removeprefix(SEALED)
+    text = f"it matches the seal of {sealed_at}, signed by {seal.key}"
+    uncovered = set(tree.entries) - set(seal.entries)
+    later = sorted(entry.seq for entry in uncovered if entry.seq)
+    if later:
         text += f"\nthe seal does not cover {len(later):,} later records, from record {later[0]}"
-    return replace(report, seal=text if trusted else f"{text}\nthis process does not know that key: check with --key")
+    if not trusted:
+        text += "\nthis process does not know that key: check with --key"
+    return replace(report, seal=text)
+
+
+async def _wait_for_seal(connection: Connection, root: str, timeout_seconds: float) -> Seal | None:
+    deadline = time.monotonic() + timeout_seconds
+    while True:
+        seal = await _load(connection, root)
+        if seal is not None or time.monotonic() >= deadline:
+            return seal
+        await asyncio.sleep(0.05)

@@ -23,39 +23,66 @@ Fields = dict[str, JsonValue]
 
 def of_call(call: Call, run: RunSnapshot, compensated: Collection[int]) -> bytes:
     """Encode the facts that a proof states about a call. `compensated` holds compensated calls' sequence numbers."""
-    start, end = call.start, call.end
+    start = call.start
+    end = call.end
     fields: Fields = {
-        "run": call.run, "kind": call.kind, "name": call.name, "key": call.key, "status": call.status,
-        "started": start and start.at, "ended": end and end.at, "input": call.input, "output": call.output,
-        "error": _error(call.error), "source": call.source,
-        "resolved_by": end and end.resolution and end.resolution.by,
-        "compensated": any(seq in compensated for seq in call.seqs) or None,
-    }  # fmt: skip
+        "run": call.run,
+        "kind": call.kind,
+        "name": call.name,
+        "key": call.key,
+        "status": call.status,
+        "started": start.at if start else None,
+        "ended": end.at if end else None,
+        "input": call.input,
+        "output": call.output,
+        "error": _error(call.error),
+        "source": call.source,
+    }
+    if end and end.resolution:
+        fields["resolved_by"] = end.resolution.by
+    if any(seq in compensated for seq in call.seqs):
+        fields["compensated"] = True
     fields["position"] = call.position
     if call.kind == "step":  # the digest of a model request is left out: it covers the results of earlier calls
         record = (start or call.events[-1]).record
         fields["input_sha256"] = getattr(record, "approved", None) or getattr(record, "args", None)
     if end and isinstance(end.record, Answer | InputPlaced):
         fields |= {"by": end.record.by, "reason": getattr(end.record, "reason", None)}
-    if start and isinstance(start.record, Question) and (key := key_of_approval(call.key)):
-        fields |= {"kind": "approval", "key": key}
-        if end and isinstance(end.record, Answer):
-            fields["status"] = verdict(end.record.value)
-        if start.record.repeats:  # the prompt quotes the earlier calls that this one may repeat
-            fields["input"] = None
+    if start and isinstance(start.record, Question):
+        fields |= _approval_fields(call, start.record)
     if call.source is not None:
         fields["status"] = "not_executed"  # a reader that checks only the status must not take it for an effect
     return _encode(run, fields)
+
+
+def _approval_fields(call: Call, question: Question) -> Fields:
+    """Return the fields in which an approval differs from other questions."""
+    key = key_of_approval(call.key)
+    if not key:
+        return {}
+    fields: Fields = {"kind": "approval", "key": key}
+    if call.end and isinstance(call.end.record, Answer):
+        fields["status"] = verdict(call.end.record.value)
+    if question.repeats:  # the prompt quotes the earlier calls that this one may repeat
+        fields["input"] = None
+    return fields
 
 
 def of_end(run: RunSnapshot, output: JsonValue) -> bytes:
     """Encode the facts that a proof states about a run's outcome, without a salt. `output` is plain JSON."""
     assert run.final is not None
     fields: Fields = {
-        "run": run.run, "kind": "end", "name": run.shown_type, "status": run.status, "started": run.created,
-        "ended": run.final.at, "input": codec.plain(run.input), "output": output, "error": _error(run.final.error),
+        "run": run.run,
+        "kind": "end",
+        "name": run.shown_type,
+        "status": run.status,
+        "started": run.created,
+        "ended": run.final.at,
+        "input": codec.plain(run.input),
+        "output": output,
+        "error": _error(run.final.error),
         "reason": run.final.reason,
-    }  # fmt: skip
+    }
     return _encode(run, fields)
 
 
@@ -73,7 +100,9 @@ def of_answer(answer: StepValue, run: RunSnapshot) -> bytes:
 
 
 def _error(error: ErrorInfo | None) -> str | None:
-    return error and f"{error.type}: {error.message}"  # a traceback would disclose code and paths
+    if error is None:
+        return None
+    return f"{error.type}: {error.message}"  # a traceback would disclose code and paths
 
 
 def _encode(run: RunSnapshot, fields: Fields) -> bytes:
@@ -81,7 +110,8 @@ def _encode(run: RunSnapshot, fields: Fields) -> bytes:
     if run.fork is not None:
         fields |= {"experiment": True, "fork_of": run.fork.of}
     fields = {name: value for name, value in fields.items() if value is not None}
-    if len(text := _dumps(fields)) > MAX_BYTES // 2:
+    text = _dumps(fields)
+    if len(text) > MAX_BYTES // 2:
         for name in ("input", "output"):
             if name in fields:
                 fields[f"{name}_sha256"] = codec.digest(fields.pop(name))

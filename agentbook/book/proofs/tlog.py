@@ -47,8 +47,10 @@ def _split(size: int) -> int:
 
 def root_hash(hashes: Sequence[bytes]) -> bytes:
     """Return the root of the tree with these leaf hashes (RFC 6962, section 2.1)."""
-    if len(hashes) <= 1:
-        return hashes[0] if hashes else sha256().digest()
+    if not hashes:
+        return sha256().digest()
+    if len(hashes) == 1:
+        return hashes[0]
     left = _split(len(hashes))
     return _node_hash(root_hash(hashes[:left]), root_hash(hashes[left:]))
 
@@ -65,14 +67,16 @@ def audit_path(hashes: Sequence[bytes], index: int) -> list[bytes]:
 
 def root_from_path(leaf: bytes, index: int, size: int, path: Sequence[bytes]) -> bytes | None:
     """Return the root that a leaf hash and its audit path imply, or None if they do not fit a tree of `size` leaves."""
+    if index == 0 and size == 1 and not path:
+        return leaf
     if size <= 1 or not path:
-        return leaf if (index, size) == (0, 1) and not path else None
+        return None
     left = _split(size)
     if index < left:
         subtree = root_from_path(leaf, index, left, path[:-1])
-        return subtree and _node_hash(subtree, path[-1])
+        return _node_hash(subtree, path[-1]) if subtree else None
     subtree = root_from_path(leaf, index - left, size - left, path[:-1])
-    return subtree and _node_hash(path[-1], subtree)
+    return _node_hash(path[-1], subtree) if subtree else None
 
 
 class Checkpoint(NamedTuple):
@@ -88,9 +92,11 @@ class Checkpoint(NamedTuple):
 
     @classmethod
     def decode(cls, text: str) -> Checkpoint:
-        if (match := _CHECKPOINT.fullmatch(text)) is None:
+        match = _CHECKPOINT.fullmatch(text)
+        if match is None:
             raise ValueError("the signed text is not a checkpoint")
-        return cls(match[1], int(match[2]), from_base64(match[3]), tuple(match[4].split("\n")[:-1]))
+        origin, size, root, extensions = match.groups()
+        return cls(origin, int(size), from_base64(root), tuple(extensions.split("\n")[:-1]))
 
 
 class InclusionProof(NamedTuple):
@@ -110,12 +116,17 @@ class InclusionProof(NamedTuple):
         text = data.decode(errors="replace")
         if text.startswith("\ufeff") or text.encode() != data:
             raise ValueError("it is not UTF-8 without a byte order mark. Copy the original as a binary file")
+        if text.startswith(HEADER.replace("\n", "\r\n")):
+            raise ValueError("its line endings were changed to CRLF")
         if not text.startswith(HEADER):
-            crlf = text.startswith(HEADER.replace("\n", "\r\n"))
-            raise ValueError("its line endings were changed to CRLF" if crlf else f"it lacks the header {HEADER[:-1]}")
-        if (match := _PROOF.match(text)) is None:
+            raise ValueError(f"it lacks the header {HEADER[:-1]}")
+        match = _PROOF.match(text)
+        if match is None:
             raise ValueError("the lines before the checkpoint are truncated or malformed")
-        return cls(from_base64(match[1]), int(match[2]), [*map(from_base64, match[3].split())], text[match.end() :])
+        leaf = from_base64(match[1])
+        position = int(match[2])
+        path = [from_base64(sibling) for sibling in match[3].split()]
+        return cls(leaf, position, path, note=text[match.end() :])
 
     def is_included_in(self, checkpoint: Checkpoint) -> bool:
         return root_from_path(leaf_hash(self.leaf), self.position, checkpoint.size, self.path) == checkpoint.root

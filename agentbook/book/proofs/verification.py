@@ -87,21 +87,25 @@ class Proof:
 
     def save(self, path: str | PathLike[str] | None = None) -> Path:
         """Write the proof to `path` or `filename`, replacing any such file, and return the path."""
-        (path := Path(path or self.filename)).write_bytes(self.data)
+        path = Path(path or self.filename)
+        path.write_bytes(self.data)
         return path
 
     def __repr__(self) -> str:
         statement = self.statement
         subject = "the end of" if statement.kind == "end" else f"{statement.kind} {_quoted(statement.name)} in"
         headline = f"✓ {subject} run {visible(statement.run, _SHOWN)}: {visible(statement.status)}"
-        headline += " (an experiment, not a real run)" * statement.experiment
-        return "\n".join([headline, *(f"  {label:<14}{visible(text, 2 * _SHOWN)}" for label, text in self._rows())])
+        if statement.experiment:
+            headline += " (an experiment, not a real run)"
+        rows = [f"  {label:<14}{visible(text, 2 * _SHOWN)}" for label, text in self._rows()]
+        return "\n".join([headline, *rows])
 
     def _rows(self) -> Iterator[tuple[str, str]]:
         statement = self.statement
         omitted = {"salt", "format", "run", "run_status", "kind", "name", "status", "experiment"}
         for name, value in statement.model_dump(exclude_defaults=True, exclude=omitted).items():
-            yield name.replace("_", " "), value if name in ("key", "started", "ended") else _quoted(value)
+            text = value if name in ("key", "started", "ended") else _quoted(value)
+            yield name.replace("_", " "), text
         if statement.source or statement.resolved_by:
             yield "note", "this outcome was supplied for the call, not returned by its function"
         yield "sealed", f"{self.sealed or 'at an unknown time'}, when the run was {statement.run_status}"
@@ -113,7 +117,9 @@ class Proof:
 def _quoted(value: object) -> str:
     """Return a value as JSON, so that its content cannot pass for another part of the summary."""
     text = json.dumps(value, ensure_ascii=False)
-    return visible(text if len(text) <= _SHOWN else f"{text[:_SHOWN]}… ({len(text):,} characters in all)", 2 * _SHOWN)
+    if len(text) > _SHOWN:
+        text = f"{text[:_SHOWN]}… ({len(text):,} characters in all)"
+    return visible(text, 2 * _SHOWN)
 
 
 def verify(
@@ -169,8 +175,11 @@ def _read(path: Path) -> bytes:
 
 
 def _check_arguments(statement: Statement, arguments: Arguments) -> None:
-    named = cast("Mapping[str, Any]", arguments if isinstance(arguments, Mapping) else {"args": arguments})
-    args, kwargs = named.get("args", []), named.get("kwargs", {})
+    if not isinstance(arguments, Mapping):
+        arguments = {"args": arguments}
+    named = cast("Mapping[str, Any]", arguments)
+    args = named.get("args", [])
+    kwargs = named.get("kwargs", {})
     if named.keys() - {"args", "kwargs"} or (type(args), type(kwargs)) not in ((list, dict), (tuple, dict)):
         raise ConfigError('Invalid arguments: expected a list, or {"args": [...], "kwargs": {...}}.')
     if statement.kind != "step" or statement.input_sha256 is None:

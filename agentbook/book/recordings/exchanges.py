@@ -51,10 +51,14 @@ def add(path: Path, exchange: Exchange) -> None:
     """Store an exchange in a recording, replacing any earlier one at the same position in the same run."""
     with _writing:
         exchanges = read(path) if path.exists() else []  # a child process of the crash simulator may have added some
-        at = next((at for at, other in enumerate(exchanges) if _place(other) == _place(exchange)), len(exchanges))
-        if exchanges[at : at + 1] == [exchange]:
-            return  # a replayed turn reports the same exchange again
-        exchanges[at : at + 1] = [exchange]
+        places = [_place(other) for other in exchanges]
+        if _place(exchange) in places:
+            index = places.index(_place(exchange))
+            if exchanges[index] == exchange:
+                return  # a replayed turn reports the same exchange again
+            exchanges[index] = exchange
+        else:
+            exchanges.append(exchange)
         unfinished = path.with_name(f"{path.name}.{os.getpid()}.part")
         unfinished.write_bytes(b"".join(to_json(line) + b"\n" for line in _lines(exchanges)))
         system.replace(unfinished, path)
@@ -90,7 +94,8 @@ def _lines(exchanges: list[Exchange]) -> Iterator[Json]:
     yield {_HEADER: VERSION}
     for at, exchange in enumerate(exchanges):
         line: Json = {"run": exchange.run, "model": exchange.model}
-        messages, preamble = exchange.request.messages, exchange.request.preamble
+        messages = exchange.request.messages
+        preamble = exchange.request.preamble
         before = next((n for n in reversed(range(at)) if _continues(exchanges[n], exchange)), None)
         if before is not None:
             line["after"] = before
@@ -112,7 +117,8 @@ def _exchange(line: Json, before: list[Exchange]) -> Exchange:
     if "after" in line:
         earlier = before[cast("int", line["after"])]
         messages = [*earlier.after, *messages]
-        preamble = preamble if preamble is not None else earlier.request.preamble
+        if preamble is None:
+            preamble = earlier.request.preamble
     request = ModelRequest.model_validate({**cast("Json", preamble), "messages": messages})
     reply = ModelReply.model_validate(line["reply"])
     return Exchange(cast("str", line["run"]), cast("str", line["model"]), request, reply)
@@ -133,7 +139,8 @@ def recorded_in(run: Run | LoadedRun) -> list[Exchange]:
 
 
 def _exchanges_of(call: Call) -> Iterator[Exchange]:
-    sent, end = call.request, call.end
+    sent = call.request
+    end = call.end
     if sent is None or sent.body is not None or end is None or call.status != "completed":
         return
     try:
@@ -150,7 +157,8 @@ def _exchanges_of_steps(calls: Sequence[Call], run_input: JsonValue) -> Iterator
     """Rebuild the exchanges of an agent whose calls are steps. Its instructions and tools are not in the journal."""
     messages: list[Message] = [UserMessage(content=run_input)]
     for call in calls:
-        if (end := call.end) is None:
+        end = call.end
+        if end is None:
             continue
         if call.kind == "input" and call.name == PROMPT:
             messages = [UserMessage(content=end.value)]
@@ -158,12 +166,15 @@ def _exchanges_of_steps(calls: Sequence[Call], run_input: JsonValue) -> Iterator
             source = "steer" if call.name == "steer" else "follow_up"
             messages.append(UserMessage(content=end.value, source=source))
         elif call.kind == "tool":
-            interruption = Interruption(cause=end.error.message) if end.error and call.status == "unknown" else None
-            outcome = {"interrupted": interruption} if interruption else {"error": end.error, "output": end.value}
+            if end.error and call.status == "unknown":
+                outcome = {"interrupted": Interruption(cause=end.error.message)}
+            else:
+                outcome = {"error": end.error, "output": end.value}
             messages.append(ToolMessage.model_validate({"call_id": call.call_id or "", "name": call.name, **outcome}))
         elif call.kind == "model" and call.status == "completed":
+            fields = {"text": end.value} if isinstance(end.value, str) else end.value
             try:
-                reply = ModelReply.model_validate({"text": end.value} if isinstance(end.value, str) else end.value)
+                reply = ModelReply.model_validate(fields)
             except ValidationError:
                 continue  # a client library's own reply object
             yield Exchange(call.run, call.name, ModelRequest(messages=list(messages)), reply)

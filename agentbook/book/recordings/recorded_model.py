@@ -9,8 +9,6 @@ import re
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
 from functools import cached_property
-from itertools import takewhile
-from operator import eq
 from os import PathLike
 from pathlib import Path
 from typing import TypeVar, cast
@@ -69,10 +67,12 @@ class RecordedModel:
         name: str | None = None,
     ) -> None:
         if isinstance(source, Run | LoadedRun):
-            self.source, exchanges = f"run {source.id}", recorded_in(source)
+            self.source = f"run {source.id}"
+            exchanges = recorded_in(source)
         else:
             file = Path(source)
-            self.source, exchanges = str(source), read(file) if is_recording(file) else recorded_in(load(file))
+            self.source = str(source)
+            exchanges = read(file) if is_recording(file) else recorded_in(load(file))
         if not exchanges:
             raise ConfigError(f"Nothing to replay: {self.source} contains no model reply of an agent.")
         self.name = name or f"{exchanges[0].model.removesuffix(RECORDED)}{RECORDED}"
@@ -130,18 +130,21 @@ class Replies:
 
     def result(self, request: ModelRequest | None, call: int | str | None, tool: str) -> ToolMessage:
         """Return the recorded result of the tool call that a `ToolOrigin` describes, or raise `NotRecorded`."""
-        for index, result in enumerate(() if request is None else self._results(request)):
-            if result.role == "tool" and call in (index, result.call_id):
-                return result
+        if request is not None:
+            for index, result in enumerate(self._results(request)):
+                if result.role == "tool" and call in (index, result.call_id):
+                    return result
         raise NotRecorded(
             f"The recording has no result for this call of {tool}, because the model did not request it in this "
             "agent.run. Remove the tool from record(tools=…) to run it for real."
         )
 
     def _results(self, request: ModelRequest) -> Sequence[Message]:
-        request, run = as_recorded(as_read(request)), requesting_run()
+        request = as_recorded(as_read(request))
+        run = requesting_run()
         exchange = self._find(request, run)
-        calls, start = exchange.reply.tool_calls, len(exchange.after)
+        calls = exchange.reply.tool_calls
+        start = len(exchange.after)
         for later, stored in zip(self._exchanges, self.stored, strict=True):
             if later.run == exchange.run and _prefix_length(exchange, later.request):
                 messages = _renamed(stored.request, stored.run, run, _book_in(request, run)).messages
@@ -151,13 +154,16 @@ class Replies:
 
     def _find(self, request: ModelRequest, run: str) -> Exchange:
         # Outside a run, the request may belong to any recorded run.
-        keys = (_match_key(request, root) for root in ([run] if run else self._roots))
-        exchange = next((self._choose(key, run) for key in keys if key in self._by_key), None)
-        if exchange is None and not self._strict:
+        roots = [run] if run else self._roots
+        for root in roots:
+            key = _match_key(request, root)
+            if key in self._by_key:
+                return self._choose(key, run)
+        if not self._strict:
             exchange = self._next(request, run)
-        if exchange is None:
-            raise self._not_recorded(request, run)
-        return exchange
+            if exchange is not None:
+                return exchange
+        raise self._not_recorded(request, run)
 
     def _choose(self, key: str, run: str) -> Exchange:
         """Choose among exchanges with identical requests: by run id, then by sub-agent path, then in recorded order."""
@@ -219,9 +225,17 @@ def _match_key(request: ModelRequest, run: str) -> str:
 def _renamed(payload: Payload, old: str, new: str, book: str) -> Payload:
     if not old or not new:
         return payload
+
+    def new_prefix(key: re.Match[str]) -> str:
+        if key[1]:  # the recorded key names its book
+            return book + root_of(new)
+        return root_of(new)
+
     text = to_json(payload).decode()
-    renamed = _keys_of(old).sub(lambda key: (book if key[1] else "") + root_of(new), text)
-    return payload if renamed == text else type(payload).model_validate(from_json(renamed))
+    renamed = _keys_of(old).sub(new_prefix, text)
+    if renamed == text:
+        return payload
+    return type(payload).model_validate(from_json(renamed))
 
 
 def _book_in(request: ModelRequest, run: str) -> str:
@@ -233,9 +247,13 @@ def _keys_of(run: str) -> re.Pattern[str]:
 
 
 def _similarity(exchange: Exchange, request: ModelRequest) -> tuple[int, bool, bool]:
-    old, new = exchange.request, request
-    same = sum(takewhile(bool, map(eq, old.messages, new.messages)))
-    return same, old.system == new.system, old.tools == new.tools
+    recorded = exchange.request
+    common_messages = 0
+    for old, new in zip(recorded.messages, request.messages, strict=False):
+        if old != new:
+            break
+        common_messages += 1
+    return common_messages, recorded.system == request.system, recorded.tools == request.tools
 
 
 def _prefix_length(exchange: Exchange, request: ModelRequest) -> int:
@@ -245,7 +263,8 @@ def _prefix_length(exchange: Exchange, request: ModelRequest) -> int:
 
 
 def changes(recorded: ModelRequest, attempted: ModelRequest) -> str:
-    old, new = _parts(recorded), _parts(attempted)
+    old = _parts(recorded)
+    new = _parts(attempted)
     changed = (name for name in old | new if old.get(name) != new.get(name))
     diffs = [f"{name}:\n{_difference(old.get(name, ''), new.get(name, ''))}" for name in changed]
     if len(diffs) > _MAX_PARTS:
@@ -261,15 +280,17 @@ def _parts(request: ModelRequest) -> dict[str, str]:
     parts |= {f"tool {tool['name']}": _text(tool) for tool in tools}
     # Compare any other request fields generically.
     parts |= {name: _text(value) for name, value in fields.items() if value not in (None, [], {}, "")}
-    return parts | {
-        f"message {number} ({_speaker(message)})": _text(message) for number, message in enumerate(messages, start=1)
-    }
+    for number, message in enumerate(messages, start=1):
+        parts[f"message {number} ({_speaker(message)})"] = _text(message)
+    return parts
 
 
 def _speaker(message: dict[str, JsonValue]) -> str:
     if message["role"] == "tool":
         return f"the result of {message['name']}"
-    return "of the model" if message["role"] == "assistant" else f"{message.get('source', message['role'])}"
+    if message["role"] == "assistant":
+        return "of the model"
+    return str(message.get("source", message["role"]))
 
 
 def _text(value: JsonValue) -> str:

@@ -65,9 +65,13 @@ def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: I
     if path is None:
         if forced:
             raise ConfigError(f"{FORCED}=recorded needs a recording. Pass its path to agentbook.record().")
-        set_answering(mode := Answering())
+        mode = Answering()
+        set_answering(mode)
         return Models(mode.description)
-    file, names = Path(path), frozenset([tools] if isinstance(tools, str) else tools)
+    file = Path(path)
+    if isinstance(tools, str):
+        tools = [tools]
+    names = frozenset(tools)
     mode = _recorded(file, names) if recorded or forced else _live(file.absolute(), names)
     set_answering(replace(mode, set_up=partial(record, file.absolute(), recorded=recorded, tools=names)))
     return Models(mode.description)
@@ -91,20 +95,24 @@ def _recorded(file: Path, tools: frozenset[str]) -> Answering:
     advice = f"To record again, run it once with the live model: agentbook.record({file.name!r}) without `recorded`."
     found = read(file)
     replies = Replies(found, file.name, advice)
-    offered = {tool.name for exchange in found for tool in exchange.request.tools}
-    if unknown := tools - offered:  # after a typo, the intended tool would run for real
+    offered: set[str] = set()
+    for exchange in found:
+        offered.update(tool.name for tool in exchange.request.tools)
+    unknown = tools - offered
+    if unknown:  # after a typo, the intended tool would run for real
         raise ConfigError(
             f"{file.name} has no tool {_names(unknown)}. Its tools are: {_names(offered) or 'none'}. {advice}"
         )
 
     def instead(model: Model) -> Model:
-        return model if isinstance(model, ScriptedModel | RecordedModel) else _FromRecording(model.name, replies)
+        if isinstance(model, ScriptedModel | RecordedModel):
+            return model
+        return _FromRecording(model.name, replies)
 
     description = f"recorded · {plural(len(found), 'answer')} from {file.name}, no key and no network"
     if tools:
-        description += (
-            f" · tools from the recording: {_names(tools)} · tools that run: {_names(offered - tools) or 'none'}"
-        )
+        live_tools = _names(offered - tools) or "none"
+        description += f" · tools from the recording: {_names(tools)} · tools that run: {live_tools}"
     return Answering(instead, description=description, interceptor=partial(_recorded_result, replies, tools))
 
 
@@ -145,8 +153,10 @@ def _live(file: Path, tools: frozenset[str]) -> Answering:
             add(file, Exchange(run, model.name, request, reply))
 
     found = read(file) if file.exists() else []
-    kept = f", which holds {plural(len(found), 'answer')}" if found else ""
-    return Answering(on_reply=on_reply, description=f"live · each answer is written to {file.name}{kept}")
+    description = f"live · each answer is written to {file.name}"
+    if found:
+        description += f", which holds {plural(len(found), 'answer')}"
+    return Answering(on_reply=on_reply, description=description)
 
 
 def _names(tools: Iterable[str]) -> str:

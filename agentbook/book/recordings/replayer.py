@@ -1,7 +1,7 @@
 """Compare the current code with a recorded run, for `agentbook.testing.assert_replays`.
 
-Each turn gets a dry run (`agents/worker/dry_run.py`), as if its worker had died just before the turn's last record. Code that
-still matches makes no new call, and ends the turn in the same way.
+Each turn gets a dry run (`agents/worker/dry_run.py`), as if its worker had died just before the turn's last record.
+Code that still matches makes no new call, and ends the turn in the same way.
 """
 
 from __future__ import annotations
@@ -64,7 +64,9 @@ class _RecordedTurn(NamedTuple):
     @property
     def commit(self) -> Commit | None:
         """The turn's commit, or None if the run has failed, halted or is still in this turn."""
-        return self.end if isinstance(self.end, Commit) and self.end.advancing else None
+        if isinstance(self.end, Commit) and self.end.advancing:
+            return self.end
+        return None
 
 
 async def differences(run: LoadedRun, code: Runnable, *, strict: bool) -> list[str]:
@@ -156,8 +158,9 @@ class _Comparison:
         failure = _failure(written)
         if failure:
             kind = failure.partition(":")[0]
-            is_recorded = turn.commit is None and kind in f"{_failure(turn.end)} {run.info.cause}"
-            return None if is_recorded else _describe_failure(dry_run.error, written)
+            if turn.commit is None and kind in f"{_failure(turn.end)} {run.info.cause}":
+                return None  # the run failed in the same way
+            return _describe_failure(dry_run.error, written)
         if written is None and not dry_run.held:
             return _Drift(" the replay did not finish in time. If the code is slow, raise AGENTBOOK_CATCH_UP_TIMEOUT.")
         if turn.commit is None:
@@ -210,7 +213,9 @@ def _snapshot_during(run: RunSnapshot, turn: _RecordedTurn) -> RunSnapshot:
     claim = turn.fold.holder
     assert claim is not None, "a journal starts with a claim"
     stopped = turn.fold.facts.stopped
-    was_stopped = stopped is not None and stopped.iteration == claim.iteration
+    stop = None
+    if stopped is not None and stopped.iteration == claim.iteration:
+        stop = StopRequest(dispatch=claim.dispatch, inputs=[])
     step = StepSnapshot(
         iteration=claim.iteration,
         attempt=claim.attempt,
@@ -219,11 +224,13 @@ def _snapshot_during(run: RunSnapshot, turn: _RecordedTurn) -> RunSnapshot:
         woken=turn.woken,
         retry=run.step.retry,
         loop=run.step.loop,
-        stop=StopRequest(dispatch=claim.dispatch, inputs=[]) if was_stopped else None,
+        stop=stop,
     )
     # An export holds neither the queued message that made a run continue after its answer, nor a fork's original.
     continued = turn.commit is not None and turn.commit.reason == "answered"
-    fork = run.fork and run.fork.model_copy(update={"calls": None})
+    fork = run.fork
+    if fork is not None:
+        fork = fork.model_copy(update={"calls": None})
     running = {"status": "running", "final": None, "suspended": None, "step": step}
     return run.model_copy(update={**running, "conversation": run.conversation or continued, "fork": fork})
 
@@ -232,8 +239,11 @@ def _sub_agents(run: LoadedRun, code: Runnable, by_step: dict[str, object]) -> I
     """Yield each recorded sub-agent that the code still calls, with its current definition."""
     calls = {call.child: call for call in History(run.journal()).calls if call.child}
     for child, call in calls.items():
-        tool = code.toolbox.get(call.name) if isinstance(code, Agent) and call.step is None else None
-        agent = tool.agent if isinstance(tool, SubAgent) else by_step.get(call.step or "")
+        agent = by_step.get(call.step or "")
+        if isinstance(code, Agent) and call.step is None:
+            tool = code.toolbox.get(call.name)
+            if isinstance(tool, SubAgent):
+                agent = tool.agent
         if child in run.below and isinstance(agent, BaseAgent):
             yield run.below[child], agent
 
@@ -270,8 +280,10 @@ def _describe(record: Record) -> str:
     match record:
         case Commit(action="complete"):
             return f"the end of the run, with {_shown(record.output)}"
+        case Commit(action="continue"):
+            return "another turn"
         case Commit():
-            return "another turn" if record.action == "continue" else f"an end by {record.action}"
+            return f"an end by {record.action}"
         case Question():
             return f"the question {clipped(record.prompt, _SHOWN)!r}"
         case Timer():
