@@ -22,6 +22,14 @@ _ATTRIBUTES = (
     "position", "run", "turn", "attempt", "kind", "name", "key", "replay", "status", "input", "output", "at", "ms",
     "origin", "child", "source",
 )  # fmt: skip
+_COLUMN_TYPES = {
+    "turn": "int64",
+    "attempt": "int64",
+    "tokens": "Float64",
+    "cost": "float64",
+    "ms": "float64",
+    "at": "datetime64[ms, UTC]",
+}
 
 
 class CallList(Sequence[Call]):
@@ -48,14 +56,18 @@ class CallList(Sequence[Call]):
     def __getitem__(self, index: int | str | slice) -> Call | CallList:
         if isinstance(index, slice):
             return CallList(self._run, self._calls[index])
-        return self.find(index) if isinstance(index, str | float) else self._calls[index]
+        if isinstance(index, str | float):
+            return self.find(index)
+        return self._calls[index]
 
     def __len__(self) -> int:
         return len(self._calls)
 
     def __repr__(self) -> str:
         title = f"{visible(self._run)} · {words.plural(len(self), 'call')}"
-        return f"{title}\n{timeline_text.render(of_calls(self._calls))}" if self else title
+        if not self:
+            return title
+        return f"{title}\n{timeline_text.render(of_calls(self._calls))}"
 
     def _repr_html_(self) -> str:
         return html.figure(f"Calls of {visible(self._run)}", timeline_html.render(of_calls(self._calls)), "timeline")
@@ -96,12 +108,14 @@ class CallList(Sequence[Call]):
             import pandas as pd
         except ImportError:
             raise MissingExtra("calls.to_frame()", "notebook") from None
-        rows: list[list[object]] = []
-        for call in self:
-            usage, error = read_usage(call.usage), call.error and f"{call.error.type}: {call.error.message}"
-            derived = [call.parent and call.parent.position, error, usage.tokens, usage.cost]
-            rows.append([*(getattr(call, name) for name in _ATTRIBUTES), *derived])
-        table = pd.DataFrame(rows, columns=[*_ATTRIBUTES, "parent", "error", "tokens", "cost"], dtype=object)
-        integers = dict.fromkeys(("turn", "attempt"), "int64")
-        types = {**integers, "tokens": "Float64", "cost": "float64", "ms": "float64"}
-        return table.astype({**types, "at": "datetime64[ms, UTC]"}).set_index("position", drop=False).rename_axis(None)
+        columns = [*_ATTRIBUTES, "parent", "error", "tokens", "cost"]
+        table = pd.DataFrame([_frame_row(call) for call in self], columns=columns, dtype=object)
+        return table.astype(_COLUMN_TYPES).set_index("position", drop=False).rename_axis(None)
+
+
+def _frame_row(call: Call) -> list[object]:
+    usage = read_usage(call.usage)
+    error = f"{call.error.type}: {call.error.message}" if call.error else None
+    parent = call.parent.position if call.parent else None
+    attributes = [getattr(call, name) for name in _ATTRIBUTES]
+    return [*attributes, parent, error, usage.tokens, usage.cost]

@@ -72,8 +72,13 @@ def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: 
     """
     head = timeline.head
     over = head.status in TERMINAL
-    short = head.tone == "busy" or (explained and over)
-    state = "needs you" if asks else head.headline.partition(" · ")[0] if short else head.headline
+    if asks:
+        state = "needs you"
+    elif head.tone == "busy" or (explained and over):
+        state = head.headline.partition(" · ")[0]
+    else:
+        state = head.headline
+    went_wrong = "halt" in asks or head.status in ("failed", "aborted")
     return Frame(
         title=head.title or head.run,
         state=words.joined(state, head.check),
@@ -82,9 +87,7 @@ def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: 
         ended=last if over else None,
         agent=head.agent or "",
         summary=words.joined(head.detail, head.spent),
-        eventful=bool(timeline.history.takeovers or head.check)
-        or "halt" in asks
-        or head.status in ("failed", "aborted"),
+        eventful=bool(timeline.history.takeovers or head.check or went_wrong),
         cancel=head.status in ("running", "waiting", "halted") and head.tone != "ok",
         halted=head.status == "halted",
     )

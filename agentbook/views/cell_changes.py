@@ -42,11 +42,14 @@ class CellFacts:
 
     @property
     def position(self) -> str:
-        return f"try {self.number} of {len(self.tries)}" if len(self.tries) > 1 else ""
+        if len(self.tries) <= 1:
+            return ""
+        return f"try {self.number} of {len(self.tries)}"
 
     def lines(self) -> Iterator[str]:
         """Yield the notices as text, with changes marked as by ``git diff --word-diff``."""
-        yield from [CHANGED] * bool(self.changes)
+        if self.changes:
+            yield CHANGED
         for change in self.changes:
             difference = "".join(starmap(in_text, change.pieces))
             yield f"    {change.part}: {' '.join(difference.split()) or 'changed'}"
@@ -54,7 +57,10 @@ class CellFacts:
 
     def html(self) -> str:
         """Render the notices as static HTML. All text is escaped."""
-        notices = [f"<b>{CHANGED}</b>{''.join(map(_row, self.changes))}"] * bool(self.changes)
+        notices: list[str] = []
+        if self.changes:
+            rows = "".join(map(_row, self.changes))
+            notices.append(f"<b>{CHANGED}</b>{rows}")
         notices += (escape(sentence) for _, sentence in self.unfinished)
         return "".join(f'<div class="ab-notice">{notice}</div>' for notice in notices)
 

@@ -38,7 +38,8 @@ def aligned(left: Sequence[Hashable], right: Sequence[Hashable]) -> Iterator[tup
     shorter = min(len(left), len(right))
     start = next((at for at in range(shorter) if left[at] != right[at]), shorter)
     end = next((at for at in range(shorter - start) if left[-1 - at] != right[-1 - at]), shorter - start)
-    left_end, right_end = len(left) - end, len(right) - end
+    left_end = len(left) - end
+    right_end = len(right) - end
     if start:
         yield True, range(start), range(start)
     matcher = SequenceMatcher(None, left[start:left_end], right[start:right_end], right_end - start > _MAX_MATCHED)
@@ -51,22 +52,33 @@ def aligned(left: Sequence[Hashable], right: Sequence[Hashable]) -> Iterator[tup
 
 def word_diff(left: str, right: str) -> list[_Piece]:
     """Split two texts into changed and unchanged pieces. The number of pieces is bounded."""
-    old, new = (_WORD.findall(text) for text in (left, right))
+    old = _WORD.findall(left)
+    new = _WORD.findall(right)
     pieces: list[_Piece] = []
     for _, before, after in aligned(old, new):
-        piece = "".join(old[before.start : before.stop]), "".join(new[after.start : after.stop])
-        if len(pieces) > 1 and pieces[-1][0] == pieces[-1][1] and pieces[-1][0].isspace():
-            (space, _), (removed, added) = pieces.pop(), pieces.pop()  # a changed phrase is one piece
-            piece = removed + space + piece[0], added + space + piece[1]
-        pieces.append(piece)
+        removed = "".join(old[before.start : before.stop])
+        added = "".join(new[after.start : after.stop])
+        if len(pieces) > 1 and _is_unchanged_space(pieces[-1]):  # a changed phrase is one piece
+            space, _ = pieces.pop()
+            removed_before, added_before = pieces.pop()
+            removed = removed_before + space + removed
+            added = added_before + space + added
+        pieces.append((removed, added))
     if len(pieces) > _MAX_PIECES:
         pieces[_MAX_PIECES:] = [(_MORE, _MORE)]
     return pieces
 
 
+def _is_unchanged_space(piece: _Piece) -> bool:
+    left, right = piece
+    return left == right and left.isspace()
+
+
 def _shortened(text: str, *, changed: bool) -> str:
     limit = _MAX_CHANGE if changed else 2 * _CONTEXT
-    return prose(text if len(text) <= limit + 20 else f"{text[: limit // 2]} … {text[-limit // 2 :]}")
+    if len(text) > limit + 20:
+        text = f"{text[: limit // 2]} … {text[-limit // 2 :]}"
+    return prose(text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,11 +120,16 @@ class SideBySide:
     totals: tuple[str, str]
 
     def text(self) -> str:
-        lines = [*map("{} {}: {}".format, "-+", map(visible, self.names), self.totals)]
+        sides = zip("-+", self.names, self.totals, strict=True)
+        lines = [f"{sign} {visible(name)}: {totals}" for sign, name, totals in sides]
         lines += [*_lines(self.result), "", self._caption()]
         lines += [f"{visible(pair.label)}: {_marked(pair, in_text, removed=True, added=True)}" for pair in self.setup]
         for folded, pairs in self._groups():
-            lines += [f"  {folded}"] if folded else [line for pair in pairs for line in _lines(pair)]
+            if folded:
+                lines.append(f"  {folded}")
+                continue
+            for pair in pairs:
+                lines += _lines(pair)
         return "\n".join(line.replace("\n", "\n    ") for line in lines)
 
     def html(self) -> str:
@@ -123,7 +140,9 @@ class SideBySide:
             shown += f'<div class="ab-setup"><div class="ab-dim">{escape(visible(pair.label))}</div>{change}</div>'
         for folded, pairs in self._groups():
             rows = "".join(map(_cells, pairs))
-            shown += f'<details class="ab-same"><summary>{folded}</summary>{rows}</details>' if folded else rows
+            if folded:
+                rows = f'<details class="ab-same"><summary>{folded}</summary>{rows}</details>'
+            shown += rows
         return figure("Comparison", shown, "chat", "comparison")
 
     def _answers(self) -> str:
@@ -161,7 +180,8 @@ class SideBySide:
                 yield f"… {_count_identical(pairs)}", pairs[-_MAX_ROWS:]
                 continue
             yield "", pairs[:room]
-            if (room := room - len(pairs)) < 0:
+            room -= len(pairs)
+            if room < 0:
                 yield f"… only the first {_MAX_ROWS} differences are shown", ()
                 return
 
@@ -180,16 +200,24 @@ def in_text(text: str, change: str) -> str:
 
 
 def in_html(text: str, change: str) -> str:
-    return f"<{change}>{escape(text)}</{change}>" if change else escape(text)
+    if not change:
+        return escape(text)
+    return f"<{change}>{escape(text)}</{change}>"
 
 
 def marks(pair: Pair, *, removed: bool = True, added: bool = True) -> Iterator[tuple[str, str]]:
     """Yield the shortened pieces of a word diff, each with its change: ``del``, ``ins``, or "" if it is unchanged."""
+    removal = "" if pair.moved else "del"
+    addition = "" if pair.moved else "ins"
     for old, new in word_diff(pair.left or "", pair.right or ""):
-        changes = [(old, "")] if old == new else [(old, "del")] * removed + [(new, "ins")] * added
-        for text, change in changes:
-            if text:
-                yield _shortened(text, changed=bool(change)), "" if pair.moved else change
+        if old == new:
+            if old:
+                yield _shortened(old, changed=False), ""
+            continue
+        if removed and old:
+            yield _shortened(old, changed=True), removal
+        if added and new:
+            yield _shortened(new, changed=True), addition
 
 
 def _marked(pair: Pair, mark: Callable[[str, str], str], *, removed: bool = False, added: bool = False) -> str:
@@ -203,7 +231,8 @@ def _lines(pair: Pair) -> Iterator[str]:
     for sign, text, note in zip("-+", (pair.left, pair.right), pair.notes, strict=True):
         if text is not None:
             marked = _marked(pair, in_text, removed=sign == "-", added=sign == "+")
-            yield f"{sign} {pair.label}{f' {note}' if note else ''}: {marked}"
+            label = f"{pair.label} {note}" if note else pair.label
+            yield f"{sign} {label}: {marked}"
 
 
 def _cells(pair: Pair) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import compress
+from itertools import chain, compress
 from operator import countOf
 
 from agentbook.base.usage import read_usage
@@ -85,13 +85,17 @@ class Costs:
         return f"<costs of {self.run}: {_in_words(self.total)}>"
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
-        both = self._tables(self.total) if self.by_run or self.by_turn else ()
-        shown = "".join(tables.table(*table, numbers=True) for table in both)
+        shown = ""
+        if self.by_run or self.by_turn:
+            shown = "".join(tables.table(*table, numbers=True) for table in self._tables(self.total))
         return {"text/html": tables.framed(self.run, _in_words(self.total), shown), "text/plain": str(self)}
 
     def _tables(self, *footer: RequestCosts) -> Iterator[tuple[list[str], list[list[str]]]]:
         yield self._table("model", _shortened(self.by_model))
-        yield self._table("run" if self.by_run else "turn", [*_shortened(self.by_run or self.by_turn), *footer])
+        if self.by_run:
+            yield self._table("run", [*_shortened(self.by_run), *footer])
+        else:
+            yield self._table("turn", [*_shortened(self.by_turn), *footer])
 
     def _table(self, title: str, rows: Sequence[RequestCosts]) -> tuple[list[str], list[list[str]]]:
         """Return the headings and cells of a table. It has a column only for the amounts that the total has."""
@@ -125,7 +129,7 @@ def _by_name(parts: Iterable[RequestCosts]) -> tuple[RequestCosts, ...]:
 
 def summed(runs: Sequence[tuple[str, Costs]]) -> Costs:
     """Add up the costs of several runs, each given with its title."""
-    models = _by_name(spent for _, run in runs for spent in run.by_model)
+    models = _by_name(chain.from_iterable(run.by_model for _, run in runs))
     by_run = tuple(replace(run.total, name=visible(title)) for title, run in runs)
     return Costs(plural(len(runs), "run"), sum(by_run, RequestCosts("total")), models, (), by_run)
 
@@ -143,7 +147,8 @@ def _entries(timeline: Timeline, under: str) -> Iterator[tuple[str, str, Request
             title = under + visible(call.own_position)
         for event in call.events:
             if _is_reply(event):
-                yield visible(event.name), title, RequestCosts("", replayed=1) if call.source else _reported(event)
+                spent = RequestCosts("", replayed=1) if call.source else _reported(event)
+                yield visible(event.name), title, spent
             elif event.kind in ("failed", "stopped"):
                 yield visible(event.name), title, RequestCosts("", interrupted=1)
         replays = countOf(call.origins.values(), "from the journal")
@@ -161,7 +166,8 @@ def _in_flight(history: History) -> Iterator[Call]:
         if event.hidden:
             continue
         if event.record.kind == "claim":
-            losses += is_held
+            if is_held:
+                losses += 1
             is_held = True
         elif event.record.kind in ("commit", "pause", "stopped"):
             is_held = False
@@ -188,7 +194,11 @@ def tokens(record: Record) -> int | None:
 
 
 def _plus(one: float | None, other: float | None) -> float | None:
-    return other if one is None else one if other is None else one + other
+    if one is None:
+        return other
+    if other is None:
+        return one
+    return one + other
 
 
 def _in_words(total: RequestCosts) -> str:
@@ -207,13 +217,19 @@ def _in_words(total: RequestCosts) -> str:
 
 
 def _amount(amount: float | None) -> str:
-    return "–" if amount is None else f"{amount:,.0f}" if float(amount).is_integer() else f"{amount:,.2f}"
+    if amount is None:
+        return "–"
+    if float(amount).is_integer():
+        return f"{amount:,.0f}"
+    return f"{amount:,.2f}"
 
 
 def _money(amount: float | None) -> str:
     if amount is None:
         return "–"
-    return "< 0.0001" if 0 < amount < 0.0001 else f"{amount:,.4f}"
+    if 0 < amount < 0.0001:
+        return "< 0.0001"
+    return f"{amount:,.4f}"
 
 
 def _shortened(spent: Sequence[RequestCosts]) -> list[RequestCosts]:

@@ -11,7 +11,7 @@ It contains no ages, which would go stale in a saved notebook. The widget comput
 | ``{type: "batch", id, name}`` to list a batch's runs, or all again | none; an update follows |
 | ``{type: "resume_all", id, runs?}``, with any of `ResumeFilters` | ``{type: "done", id, report}`` |
 | ``{type: "cancel_all", id, runs}`` for a group of equal halts | ``{type: "done", id, report}`` |
-| a command of the chat (`chat_display.py`), with ``run`` | ``{type: "done", id}`` |
+| a command of the chat (`chat/display.py`), with ``run`` | ``{type: "done", id}`` |
 | any request that fails | ``{type: "error", id, message}`` |
 
 Every view also receives updates, which are idempotent: ``{type: "runs", …}`` has the fields of a `dashboard`, with only
@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import compress
+from itertools import chain, compress
 
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
@@ -40,9 +40,16 @@ NO_RUNS = "no runs yet · start one with %%turn AGENT in a cell"
 NOTHING_PENDING = "nothing is waiting for you"
 
 SIGNS: dict[str, str] = {
-    "running": "●", "waiting": "◌", "halted": "!", "rolling_back": "↩",
-    "completed": "✓", "failed": "✗", "cancelled": "⊘", "aborted": "✗", "purged": "·",
-}  # fmt: skip
+    "running": "●",
+    "waiting": "◌",
+    "halted": "!",
+    "rolling_back": "↩",
+    "completed": "✓",
+    "failed": "✗",
+    "cancelled": "⊘",
+    "aborted": "✗",
+    "purged": "·",
+}
 """A symbol for each status, so that none is conveyed by colour alone."""
 
 _COLUMNS = ("RUN", "AGENT", "STATUS", "STARTED", "TURNS", "TOKENS", "DETAILS")
@@ -90,7 +97,11 @@ class RunLine:
 
     @property
     def name(self) -> str:
-        return self.title or (self.batch and self.asked) or self.run
+        if self.title:
+            return self.title
+        if self.batch and self.asked:
+            return self.asked
+        return self.run
 
     @property
     def word(self) -> str:
@@ -107,7 +118,9 @@ class RunLine:
         if self.batch and self.status == "completed" and not self.detail:
             return "quiet"  # not green: a case may have failed its assertions
         unsure = self.status == "completed" and self.detail
-        return "you" if self.person or unsure else words.TONES.get(self.word) or words.TONES.get(self.status, "quiet")
+        if self.person or unsure:
+            return "you"
+        return words.TONES.get(self.word) or words.TONES.get(self.status, "quiet")
 
     def to_json(self) -> Message:
         fields = {name: value for name, value in to_jsonable_python(self).items() if value is not None}
@@ -183,14 +196,17 @@ class Dashboard:
     def headline(self) -> str:
         if self.query.pending:
             return "" if self.people else NOTHING_PENDING
-        parts = [f"{count:,} {words.status(status)}" for status in SIGNS if (count := self.counts.get(status))]
-        return " · ".join(parts) if parts else self.query.empty
+        parts = [f"{self.counts[status]:,} {words.status(status)}" for status in SIGNS if self.counts.get(status)]
+        return " · ".join(parts) or self.query.empty
 
     @property
     def alarm(self) -> str:
         if self.trouble:
             return self.trouble
-        return f"{self.people:,} {'needs' if self.people == 1 else 'need'} you" if self.people else ""
+        if not self.people:
+            return ""
+        verb = "needs" if self.people == 1 else "need"
+        return f"{self.people:,} {verb} you"
 
     def to_json(self, known: Sequence[RunLine] = ()) -> dict[str, JsonValue]:
         """Return the dashboard for a view that already has the lines `known`."""
@@ -208,8 +224,12 @@ class Dashboard:
         }
 
     def __str__(self) -> str:
-        table = tables.text(*self._table()) if self.lines else ""
-        return "\n".join(filter(None, (words.joined("runs", self.headline, self.alarm), table, self._omitted())))
+        parts = [words.joined("runs", self.headline, self.alarm)]
+        if self.lines:
+            parts.append(tables.text(*self._table()))
+        if self.more:
+            parts.append(self._omitted())
+        return "\n".join(parts)
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
         headings, rows = self._table()
@@ -218,7 +238,9 @@ class Dashboard:
         return {"text/html": shown, "text/plain": str(self)}
 
     def _omitted(self) -> str:
-        return f"… {plural(self.more, 'run')} more: book.runs(limit=…)" if self.more else ""
+        if not self.more:
+            return ""
+        return f"… {plural(self.more, 'run')} more: book.runs(limit=…)"
 
     def _table(self) -> tuple[list[str], list[list[str]]]:
         """Return the headings and rows, with a column for tokens only if some are counted."""
@@ -231,32 +253,51 @@ def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
     run = run.shown
     step = run.step
     status_text = words.status(run.status, step.wait)
-    # The status label already says that the run waits for the user.
-    timed = status_text == run.status or (step.wait and step.wait.until)
-    waits = waiting(step, in_cell=run.driver == "cell") if timed else ""
-    final = run.final
-    why = f"{final.error.type}: {final.error.message}" if final and final.error else (final and final.reason) or ""
-    detail = (step.halt or "").partition("\n")[0] or waits or why or left_to_check(run)
-    asks = status_text == words.NEEDS_ANSWER
+    detail = _detail(run, status_text)
+    if detail:
+        detail = sentence(detail, _LONGEST)
+    turns = step.turns
+    if status_text == words.NEEDS_ANSWER or run.status in ("running", "halted"):
+        turns += 1  # the turn in progress, as on the card
+    title = visible(run.shown_title, 80) if run.shown_title != run.run else None
     return RunLine(
         run=run.run,
         agent=visible(run.shown_type, 80),
         status=run.status,
         created=run.created,
-        # Include the turn in progress, as the card does.
-        turns=step.turns + (asks or run.status in ("running", "halted")),
-        title=visible(run.shown_title, 80) if run.shown_title != run.run else None,
+        turns=turns,
+        title=title,
         tokens=tokens,
-        detail=sentence(detail, _LONGEST) if detail else "",
+        detail=detail,
         status_text=status_text,
         asked=in_one_line(run.input),
         batch=batch_of(run.labels),
     )
 
 
+def _detail(run: RunSnapshot, status_text: str) -> str:
+    step = run.step
+    halt = (step.halt or "").partition("\n")[0]
+    if halt:
+        return halt
+    # Any other status label already says that the run waits for the user.
+    if status_text == run.status or (step.wait and step.wait.until):
+        waits = waiting(step, in_cell=run.driver == "cell")
+        if waits:
+            return waits
+    final = run.final
+    if final and final.error:
+        return f"{final.error.type}: {final.error.message}"
+    if final and final.reason:
+        return final.reason
+    return left_to_check(run) or ""
+
+
 def batch_of(labels: Mapping[str, str]) -> str:
     """Return the name of a run's batch, or an empty string. A user's own label ``batch`` does not make one."""
-    return labels.get(BATCH_LABEL, "") if CODE_LABEL in labels else ""
+    if CODE_LABEL not in labels:
+        return ""
+    return labels.get(BATCH_LABEL, "")
 
 
 def is_judge(run: str, title: str | None) -> bool:
@@ -265,9 +306,13 @@ def is_judge(run: str, title: str | None) -> bool:
 
 def in_one_line(value: JsonValue) -> str:
     """Summarize an input or an answer on one line."""
+    if value is None:
+        return ""
     if not isinstance(value, str):
-        return "" if value is None else words.brief(value, _LONGEST // 2)
-    return sentence(" ".join(value.split()), _LONGEST // 2) if value.strip() else ""
+        return words.brief(value, _LONGEST // 2)
+    if not value.strip():
+        return ""
+    return sentence(" ".join(value.split()), _LONGEST // 2)
 
 
 def dashboard(runs: Sequence[RunLine], limit: int, query: RunQuery | None = None, *, trouble: str = "") -> Dashboard:
@@ -280,7 +325,7 @@ def dashboard(runs: Sequence[RunLine], limit: int, query: RunQuery | None = None
     pending = [line for line in found if line.person]
     others = [line for line in found if not line.person]
     halts = _equal_halts(pending)
-    grouped = {run for group in halts for run in group.runs}
+    grouped = set(chain.from_iterable(group.runs for group in halts))
     pending.sort(key=lambda line: line.run in grouped)  # a large group must not crowd out a question
     if not query.batch and not query.pending:
         pending = _surfaced(pending)
@@ -329,9 +374,12 @@ def _batch_line(name: str, members: Sequence[RunLine]) -> RunLine:
     """Return the row of a batch, with the status of its most urgent run. The oldest of `members` comes first."""
     urgent = min(members, key=_urgency)
     counts = Counter(line.word for line in members)
-    breakdown = words.joined(*(f"{word}: {count:,}" for word, count in counts.most_common()))
-    # One failed or cancelled row does not make a failed or cancelled batch.
-    is_mixed = urgent.status in TERMINAL and len(counts) > 1
+    detail = urgent.detail
+    status_text = urgent.word
+    if len(counts) > 1:
+        detail = words.joined(*(f"{word}: {count:,}" for word, count in counts.most_common()))
+        if urgent.status in TERMINAL:  # one failed or cancelled row does not make a failed or cancelled batch
+            status_text = f"{counts[urgent.word]:,} {urgent.word}"
     return RunLine(
         run=f"batch {name}",  # no run's id has a space
         agent=urgent.agent,
@@ -339,8 +387,8 @@ def _batch_line(name: str, members: Sequence[RunLine]) -> RunLine:
         created=members[0].created,
         turns=sum(line.turns for line in members),
         title=f"{visible(name)} · {plural(len(members), 'run')}",
-        detail=breakdown if len(counts) > 1 else urgent.detail,
-        status_text=f"{counts[urgent.word]:,} {urgent.word}" if is_mixed else urgent.word,
+        detail=detail,
+        status_text=status_text,
         batch=name,
         size=len(members),
     )
@@ -360,11 +408,15 @@ def order(shown: Dashboard) -> list[str]:
 
 
 def _sort_key(value: str | int | None) -> str | int:
-    return value.casefold() if isinstance(value, str) else value or 0
+    if isinstance(value, str):
+        return value.casefold()
+    return value or 0
 
 
 def _cells(line: RunLine) -> tuple[str, ...]:
-    name = f"{line.title} ({line.run})" if line.title and not line.size else line.name
+    name = line.name
+    if line.title and not line.size:
+        name += f" ({line.run})"
     tokens = "" if line.tokens is None else f"{line.tokens:,}"
     return name, line.agent, line.status_label, instant(line.created), str(line.turns), tokens, line.detail
 
@@ -375,4 +427,6 @@ def snapshot(shown: Dashboard, request: str) -> Message:
 
 def change(old: Dashboard, new: Dashboard) -> Message | None:
     """Return the update message that turns `old` into `new`; None if they are equal."""
-    return None if old == new else {"type": "runs", **new.to_json(old.lines)}
+    if old == new:
+        return None
+    return {"type": "runs", **new.to_json(old.lines)}

@@ -29,10 +29,29 @@ from agentbook.views.history.calls import Call, Event
 from agentbook.views.history.run_history import History
 
 Kind = Literal[
-    "turn_started", "token", "model_failed", "model_ended", "tool_started", "tool_emitted", "tool_ended",
-    "step_started", "step_ended", "input_placed", "question", "answer", "unanswered", "timer_fired", "resolved",
-    "rolling_back", "undone", "fenced", "stopped", "paused", "turn_ended", "finished",
-]  # fmt: skip
+    "turn_started",
+    "token",
+    "model_failed",
+    "model_ended",
+    "tool_started",
+    "tool_emitted",
+    "tool_ended",
+    "step_started",
+    "step_ended",
+    "input_placed",
+    "question",
+    "answer",
+    "unanswered",
+    "timer_fired",
+    "resolved",
+    "rolling_back",
+    "undone",
+    "fenced",
+    "stopped",
+    "paused",
+    "turn_ended",
+    "finished",
+]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,10 +113,14 @@ class StreamEvent:
 
     def __post_init__(self) -> None:
         # A question's id is needed to answer it, so it is not escaped.
-        name = () if self.kind in ("question", "answer", "unanswered") else ("name",)
-        for attribute in (*name, "text", "error", "by"):
-            if text := getattr(self, attribute):
-                object.__setattr__(self, attribute, printable(text) if attribute == "text" else one_message(text))
+        if self.name and self.kind not in ("question", "answer", "unanswered"):
+            object.__setattr__(self, "name", one_message(self.name))
+        if self.text:
+            object.__setattr__(self, "text", printable(self.text))
+        if self.error:
+            object.__setattr__(self, "error", one_message(self.error))
+        if self.by:
+            object.__setattr__(self, "by", one_message(self.by))
 
 
 @dataclass(slots=True)
@@ -121,18 +144,20 @@ class EventTranslator:
 
     def _of_source(self, source: Event) -> Iterator[StreamEvent]:
         record = source.record
+        position = source.call.position if source.call else None
+        key = source.call.key if source.call else ""
         event = partial(
             StreamEvent,
             run=record.run,
             step=record.step,
             iteration=record.iteration,
             attempt=record.attempt,
-            position=source.call and source.call.position,
+            position=position,
             seq=record.seq,
             replayed=record.seq <= self.recorded,
             name=source.name,
             error=_error_text(source.error),
-            key=source.call.key if source.call else "",
+            key=key,
         )
         if source.call is None or source.resolution or source.of in ("question", "sleep"):
             yield from self._of_run(record, event)
@@ -144,8 +169,8 @@ class EventTranslator:
     def _of_run(self, record: Record, event: Callable[..., StreamEvent]) -> Iterator[StreamEvent]:
         match record:
             case Claim():
-                if before := self._holder:
-                    yield event(kind="fenced", name=record.worker, text=before)
+                if self._holder:
+                    yield event(kind="fenced", name=record.worker, text=self._holder)
                 self._holder = record.worker
                 yield event(kind="turn_started", name=record.worker)
             case Question():
@@ -157,7 +182,8 @@ class EventTranslator:
             case TimerFired():
                 yield event(kind="timer_fired")
             case Resolution():
-                name, error = self._names.get(record.of, ""), _error_text(record.error)
+                name = self._names.get(record.of, "")
+                error = _error_text(record.error)
                 yield event(
                     kind="resolved", name=name, text=record.outcome, value=record.value, error=error, by=record.by
                 )
@@ -179,14 +205,17 @@ class EventTranslator:
 
 
 def _of_call(source: Event, call: Call, event: Callable[..., StreamEvent]) -> StreamEvent | None:
-    record, value = source.record, source.value
+    record = source.record
+    value = source.value
     match call.kind, source.kind:
         case "input", _:
             by = record.by if isinstance(record, InputPlaced) else None
             return event(kind="input_placed", value=value, by=by, request_id=call.step or call.key)
         case "model", "returned":
             text = value.get("text") if isinstance(value, dict) else value
-            return event(kind="model_ended", text=text if isinstance(text, str) else "", value=value)
+            if not isinstance(text, str):
+                text = ""
+            return event(kind="model_ended", text=text, value=value)
         case "model", "stopped":
             return None  # the stop has an event of its own
         case "model", _ if source.error:
@@ -209,4 +238,8 @@ def _of_call(source: Event, call: Call, event: Callable[..., StreamEvent]) -> St
 
 
 def _error_text(error: ErrorInfo | None) -> str | None:
-    return None if error is None else f"{error.type}: {error.message}" if error.message else error.type
+    if error is None:
+        return None
+    if not error.message:
+        return error.type
+    return f"{error.type}: {error.message}"

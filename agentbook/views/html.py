@@ -28,12 +28,13 @@ def figure(label: str, shown: str, *sheets: str) -> str:
 
 
 def heading(head: Head) -> str:
-    agent = "" if head.agent is None else f'<span class="ab-dim"><bdi>{escape(head.agent)}</bdi></span> '
-    check = f" · {escape(head.check)}" if head.check else ""
-    return (
-        f'<div class="ab-head"><b><bdi>{escape(head.title or head.run)}</bdi></b> {agent}'
-        f'<span class="ab-state ab-tone-{head.tone}">● {escape(head.headline)}{check}</span></div>'
-    )
+    name = f"<b><bdi>{escape(head.title or head.run)}</bdi></b>"
+    if head.agent is not None:
+        name += f' <span class="ab-dim"><bdi>{escape(head.agent)}</bdi></span>'
+    state = escape(head.headline)
+    if head.check:
+        state += f" · {escape(head.check)}"
+    return f'<div class="ab-head">{name} <span class="ab-state ab-tone-{head.tone}">● {state}</span></div>'
 
 
 @cache
@@ -65,14 +66,29 @@ def stylesheet(*more: str, of: str | None = None) -> str:
 
 
 def _colours(theme: str, rules: str, of: str | None) -> str:
-    return ";".join(one for one in theme.split(";") if of is None or f"var({one.partition(':')[0]})" in rules)
+    if of is None:
+        return theme
+    used: list[str] = []
+    for declaration in theme.split(";"):
+        variable = declaration.partition(":")[0]
+        if f"var({variable})" in rules:
+            used.append(declaration)
+    return ";".join(used)
 
 
 def _scoped(rules: str, of: str | None) -> str:
     used = None if of is None else set(_CLASS.findall(of))
     found: list[str] = []
     for selectors, body in re.findall(r"(.+?)(\{.*\})", rules):
-        kept = [one for one in selectors.split(",") if used is None or used.issuperset(_CLASS.findall(one))]
+        kept = selectors.split(",")
+        if used is not None:
+            kept = [selector for selector in kept if used.issuperset(_CLASS.findall(selector))]
         if kept:
-            found.append(",".join(f"div.{SCOPE}" if one == "&" else f"div.{SCOPE} {one}" for one in kept) + body)
+            found.append(",".join(map(_scoped_selector, kept)) + body)
     return "".join(found)
+
+
+def _scoped_selector(selector: str) -> str:
+    if selector == "&":
+        return f"div.{SCOPE}"
+    return f"div.{SCOPE} {selector}"

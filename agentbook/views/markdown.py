@@ -115,9 +115,13 @@ def _with_sites(tokens: list[Token]) -> Iterator[Token]:
     for token in tokens:
         yield token
         if token.type == "link_open":
-            address, text = str(token.attrs["href"]), ""
+            address = str(token.attrs["href"])
+            text = ""
         text += token.content
-        if token.type == "link_close" and (site := _SITE.match(address)):
+        if token.type != "link_close":
+            continue
+        site = _SITE.match(address)
+        if site:
             name = site["host"] or site["mailbox"] or ""
             if text != name and (text != address or site["user"]):
                 yield Token("text", "", 0, content=f" ({name})")
@@ -131,7 +135,8 @@ def _fit(token: Token) -> None:
         token.attrs = {"class": "ab-md-heading"} if token.nesting > 0 else {}
     elif token.type == "fence":
         token.info = ""  # front ends render some languages, such as Mermaid
-    elif style := token.attrs.pop("style", None):
+    elif "style" in token.attrs:
+        style = token.attrs.pop("style")
         token.attrs["class"] = f"ab-md-{str(style).removeprefix('text-align:')}"
 
 

@@ -21,22 +21,27 @@ def error(request: str, message: str) -> Message:
 
 def kept(old: Sequence[object], new: Sequence[object]) -> int:
     """Return the length of the common prefix of two sequences, compared by identity."""
-    return next(compress(count(), map(is_not, old, new)), min(len(old), len(new)))
+    differing_indexes = compress(count(), map(is_not, old, new))
+    return next(differing_indexes, min(len(old), len(new)))
 
 
 @cache
 def _fields(kind: type) -> tuple[str, ...]:
-    return tuple(field.name for field in fields(kind) if field.compare) if is_dataclass(kind) else ()
+    if not is_dataclass(kind):
+        return ()
+    return tuple(field.name for field in fields(kind) if field.compare)
 
 
 def to_json(value: Any) -> Any:
     """Serialize view data as JSON, omitting fields that are None or False."""
-    if names := _fields(value.__class__):
-        return {
-            name: to_json(member)
-            for name in names
-            if (member := getattr(value, name)) is not None and member is not False
-        }
+    names = _fields(value.__class__)
+    if names:
+        members: Message = {}
+        for name in names:
+            member = getattr(value, name)
+            if member is not None and member is not False:
+                members[name] = to_json(member)
+        return members
     if isinstance(value, tuple):
         return [to_json(item) for item in value]  # pyright: ignore[reportUnknownVariableType]
     return value

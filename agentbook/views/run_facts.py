@@ -83,4 +83,6 @@ def _cause(run: RunSnapshot) -> str:
         return (run.step.halt or "").partition("\n")[0]
     if final is None or final.status in ("completed", "purged"):
         return ""
-    return f"{final.error.type}: {final.error.message}" if final.error else final.reason or ""
+    if final.error:
+        return f"{final.error.type}: {final.error.message}"
+    return final.reason or ""

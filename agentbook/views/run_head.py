@@ -84,25 +84,41 @@ class HeadBuilder:
         since = None
         if label == "running" and events and not is_deserted:
             since = min((start.at for start in self._running()), default=events[-1].at)
-        agent = facts.agent
-        if facts.in_cell and history.agents:
-            agent = ", ".join(dict.fromkeys(name for _, name in history.agents))
+        headline = self._activity(label, facts) if is_held else self._reason(status, label, facts)
         check = self._check(status, label, facts)
+        tone = "you" if is_deserted or check else words.TONES.get(label, "quiet")
         tokens = f"{self._spent.tokens:,.0f}" if self._spent.tokens else ""
+        title = visible(facts.title, 600) if facts.title else ""
         return Head(
-            run=visible(facts.run or (events[0].record.run if events else ""), 600),
-            agent=agent and visible(agent),
+            run=visible(self._run_id(facts), 600),
+            agent=self._agent(facts),
             status=status,
-            headline=self._activity(label, facts) if is_held else self._reason(status, label, facts),
+            headline=headline,
             detail=self._detail(label, facts),
             check=check,
-            tone="you" if is_deserted or check else words.TONES.get(label, "quiet"),
+            tone=tone,
             since=since,
-            journal=plural(len(history.records), "record") if events or not facts.step.unjournaled else _NOT_JOURNALED,
+            journal=self._journal(facts),
             spent=words.spent(tokens, self._spent.cost) or None,
-            title=facts.title and visible(facts.title, 600),
+            title=title,
             seconds=self._worked_ms / 1000,
         )
+
+    def _run_id(self, facts: RunFacts) -> str:
+        if not facts.run and self._history.events:
+            return self._history.events[0].record.run
+        return facts.run
+
+    def _agent(self, facts: RunFacts) -> str | None:
+        agent = facts.agent
+        if facts.in_cell and self._history.agents:
+            agent = ", ".join(dict.fromkeys(name for _, name in self._history.agents))
+        return visible(agent) if agent else agent
+
+    def _journal(self, facts: RunFacts) -> str:
+        if facts.step.unjournaled and not self._history.events:
+            return _NOT_JOURNALED
+        return plural(len(self._history.records), "record")
 
     def _add(self, event: Event) -> None:
         record = event.record
@@ -153,7 +169,9 @@ class HeadBuilder:
             return "purged"
         if isinstance(self._ending, Pause):
             return "halted" if self._ending.reason in ("halt", "parked") else "waiting"
-        return _AFTER_COMMIT[self._ending.action] if isinstance(self._ending, Commit) else "running"
+        if isinstance(self._ending, Commit):
+            return _AFTER_COMMIT[self._ending.action]
+        return "running"
 
     def _activity(self, label: str, facts: RunFacts) -> str:
         if facts.no_holder:
@@ -178,7 +196,9 @@ class HeadBuilder:
         return label
 
     def _detail(self, label: str, facts: RunFacts) -> str:
-        parts = [words.fork(facts.fork.of, facts.fork.at)] if facts.fork else []
+        parts: list[str] = []
+        if facts.fork:
+            parts.append(words.fork(facts.fork.of, facts.fork.at))
         turns = self._turns or facts.step.turns
         if turns and (facts.listens or self._has_model):
             parts.append(plural(turns, "turn"))
@@ -204,8 +224,11 @@ def paused(pause: Pause, history: History) -> str:
     match pause.reason:
         case "halt":
             names = {call.key: call.name for call in history.calls if {call.key, call.step} & set(pause.subjects)}
-            cause = (pause.cause or "").partition("): ")[2] if len(pause.subjects) == 1 else ""
-            return f"halted: {words.counted(map(visible, names.values())) or 'a call'} {what_happened(cause)}"
+            calls = words.counted(map(visible, names.values())) or "a call"
+            cause = ""
+            if pause.cause and len(pause.subjects) == 1:
+                cause = pause.cause.partition("): ")[2]
+            return f"halted: {calls} {what_happened(cause)}"
         case "parked":
             return words.halted(pause.cause, 120)
         case "left":

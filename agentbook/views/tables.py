@@ -15,7 +15,9 @@ Rows = Sequence[Sequence[str]]
 
 
 def text(columns: Sequence[str], rows: Rows, *, numbers: bool = False) -> str:
-    lines = [list(columns), *([_one_line(cell) for cell in row] for row in rows)]
+    lines = [list(columns)]
+    for row in rows:
+        lines.append([_one_line(cell) for cell in row])
     widths = [max(len(line[at]) for line in lines) for at in range(len(columns))]
     pad = str.rjust if numbers else str.ljust
     padded = ([first.ljust(widths[0]), *map(pad, rest, widths[1:])] for first, *rest in lines)
@@ -24,27 +26,36 @@ def text(columns: Sequence[str], rows: Rows, *, numbers: bool = False) -> str:
 
 def html(label: str, headline: str, columns: Sequence[str], rows: Rows, *, alarm: str = "", note: str = "") -> str:
     """Render a table with a `label`, a `headline` and an `alarm` above it, and a `note` below it."""
-    below = f'<div class="ab-dim">{escape(note)}</div>' if note else ""
-    return framed(label, headline, table(columns, rows) + below, alarm)
+    shown = table(columns, rows)
+    if note:
+        shown += f'<div class="ab-dim">{escape(note)}</div>'
+    return framed(label, headline, shown, alarm)
 
 
 def table(columns: Sequence[str], rows: Rows, *, numbers: bool = False) -> str:
     """Render a bare table; empty without rows. If `numbers` is true, all columns but the first are right-aligned."""
+    if not rows:
+        return ""
     kind = "" if numbers else ' class="ab-left"'
 
     def cell(column: str, text: str) -> str:
+        if not text:
+            return "<td></td>"
         title = "" if text.startswith(f"{column} ") else f' title="{escape(column)}"'  # not "turn turn 1"
-        return f"<td{kind}{title}><bdi>{escape(text)}</bdi></td>" if text else "<td></td>"
+        return f"<td{kind}{title}><bdi>{escape(text)}</bdi></td>"
 
     head = "".join(f'<th scope="col"{kind}>{escape(column)}</th>' for column in columns)
     body = "".join(f"<tr>{''.join(map(cell, columns, row))}</tr>" for row in rows)
-    return f'<table class="ab-list"><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>' if rows else ""
+    return f'<table class="ab-list"><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>'
 
 
 def framed(label: str, headline: str, tables: str, alarm: str = "") -> str:
-    needs = f'<span class="ab-state ab-tone-you">● {escape(alarm)}</span>' if alarm else ""
-    shown = f'<div class="ab-head"><b><bdi>{escape(label)}</bdi></b> <span>{escape(headline)}</span> {needs}</div>'
-    shown += f'<div class="ab-turn ab-table">{tables}</div>' if tables else ""
+    head = f"<b><bdi>{escape(label)}</bdi></b> <span>{escape(headline)}</span> "
+    if alarm:
+        head += f'<span class="ab-state ab-tone-you">● {escape(alarm)}</span>'
+    shown = f'<div class="ab-head">{head}</div>'
+    if tables:
+        shown += f'<div class="ab-turn ab-table">{tables}</div>'
     style = stylesheet("lists", of=shown) + css("narrow").strip()
     return f'<div class="{SCOPE}" role="figure" aria-label="{escape(label)}"><style>{style}</style>{shown}</div>'
 
@@ -52,7 +63,8 @@ def framed(label: str, headline: str, tables: str, alarm: str = "") -> str:
 def approval(prompt: str) -> str:
     """Render the text of an approval: its first line, then a row for each further line. Long rows are folded."""
     title, *lines = prompt.split("\n")
-    return f'<b class="ab-text">{escape(title)}</b>{"".join(_argument(line.strip()) for line in lines)}'
+    rows = "".join(_argument(line.strip()) for line in lines)
+    return f'<b class="ab-text">{escape(title)}</b>{rows}'
 
 
 def _argument(line: str) -> str:

@@ -37,17 +37,23 @@ def sentence(text: str, limit: int) -> str:
     """Like `visible`, but truncate at the end. Inside `whole`, keep all lines and mark each continuation."""
     if is_whole():
         return "\n│ ".join(visible(line) for line in text.split("\n") if line.strip()) or visible(text)
-    return visible(f"{text[: limit - 1].rstrip()}…" if len(text) > limit else text, limit)
+    if len(text) > limit:
+        text = f"{text[: limit - 1].rstrip()}…"
+    return visible(text, limit)
 
 
 def clipped(text: str, limit: int) -> str:
     """Truncate text to `limit` characters, with an ellipsis. This escapes nothing, and also applies inside `whole`."""
-    return text if len(text) <= limit else f"{text[: limit - 1]}…"
+    if len(text) <= limit:
+        return text
+    return f"{text[: limit - 1]}…"
 
 
 def gist(text: str, limit: int) -> str:
     """Return the first line of a halt's cause. The other lines hold advice and details."""
-    return sentence(text if is_whole() else text.partition("\n")[0], limit)
+    if not is_whole():
+        text = text.partition("\n")[0]
+    return sentence(text, limit)
 
 
 def visible(text: str, limit: int = _LABEL) -> str:
@@ -55,14 +61,18 @@ def visible(text: str, limit: int = _LABEL) -> str:
 
     Long text keeps its start and its end, where names tend to differ. Empty text becomes ``(empty)``.
     """
+    if not text:
+        return "(empty)"
     if len(text) > limit and not is_whole():
         tail = limit // 3
         text = f"{text[: limit - tail - 1]}…{text[-tail:]}"
     shown = printable(text).replace("\n", "\\n").replace("\t", "\\t").strip()
-    return shown or ("(empty)" if not text else "(blank)")
+    return shown or "(blank)"
 
 
 def prose(text: str, limit: int = PROSE) -> str:
     """Return untrusted multi-line text with control characters escaped, and a note if it was truncated."""
-    cut = f"… truncated: {len(text):,} characters in total" if len(text) > limit else ""
-    return text[:limit].translate(_IN_PROSE).encode("utf-8", "backslashreplace").decode() + cut
+    shown = text[:limit].translate(_IN_PROSE).encode("utf-8", "backslashreplace").decode()
+    if len(text) > limit:
+        shown += f"… truncated: {len(text):,} characters in total"
+    return shown

@@ -44,37 +44,51 @@ def written(value: JsonValue, limit: int = PROSE) -> str:
     if is_blob(value):
         return "(a large value: see run.journal())"
     plain = codec.plain(outline(value))
-    return prose(plain if isinstance(plain, str) else _json(plain), limit)
+    if isinstance(plain, str):
+        return prose(plain, limit)
+    return prose(_json(plain), limit)
 
 
 def _json(value: JsonValue) -> str:
     flat = to_json(value, inf_nan_mode="strings").decode("utf-8", "replace")
-    return flat if len(flat) <= 80 else to_json(value, indent=1, inf_nan_mode="strings").decode("utf-8", "replace")
+    if len(flat) <= 80:
+        return flat
+    return to_json(value, indent=1, inf_nan_mode="strings").decode("utf-8", "replace")
 
 
 def render(value: JsonValue, limits: DisplayLimits) -> str:
     """Render a value as HTML. If it holds tables or pictures among other things, these follow its text."""
-    rest = codec.plain(outline(value, parts := list[RichPart]()))
+    parts: list[RichPart] = []
+    rest = codec.plain(outline(value, parts))
     if not parts and isinstance(rest, list) and _are_records(rest):
         return _table(rest[: limits.rows], len(rest))
     items = rest if isinstance(rest, list) else [rest]
     only_parts = parts and len(parts) == len(items) and all(isinstance(item, str) for item in items)
-    return ("" if only_parts else text(written(value, limits.text))) + render_parts(value, limits)
+    if only_parts:
+        return render_parts(value, limits)
+    return text(written(value, limits.text)) + render_parts(value, limits)
 
 
 def render_parts(value: JsonValue, limits: DisplayLimits) -> str:
     """Render only the tables and pictures in a value."""
-    outline(value, parts := list[RichPart]())
-    more = note(f"{len(parts) - _PARTS:,} more tables or images are not shown.") * (len(parts) > _PARTS)
-    return "".join(_parts(parts[:_PARTS], limits)) + more
+    parts: list[RichPart] = []
+    outline(value, parts)
+    shown = "".join(_parts(parts[:_PARTS], limits))
+    if len(parts) > _PARTS:
+        shown += note(f"{len(parts) - _PARTS:,} more tables or images are not shown.")
+    return shown
 
 
 def _are_records(rows: list[Any]) -> bool:
     """Return whether a list holds several flat objects with the same keys."""
     if len(rows) < 2 or not all(isinstance(row, dict) for row in rows) or not rows[0]:
         return False
-    cells = (cell for row in rows for cell in row.values())
-    return all(row.keys() == rows[0].keys() for row in rows) and not any(isinstance(c, dict | list) for c in cells)
+    for row in rows:
+        if row.keys() != rows[0].keys():
+            return False
+        if any(isinstance(cell, dict | list) for cell in row.values()):
+            return False
+    return True
 
 
 def _parts(parts: Sequence[RichPart], limits: DisplayLimits) -> Iterator[str]:
@@ -86,9 +100,11 @@ def _parts(parts: Sequence[RichPart], limits: DisplayLimits) -> Iterator[str]:
             yield note(f"This image is on the web, and is not loaded: {sentence(part, _CELL)}")
         elif len(part) > room:
             yield note(f"An image of {len(part) * 3 // 4_000:,} kB is too large to show here.")
-        elif (url := with_detected_type(part)) is None:
-            yield note("This image is not shown, because of its format.")
         else:
+            url = with_detected_type(part)
+            if url is None:
+                yield note("This image is not shown, because of its format.")
+                continue
             room -= len(part)
             yield f'<img class="ab-picture" alt="An image from the run" src="{url}">'
 
@@ -102,7 +118,9 @@ def _stored_table(table: StoredTable, limits: DisplayLimits) -> str:
     except JournalError as error:
         return note(sentence(str(error), 400))
     rows: Any = readable(getattr(decoded, "iloc", decoded)[: limits.rows])
-    name = str(getattr(decoded, "name", None) or "value") if decoded.__class__.__name__ == "Series" else "value"
+    name = "value"
+    if decoded.__class__.__name__ == "Series":
+        name = str(getattr(decoded, "name", None) or "value")
     if isinstance(rows, str):
         return text(prose(rows, limits.text))
     if isinstance(rows, dict):  # a Series with labels
@@ -118,9 +136,9 @@ def _table(rows: Any, total: int) -> str:
         return note("The table is empty.")
     names = list(rows[0])[:_COLUMNS]
     numeric = [all(isinstance(row.get(name), int | float | None) for row in rows) for name in names]
+    kinds = [' class="ab-number"' if is_number else "" for is_number in numeric]
 
     def line(tag: str, cells: Sequence[object]) -> str:
-        kinds = (' class="ab-number"' * is_number for is_number in numeric)
         shown = (f"<{tag}{kind}>{_cell(cell)}</{tag}>" for kind, cell in zip(kinds, cells, strict=True))
         return f"<tr>{''.join(shown)}</tr>"
 
@@ -129,14 +147,22 @@ def _table(rows: Any, total: int) -> str:
     sizes = ((len(rows), total, "rows"), (len(names), len(rows[0]), "columns"))
     cut = " and ".join(f"{shown:,} of {whole:,} {what}" for shown, whole, what in sizes if shown < whole)
     table = f'<div class="ab-frame" tabindex="0"><table><thead>{head}</thead><tbody>{body}</tbody></table></div>'
-    return table + (cut and note(f"The first {cut}."))
+    if cut:
+        table += note(f"The first {cut}.")
+    return table
 
 
 def _cell(value: object) -> str:
+    if value is None:
+        return "–"
+    if isinstance(value, Image):
+        return "(image)"
     if isinstance(value, float):
         value = round(value, 6) if abs(value) >= 1e-3 else float(f"{value:.6g}")
-    shown = "–" if value is None else "(image)" if isinstance(value, Image) else as_text(value)
-    return escape(shown and sentence(shown, _CELL))
+    shown = as_text(value)
+    if not shown:
+        return ""
+    return escape(sentence(shown, _CELL))
 
 
 def text(shown: str) -> str:

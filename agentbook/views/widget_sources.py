@@ -34,15 +34,21 @@ def _with_imports(name: str, importers: list[str]) -> dict[str, str]:
             raise ConfigError(f"Circular import of front-end modules: {' → '.join([*importers, name, imported])}")
         found |= _with_imports(imported, [*importers, name])
     text = _EXPORT.sub("", _IMPORT.sub("", text))
-    return {**found, name: text.replace("\nexport default ", "\nvoid ") if importers else text}
+    if importers:
+        text = text.replace("\nexport default ", "\nvoid ")
+    return {**found, name: text}
 
 
 def folder() -> Path:
     package = Path(agentbook.__file__).parent
-    return package / "_widgets" if (package / "_widgets").is_dir() else package.parent / "widgets"
+    packaged = package / "_widgets"
+    if packaged.is_dir():
+        return packaged
+    return package.parent / "widgets"
 
 
 def _text(name: str) -> str:
-    if not (file := folder() / name).is_file():
+    file = folder() / name
+    if not file.is_file():
         raise ConfigError(f"The front-end module {name} is missing from this installation. Reinstall agentbook.")
     return file.read_text("utf-8")

@@ -73,11 +73,11 @@ class Panel:
         return [*self._tabs(LIVE), Tab("record", "Record", "".join(shown))]
 
     def _tabs(self, limits: DisplayLimits) -> Iterator[Tab]:
-        start, end = self.start, self.end
+        start = self.start
+        end = self.end
         if start.of == "model":
-            request = start.call and start.call.request
-            shown = _request(request, limits) if request else note("This call's request is not in the journal.")
-            yield Tab("request", "Request", shown)
+            request = start.call.request if start.call else None
+            yield Tab("request", "Request", _request(request, limits))
             yield Tab("response", "Response", _outcome(end or start, limits))
             return
         if end is not None:
@@ -92,56 +92,83 @@ class Panel:
 
     def _reader(self) -> Call | None:
         """Return the first model call after this tool call has ended."""
-        if (call := self.start.call) is None or self.end is None or call.kind != "tool":
+        call = self.start.call
+        if call is None or self.end is None or call.kind != "tool":
             return None
-        later = islice(self._calls, call.order, None)
-        return next((each for each in later if each.kind == "model" and each.events[-1].seq > self.end.seq), None)
+        for later in islice(self._calls, call.order, None):
+            if later.kind == "model" and later.events[-1].seq > self.end.seq:
+                return later
+        return None
 
     def _as_read(self, limits: DisplayLimits) -> Iterator[Tab]:
         """Yield the result as it is in the next request, which a limit or a hook may have changed."""
-        if (call := self.start.call) is None or call.call_id is None:
+        call = self.start.call
+        if call is None or call.call_id is None:
             return
-        request = (reader := self._reader()) and reader.request
-        for message in reversed(request.messages if request else ()):
+        reader = self._reader()
+        request = reader.request if reader else None
+        if request is None:
+            name = "read" if reader else "unread"
+            yield Tab(name, _READ, note("No request with this result is recorded."))
+            return
+        for message in reversed(request.messages):
             if isinstance(message, ToolMessage) and message.call_id == call.call_id:
                 yield Tab("read", _READ, _content(message, limits))
                 return
-        why = "The next request does not have this result." if request else "No request with this result is recorded."
-        yield Tab("read" if reader else "unread", _READ, note(why))
+        yield Tab("read", _READ, note("The next request does not have this result."))
 
 
 def _outcome(end: Event, limits: DisplayLimits) -> str:
-    if (error := end.error) is not None:
-        # A saved notebook gets no traceback, which would reveal the paths of this machine.
-        trace = _OWN_FRAME.sub("", error.traceback or "") if limits is LIVE else ""
+    error = end.error
+    if error is not None:
+        trace = ""
+        if limits is LIVE:  # in a saved notebook, a traceback would reveal the paths of this machine
+            trace = _OWN_FRAME.sub("", error.traceback or "")
         shown = text(prose(trace or f"{error.type}: {error.message}", limits.text))
     elif end.of == "model" and isinstance(end.value, dict) and isinstance(end.value.get("tool_calls"), list):
         reply: Any = codec.plain(end.value)
         shown = _row("assistant", _reply(reply.get("text"), reply["tool_calls"], limits))
     else:
         shown = values.render(end.value, limits)
-    if source := words.source(end.call):
+    source = words.source(end.call)
+    if source:
         shown = note(f"Not run: {source}") + shown
     displayed = "".join(values.render(value, limits) for value in end.shown)
-    return shown + (displayed and note("Displayed, and not sent to a model") + displayed)
+    if displayed:
+        shown += note("Displayed, and not sent to a model") + displayed
+    return shown
 
 
-def _request(request: Request, limits: DisplayLimits) -> str:
+def _request(request: Request | None, limits: DisplayLimits) -> str:
+    if request is None:
+        return note("This call's request is not in the journal.")
+    shown = _model_and_tools(request, limits)
+    if request.system:
+        shown += _row("instructions", _prose(request.system, limits))
+
+    messages = request.messages
+    replies = [at for at, message in enumerate(messages) if message.role == "assistant"]
+    if not replies:
+        return shown + _messages(messages, "", limits)
+    first_new = replies[-1] + 1
+    if limits is LIVE:
+        earlier = _messages(messages[:first_new], "", limits)
+    else:
+        earlier = note("They are shown in a live notebook.")
+    shown += _row("", _folded(plural(first_new, "earlier message"), earlier))
+    return shown + _messages(messages[first_new:], " · new", limits)
+
+
+def _model_and_tools(request: Request, limits: DisplayLimits) -> str:
     settings = (f"{name} {as_text(value)}" for name, value in request.settings.items())
     heading = sentence(" · ".join([request.model, *settings, plural(len(request.tools), "tool")]), 2_000)
-    tools = "".join(
-        _row(tool.name, _prose(tool.description, limits) + text(prose(as_text(tool.schema), limits.text)))
-        for tool in request.tools
-    )
-    messages = request.messages
-    new = max((at + 1 for at, message in enumerate(messages) if message.role == "assistant"), default=0)
-    earlier = _messages(messages[:new], "", limits) if limits is LIVE else note("They are shown in a live notebook.")
-    return (
-        (_folded(heading, tools) if tools else note(heading))
-        + (request.system and _row("instructions", _prose(request.system, limits)))
-        + (_row("", _folded(plural(new, "earlier message"), earlier)) if new else "")
-        + _messages(messages[new:], " · new" if new else "", limits)
-    )
+    if not request.tools:
+        return note(heading)
+    rows = ""
+    for tool in request.tools:
+        schema = text(prose(as_text(tool.schema), limits.text))
+        rows += _row(tool.name, _prose(tool.description, limits) + schema)
+    return _folded(heading, rows)
 
 
 def _messages(messages: Sequence[Message], suffix: str, limits: DisplayLimits) -> str:
@@ -149,11 +176,15 @@ def _messages(messages: Sequence[Message], suffix: str, limits: DisplayLimits) -
     rows: list[str] = []
     room = _CHARACTERS
     for message in islice(reversed(messages), _MESSAGES):
-        if (room := room - len(row := _row(message.role + suffix, _content(message, limits)))) < 0:
+        row = _row(message.role + suffix, _content(message, limits))
+        room -= len(row)
+        if room < 0:
             break
         rows.append(row)
     omitted = len(messages) - len(rows)
-    return note(f"{plural(omitted, 'message')} omitted: see call.request.") * bool(omitted) + "".join(reversed(rows))
+    if omitted:
+        rows.append(note(f"{plural(omitted, 'message')} omitted: see call.request."))
+    return "".join(reversed(rows))
 
 
 def _content(message: Message, limits: DisplayLimits) -> str:
@@ -163,22 +194,28 @@ def _content(message: Message, limits: DisplayLimits) -> str:
         content = message.content
     elif message.error is not None:
         content = f"{message.error.type}: {message.error.message}"
+    elif message.interrupted:
+        content = UNKNOWN_CALL.format(cause=message.interrupted.cause)
     else:
-        content = UNKNOWN_CALL.format(cause=message.interrupted.cause) if message.interrupted else message.output
+        content = message.output
     stored = codec.encode(content)
     shown = as_text(codec.plain(values.outline(stored)))
-    written = (
-        _prose(shown, limits)
-        if isinstance(content, str) and message.role == "user"
-        else text(prose(shown, limits.text))
-    )
+    if isinstance(content, str) and message.role == "user":
+        written = _prose(shown, limits)
+    else:
+        written = text(prose(shown, limits.text))
     return written + values.render_parts(stored, limits)
 
 
 def _reply(spoken: object, calls: Sequence[Any], limits: DisplayLimits) -> str:
-    lines = (f"{call.get('name')}({as_text(call.get('input'))})" for call in calls if hasattr(call, "get"))
-    said = _prose(as_text(spoken), limits) if spoken else ""
-    return said + "".join(text(prose(line, limits.text)) for line in lines) or note("(empty)")
+    shown = ""
+    if spoken:
+        shown += _prose(as_text(spoken), limits)
+    for call in calls:
+        if hasattr(call, "get"):
+            line = f"{call.get('name')}({as_text(call.get('input'))})"
+            shown += text(prose(line, limits.text))
+    return shown or note("(empty)")
 
 
 def _prose(shown: str, limits: DisplayLimits) -> str:
@@ -186,7 +223,9 @@ def _prose(shown: str, limits: DisplayLimits) -> str:
 
 
 def _row(role: str, html: str) -> str:
-    return f'<div class="ab-message"><div class="ab-role">{escape(role and visible(role))}</div><div>{html}</div></div>'
+    if role:
+        role = escape(visible(role))
+    return f'<div class="ab-message"><div class="ab-role">{role}</div><div>{html}</div></div>'
 
 
 def _folded(summary: str, html: str) -> str:

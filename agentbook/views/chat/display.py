@@ -11,12 +11,14 @@ The HTML has no scripts and loads nothing. All text from models, tools and users
 | any request, immediately | ``{type: "heard", id}``; until then, the kernel is busy with a cell |
 | any request that fails | ``{type: "error", id, message}`` |
 
-The commands are those of `book/live/chat_actions.py`. A command for a halt carries its ``subject`` and ``since``, so that a
-duplicate cannot resolve the next halt. A cell's card also accepts ``new_run``, and ``show_try`` and ``cancel_try`` with
-the ``run`` of one of the cell's tries. All its views then get a snapshot. The reply to ``compare_try`` has the
-``comparison`` of that run with the card's, as HTML. The reply to ``edit`` has the ``field`` of an entry's value, and
-the reply to ``fork`` has the fork's ``run``. The card then shows that fork, until ``show_original``.
-If the frame is ``edited``, ``fork_edited`` and ``send_edited`` apply the changed message of the card's cell.
+The commands are those of `book/live/chat_actions.py`. A command for a halt carries its ``subject`` and ``since``, so
+that a duplicate cannot resolve the next halt. A cell's card also accepts ``new_run``, and ``show_try`` and
+``cancel_try`` with the ``run`` of one of the cell's tries. All its views then get a snapshot.
+
+The reply to ``compare_try`` has the ``comparison`` of that run with the card's, as HTML. The reply to ``edit`` has the
+``field`` of an entry's value, and the reply to ``fork`` has the fork's ``run``. The card then shows that fork, until
+``show_original``. If the frame is ``edited``, ``fork_edited`` and ``send_edited`` apply the changed message of the
+card's cell.
 
 Every view also receives an initial snapshot without an id, and idempotent updates:
 
@@ -92,7 +94,8 @@ class Chat:
 
     def __repr__(self) -> str:
         count = len(self.entries)
-        return f"<chat of {self.head.run}: {count:,} {'entry' if count == 1 else 'entries'}>"
+        noun = "entry" if count == 1 else "entries"
+        return f"<chat of {self.head.run}: {count:,} {noun}>"
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
         return {"text/html": render_html(self), "text/plain": str(self)}
@@ -105,26 +108,9 @@ def render_html(chat: Chat, tabs: Mapping[str, str] | None = None) -> str:
         tabs: the HTML of the card's other tabs, by name. Without scripts, each tab is a section that can be folded.
     """
     frame = chat.frame
-    entries = _saved_entries(chat)
-    hidden = len(chat.rows) - len(entries)
-    talk = [
-        f'<p class="ab-dim ab-earlier">… {hidden:,} earlier calls and messages omitted …</p>' if hidden else "",
-        *_html_entries(entries, _saved_panels(entries)),
-        *(_html_input(message) for message in chat.queue if message.unread),
-        *map(_html_ask, chat.asks),
-    ]
-    saved = words.SAVED_BEFORE_END if tabs is not None and frame.ended is None and frame.tone != "ok" else ""
-    news = " ".join(filter(None, (frame.lead and f"<b>{escape(frame.lead)}</b>", escape(frame.news), saved)))
-    cell = frame.cell or CellFacts()
-    shown = (
-        f'<div class="ab-top"><span class="ab-named"><b><bdi>{escape(frame.title)}</bdi></b> '
-        f'<bdi class="ab-dim">{escape(frame.agent)}</bdi></span> '
-        + (cell.position and f'<span class="ab-tries">{cell.position}</span> ')
-        + f'<span class="ab-state ab-tone-{frame.tone}">● {escape(frame.state)}</span></div>{cell.html()}'
-        + (news and f'<div class="ab-news">{news}</div>')
-    )
-    conversation = f'<div class="ab-talk">{"".join(talk) or _NOTHING}</div>'
-    for name, content in {"chat": conversation, **(tabs or {})}.items():
+    shown = _html_top(frame) + _html_news(frame, is_saved=tabs is not None)
+    sections = {"chat": _html_conversation(chat), **(tabs or {})}
+    for name, content in sections.items():
         if name == "chat" == frame.tab:
             shown += content
             continue
@@ -135,6 +121,43 @@ def render_html(chat: Chat, tabs: Mapping[str, str] | None = None) -> str:
     kind = f"{SCOPE} agentbook-chat ab-card tex2jax_ignore mathjax_ignore"
     label = f"Run: {escape(frame.title)}"
     return f'<div class="{kind}" role="group" aria-label="{label}"><style>{style}</style>{shown}</div>'
+
+
+def _html_top(frame: Frame) -> str:
+    cell = frame.cell or CellFacts()
+    top = (
+        f'<span class="ab-named"><b><bdi>{escape(frame.title)}</bdi></b> '
+        f'<bdi class="ab-dim">{escape(frame.agent)}</bdi></span> '
+    )
+    if cell.position:
+        top += f'<span class="ab-tries">{cell.position}</span> '
+    top += f'<span class="ab-state ab-tone-{frame.tone}">● {escape(frame.state)}</span>'
+    return f'<div class="ab-top">{top}</div>{cell.html()}'
+
+
+def _html_news(frame: Frame, *, is_saved: bool) -> str:
+    sentences: list[str] = []
+    if frame.lead:
+        sentences.append(f"<b>{escape(frame.lead)}</b>")
+    if frame.news:
+        sentences.append(escape(frame.news))
+    if is_saved and frame.ended is None and frame.tone != "ok":
+        sentences.append(words.SAVED_BEFORE_END)
+    if not sentences:
+        return ""
+    return f'<div class="ab-news">{" ".join(sentences)}</div>'
+
+
+def _html_conversation(chat: Chat) -> str:
+    entries = _saved_entries(chat)
+    hidden = len(chat.rows) - len(entries)
+    parts: list[str] = []
+    if hidden:
+        parts.append(f'<p class="ab-dim ab-earlier">… {hidden:,} earlier calls and messages omitted …</p>')
+    parts += _html_entries(entries, _saved_panels(entries))
+    parts += [_html_input(message) for message in chat.queue if message.unread]
+    parts += [_html_ask(ask) for ask in chat.asks]
+    return f'<div class="ab-talk">{"".join(parts) or _NOTHING}</div>'
 
 
 def _saved_entries(chat: Chat) -> list[Entry]:
@@ -153,14 +176,16 @@ def _saved_panels(entries: Sequence[Entry]) -> dict[str, str]:
     """Render the panels of the newest calls, by entry. Without scripts, every tab but the first is a folded section."""
     panels: dict[str, str] = {}
     room = _PANEL_CHARACTERS
-    for id_, panel in [(entry.id, entry.panel) for entry in entries if entry.panel][: -_SAVED_PANELS - 1 : -1]:
-        shown = "".join(
-            f'<details class="ab-section"{" open" * (not at)}><summary>{escape(tab.label)}</summary>'
-            f'<div class="ab-pane">{tab.html}</div></details>'
-            for at, tab in enumerate(panel.saved())
-        )
+    candidates = [(entry.id, entry.panel) for entry in entries if entry.panel]
+    for id_, panel in reversed(candidates[-_SAVED_PANELS:]):
+        shown = ""
+        for at, tab in enumerate(panel.saved()):
+            state = " open" if at == 0 else ""
+            shown += f'<details class="ab-section"{state}><summary>{escape(tab.label)}</summary>'
+            shown += f'<div class="ab-pane">{tab.html}</div></details>'
         if shown and len(shown) <= room:
-            panels[id_], room = f'<div class="ab-panel">{shown}</div>', room - len(shown)
+            panels[id_] = f'<div class="ab-panel">{shown}</div>'
+            room -= len(shown)
     return panels
 
 
@@ -180,12 +205,15 @@ def _html_entries(entries: Sequence[Entry], panels: Mapping[str, str]) -> list[s
 def _html_entry(entry: Entry, inline: str = "", panel: str = "") -> str:
     if entry.asked:
         return ""
-    kind = f"ab-entry ab-{entry.kind}{' ab-past' if entry.past else ''}"
+    kind = f"ab-entry ab-{entry.kind}"
+    if entry.past:
+        kind += " ab-past"
     if entry.panel:
         summary = f'<summary class="ab-called-row">{_called(entry, entry.panel.call)}</summary>'
         row = f'<details class="ab-opens">{summary}{panel or "".join(_details(entry))}</details>'
-        below = inline and f'<div class="ab-inline">{inline}</div>'
-        return f'<div class="{kind}">{row}{below}</div>'
+        if inline:
+            row += f'<div class="ab-inline">{inline}</div>'
+        return f'<div class="{kind}">{row}</div>'
     if entry.kind in ("note", "handover"):
         return f'<div class="{kind} ab-{entry.tone}">{escape(entry.text)}</div>'
     text = f'<div class="ab-md">{markdown.render(entry.text)}</div>' if entry.kind == "agent" else _lines(entry.text)
@@ -209,30 +237,45 @@ def _lines(text: str) -> str:
 
 
 def _speaker(who: str, by: str | None) -> str:
-    return f'<div class="{"ab-by" if by else "ab-spoken"}"><b><bdi>{escape(by or who)}</bdi>:</b></div>'
+    kind = "ab-by" if by else "ab-spoken"
+    return f'<div class="{kind}"><b><bdi>{escape(by or who)}</bdi>:</b></div>'
 
 
 def _by(entry: Entry) -> str | None:
-    more = ["truncated"] * entry.id.endswith(".cut") + [words.FROM_FAILED_ATTEMPT] * entry.past
-    return " · ".join([entry.who, *more]) if more or (entry.kind == "person" and entry.who != YOU) else None
+    remarks: list[str] = []
+    if entry.id.endswith(".cut"):
+        remarks.append("truncated")
+    if entry.past:
+        remarks.append(words.FROM_FAILED_ATTEMPT)
+    is_other_person = entry.kind == "person" and entry.who != YOU
+    if remarks or is_other_person:
+        return " · ".join([entry.who, *remarks])
+    return None
 
 
 def _label(call: Call) -> str:
     """Return the start of a row. The position of a step is its name, which follows, so a step shows its order."""
-    return visible(call.position) if call.kind in ("model", "tool") else f"#{call.order}"
+    if call.kind in ("model", "tool"):
+        return visible(call.position)
+    return f"#{call.order}"
 
 
 def _called(entry: Entry, call: Call) -> str:
-    unsafe = f' <span class="ab-unsafe" title="{_UNSAFE}">unsafe</span>' if entry.declared == "unsafe" else ""
+    called = f"<bdi>{escape(entry.call or '')}</bdi>"
+    if entry.declared == "unsafe":
+        called += f' <span class="ab-unsafe" title="{_UNSAFE}">unsafe</span>'
+    row = f'<bdi class="ab-position">{escape(_label(call))}</bdi> <span class="ab-called">{called}</span>'
+
+    how = entry.note or ""
+    if entry.past:
+        how = words.joined(how, words.FROM_FAILED_ATTEMPT)
+    if how:
+        row += '<span class="ab-spoken"> · </span>'
     meaning = words.ORIGINS[entry.origin or "ran"].meaning
-    how = words.joined(entry.note, words.FROM_FAILED_ATTEMPT if entry.past else "")
-    separator = '<span class="ab-spoken"> · </span>' if how else ""
-    raised = f' <span class="ab-raised">{escape(entry.error)}</span>' if entry.error else ""
-    return (
-        f'<bdi class="ab-position">{escape(_label(call))}</bdi> '
-        f'<span class="ab-called"><bdi>{escape(entry.call or "")}</bdi>{unsafe}</span>{separator}'
-        f'<span class="ab-how ab-{entry.tone}" title="{escape(meaning)}">{escape(how)}</span>{raised}'
-    )
+    row += f'<span class="ab-how ab-{entry.tone}" title="{escape(meaning)}">{escape(how)}</span>'
+    if entry.error:
+        row += f' <span class="ab-raised">{escape(entry.error)}</span>'
+    return row
 
 
 def _details(entry: Entry) -> Iterator[str]:
@@ -243,9 +286,11 @@ def _details(entry: Entry) -> Iterator[str]:
 
 def _html_ask(ask: Ask) -> str:
     choices = " · ".join(label for label, _ in ask.choices)
-    more = "".join(map(_lines, filter(None, (ask.detail, choices))))
-    has_rows = ask.kind in ("approval", "mismatch")
-    title = approval(ask.title) if has_rows else f'<b class="ab-text">{escape(ask.title)}</b>'
+    more = "".join(_lines(text) for text in (ask.detail, choices) if text)
+    if ask.kind in ("approval", "mismatch"):
+        title = approval(ask.title)
+    else:
+        title = f'<b class="ab-text">{escape(ask.title)}</b>'
     return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{more}</div>'
 
 
@@ -256,15 +301,20 @@ def _html_input(message: InputStatus) -> str:
 
 def render_text(chat: Chat) -> str:
     """Render a chat as text: the newest entries, the pending requests, and the unread messages."""
-    head, cell = chat.head, chat.frame.cell or CellFacts()
+    head = chat.head
+    cell = chat.frame.cell or CellFacts()
     lines = [words.joined(chat.frame.title, head.agent, cell.position, head.headline, head.check)]
     lines += cell.lines()
-    lines += filter(None, [f"{chat.frame.lead} {chat.frame.news}".strip()])
+    news = f"{chat.frame.lead} {chat.frame.news}".strip()
+    if news:
+        lines.append(news)
     hidden = len(chat.entries) - SHOWN
     if hidden > 0:
         lines += ["", f"… {plural(hidden, 'earlier message')} …"]
     for entry in chat.entries[-SHOWN:]:
-        lines += [] if entry.asked and entry.tone == "bad" else ["", *_text_entry(entry)]
+        is_repeated_error = entry.asked and entry.tone == "bad"
+        if not is_repeated_error:
+            lines += ["", *_text_entry(entry)]
     for ask in chat.asks:
         lines += ["", *_text_ask(ask)]
     waiting = [queued for queued in chat.queue if queued.open or queued.state == "refused"]
@@ -281,9 +331,11 @@ def _text_entry(entry: Entry) -> Iterator[str]:
     past = f" · {words.FROM_FAILED_ATTEMPT}" if entry.past else ""
     match entry.kind:
         case "call":
-            declared = f" {entry.declared}" if entry.declared else ""
             label = _label(entry.panel.call) if entry.panel else ""
-            yield words.joined(f"  {label} {entry.who}{declared}", entry.note) + past
+            title = f"  {label} {entry.who}"
+            if entry.declared:
+                title += f" {entry.declared}"
+            yield words.joined(title, entry.note) + past
             if entry.arguments not in (None, "null", "{}"):
                 yield f"      with {_one_line(entry.arguments or '')}"
             if entry.result is not None:
@@ -365,7 +417,8 @@ def changes(old: Chat, new: Chat, drafts: Sequence[Draft] = ()) -> list[Message]
 
 def drafted(old: Sequence[Draft], new: Sequence[Draft]) -> list[Message]:
     """Return the widget messages that update the streaming responses from `old` to `new`."""
-    known, found = {draft.id: draft for draft in old}, list[Message]()
+    known = {draft.id: draft for draft in old}
+    found: list[Message] = []
     for draft in new:
         before = known.get(draft.id)
         if before == draft:

@@ -60,7 +60,9 @@ def _unread(chat: Chat, message: str) -> Exchange:
         return _inactive(waiting, "not read", "quiet")
     if queue[0].state in ("withdrawn", "unanswered"):
         return _inactive(waiting, queue[0].state, "quiet")
-    return _inactive(waiting, "queued", "quiet", words.QUEUED_BEHIND_REQUEST if chat.asks else "")
+    if chat.asks:
+        return _inactive(waiting, "queued", "quiet", words.QUEUED_BEHIND_REQUEST)
+    return _inactive(waiting, "queued", "quiet")
 
 
 def _inactive(chat: Chat, state: str, tone: words.Tone, summary: str = "") -> Exchange:

@@ -57,14 +57,23 @@ def argument_fields(arguments: JsonValue, schema: JsonValue) -> Iterator[FormFie
     for name, declared in _object(_object(schema).get("properties")).items():
         reference = str(_object(declared).get("$ref")).rpartition("/")[2]
         own = _object(definitions.get(reference)) | _object(declared)
-        values = own.get("enum", [True, False] if own.get("type") == "boolean" else None)
-        choices = tuple(map(_json, values)) if isinstance(values, list) else ()
-        value = _object(arguments).get(name, own.get("default", "" if own.get("type") == "string" else None))
+        choices = _choices(own)
+        blank = "" if own.get("type") == "string" else None
+        value = _object(arguments).get(name, own.get("default", blank))
         field = field_of(name, value, visible(name))
         text = _json(value) if choices else field.text
         hint = " · ".join(sentence(str(own[key]), 300) for key in ("type", "format", "description") if own.get(key))
         if len(text) <= LONGEST:
             yield FormField(name, field.label, text, field.is_json or bool(choices), hint, choices)
+
+
+def _choices(schema: dict[str, JsonValue]) -> tuple[str, ...]:
+    values = schema.get("enum")
+    if isinstance(values, list):
+        return tuple(map(_json, values))
+    if "enum" not in schema and schema.get("type") == "boolean":
+        return ("true", "false")
+    return ()
 
 
 def _object(value: JsonValue) -> dict[str, JsonValue]:
@@ -85,10 +94,15 @@ def held_call(prompt: str, arguments: JsonValue, original: JsonValue, routine: s
     was = original if isinstance(original, dict) else arguments
     differing = [key for key in was | arguments if not codec.equal(was.get(key), arguments.get(key))]
     pieces = [("The fork wants to call ", "b"), (f"{name}(", "code")]
-    for key, value in arguments.items():
-        pieces += [(", ", "code")] * (len(pieces) > 2)
-        pieces.append((argument_lines({key: value})[0], "ins" if key in differing else "code"))
+    for at, (key, value) in enumerate(arguments.items()):
+        if at > 0:
+            pieces.append((", ", "code"))
+        element = "ins" if key in differing else "code"
+        pieces.append((argument_lines({key: value})[0], element))
     pieces += [(")", "code"), (". ", "")]
-    if before := {key: was[key] for key in differing if key in was}:
+    before = {key: was[key] for key in differing if key in was}
+    if before:
         pieces += [("The original had ", ""), (visible(call_text("", before)[1:-1], 300), "del"), (". ", "")]
-    return (*pieces, (f"This call has not run. {reason.strip()[1:-1].replace(routine, '').strip()}".strip(), ""))
+    other_reasons = reason.strip()[1:-1].replace(routine, "").strip()
+    ending = f"This call has not run. {other_reasons}".strip()
+    return (*pieces, (ending, ""))

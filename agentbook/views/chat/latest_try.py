@@ -1,4 +1,4 @@
-"""Reduces the chat of an edited `journaled` block to its latest try, by the records of `durable/journal/block_steps.py`."""
+"""Reduces the chat of an edited `journaled` block to its latest try. See `durable/journal/block_steps.py`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def latest_try(entries: tuple[Entry, ...], history: History) -> tuple[Entry, ...
     new = [entry for entry in entries if entry.seq > latest.seq]
     for entry in entries[: len(entries) - len(new)]:
         event = history.event_at(entry.seq)
-        call = event and event.call
+        call = event.call if event else None
         if call is None or call.kind == "question":  # it would read as if it had been asked again
             continue
         place = latest.replayed.get(_step_of(call))

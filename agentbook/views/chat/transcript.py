@@ -66,9 +66,15 @@ LONGEST = 20_000
 GAP = "…"
 
 SIGNS = {
-    "queued": "⋯", "claimed": "⋯", "placed": "✓", "done": "✓", "withdrawn": "⊘", "unanswered": "✗", "closed": "∅",
+    "queued": "⋯",
+    "claimed": "⋯",
+    "placed": "✓",
+    "done": "✓",
+    "withdrawn": "⊘",
+    "unanswered": "✗",
+    "closed": "∅",
     "refused": "✗",
-}  # fmt: skip
+}
 """The symbol for each state of an input."""
 
 
@@ -101,12 +107,19 @@ def chat_of(
     frame = frame_of(timeline, asks=[ask.kind for ask in asks], explained=explained, last=last)
     frame = replace(frame, stop=_can_stop(facts, asks))
     if facts.fork is not None:
-        answered = sum(call.is_copied for call in history.calls if call.kind not in words.NOT_CALLS)
-        free = f" The original run answered {words.plural(answered, 'call')}, at no cost." * bool(answered)
-        news = f"It is a {words.fork(facts.fork.of, facts.fork.at)}.{free}" if facts.fork.of else ""
+        news = ""
+        if facts.fork.of:
+            news = f"It is a {words.fork(facts.fork.of, facts.fork.at)}.{_copied_calls(history)}"
         frame = replace(frame, lead="This is an experiment.", news=news, original=facts.fork.of)
     entries = _asked_once(_failed_once(entries, asks), asks)
     return Chat(timeline.head, entries, tuple(inputs), tuple(asks), _box(facts, asks), frame)
+
+
+def _copied_calls(history: History) -> str:
+    copied = sum(call.is_copied for call in history.calls if call.kind not in words.NOT_CALLS)
+    if not copied:
+        return ""
+    return f" The original run answered {words.plural(copied, 'call')}, at no cost."
 
 
 def _is_block(history: History) -> bool:
@@ -121,13 +134,17 @@ def _is_error(entry: Entry) -> bool:
 
 def _failed_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry, ...]:
     """Show equal errors in a row as one entry with a count, and not at all if the run's halt quotes them."""
-    marked, count, last = list(entries), 0, None
+    marked = list(entries)
+    count = 0
+    last = None
     for at, entry in enumerate(entries):
         if entry.kind not in ("note", "model"):
             last = None
         elif _is_error(entry):
-            count = count + 1 if last is not None and entries[last].text == entry.text else 1
-            if last is not None and count > 1:
+            if last is None or entries[last].text != entry.text:
+                count = 1
+            else:
+                count += 1
                 marked[last] = replace(entries[last], asked=True)
                 marked[at] = replace(entry, text=f"{entry.text} ({count} times)")
             last = at
@@ -145,7 +162,8 @@ def _asked_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry,
     """Flag the chat entries that repeat the text of a pending question or halt, so that it is shown only once."""
     if not asks:
         return entries
-    marked, titles = list(entries), [prose(ask.title) if ask.kind == "approval" else ask.title for ask in asks]
+    marked = list(entries)
+    titles = [prose(ask.title) if ask.kind == "approval" else ask.title for ask in asks]
     halts = any(ask.kind not in ("question", "approval") for ask in asks)
     for at in reversed(range(len(entries))):
         entry = entries[at]
@@ -226,8 +244,8 @@ class Transcript:
             self._place_edit(event)
             # A claim, its first record and its end can change the origin of every call in their turn.
             pair = (events[index - 1], event)
-            if any(each.call is None or each.resolution for each in pair):
-                iterations.update(each.record.iteration for each in pair)
+            if any(neighbor.call is None or neighbor.resolution for neighbor in pair):
+                iterations.update(neighbor.record.iteration for neighbor in pair)
             if event.call and event.call.events[0].claim != event.claim:
                 iterations.add(event.call.iteration)
             if event.of in _ROWS and not event.hidden:
@@ -298,28 +316,42 @@ class Transcript:
                 if self._restarted_at(call) == seq:
                     yield replace(self._row(_place_of(call), call), seq=seq)
         event = self._history.event_at(seq)
-        if event is None:
-            return
+        if event is not None:
+            yield from self._event_entries(event)
+
+    def _event_entries(self, event: Event) -> Iterator[Entry]:
         if event.call and event.of in _ROWS and not event.hidden and event.kind != "emitted":
             yield from self._row_at(event, event.call)
-        if event.of == "model" and event.kind == "failed" and (cut := _spoken(event.value)):
-            yield replace(self._entry(event, "agent", self._agent, cut, how="truncated"), id=f"{seq}.cut")
+        if event.of == "model" and event.kind == "failed":
+            cut = _spoken(event.value)
+            if cut:
+                yield replace(self._entry(event, "agent", self._agent, cut, how="truncated"), id=f"{event.seq}.cut")
         if isinstance(event.record, Stopped) and event.record.text:
             stopped = self._entry(event, "agent", self._speaker(event), prose(event.record.text), how="stopped")
-            yield replace(stopped, id=f"{seq}.stopped")
-        if not event.hidden and (entry := self._of(event)) is not None:
-            past = event.turn in self._failed and event.record.kind != "commit"
-            yield replace(entry, past=True) if past else entry
+            yield replace(stopped, id=f"{event.seq}.stopped")
+        if event.hidden:
+            return
+        entry = self._of(event)
+        if entry is None:
+            return
+        if event.turn in self._failed and event.record.kind != "commit":
+            entry = replace(entry, past=True)
+        yield entry
 
     def _of(self, event: Event) -> Entry | None:
-        match None if event.resolution else event.call:
+        if event.resolution:
+            return self._other(event)
+        match event.call:
             case Call(kind="input"):
                 return self._message(event)
             case Call(kind="model") if event.kind == "stopped":
                 return None
             case Call(kind="model") if event.error:
                 return self._note(event, "bad", sentence(event.error.message, 400))
-            case Call(kind="model") if spoken := _spoken(event.value):
+            case Call(kind="model"):
+                spoken = _spoken(event.value)
+                if not spoken:
+                    return self._other(event)
                 self._swap_text(event, spoken)
                 return self._entry(event, "agent", self._speaker(event), spoken)
             case Call(kind="tool") if event.name == FINAL_ANSWER and event.kind == "returned" and not event.reuses:
@@ -328,7 +360,8 @@ class Transcript:
                 return self._other(event)
 
     def _other(self, event: Event) -> Entry | None:
-        match record := event.record:
+        record = event.record
+        match record:
             case Question():
                 asks = "asks for approval" if key_of_approval(record.id) is not None else "asks"
                 return self._entry(event, "question", self._speaker(event), prose(record.prompt), how=asks)
@@ -337,14 +370,24 @@ class Transcript:
                 return self._entry(event, "person", _sender(record.by), text, how="answer")
             case Answer():
                 text = words.decision(record)
-                text += f": {prose(record.reason)}" if record.reason else ""
+                if record.reason:
+                    text += f": {prose(record.reason)}"
                 return replace(self._entry(event, "person", _sender(record.by), text, how="approval"), position=None)
+            case Commit() if record.action != "fail" and record.output is not None:
+                return self._answered(event, record.output)
+            case _:
+                return self._note_of(event)
+
+    def _note_of(self, event: Event) -> Entry | None:
+        record = event.record
+        match record:
             case QuestionClosed():
                 return self._note(event, "quiet", f"{visible(event.name)} · {words.unanswered(record.at)}")
             case Resolution() if event.resolution:
                 text = f"{visible(self._history.name_at(record.of))}: {words.resolved(record)}"
-                evidence = f" · {sentence(record.evidence, 200)}" if record.evidence else ""
-                return self._note(event, "quiet", text + evidence)
+                if record.evidence:
+                    text += f" · {sentence(record.evidence, 200)}"
+                return self._note(event, "quiet", text)
             case StepRuling():
                 return self._note(event, "quiet", f"{visible(record.name)}: {words.override(record)}")
             case Stopped():
@@ -356,17 +399,19 @@ class Transcript:
                 return self._note(event, "bad", text)
             case SagaCompensated(error=error, skipped=None):
                 text = f"compensation of {visible(self._history.name_at(record.of))}"
-                text += f" failed: {words.in_short(error)}" if error else ""
-                return self._note(event, "bad" if error else "ok", text)
+                if error:
+                    return self._note(event, "bad", f"{text} failed: {words.in_short(error)}")
+                return self._note(event, "ok", text)
             case Pause(reason="halt"):
                 return self._note(event, "again", "halted: resolve the unknown outcome of a call")
             case Pause(reason="parked"):
                 return self._note(event, "again", words.halted(record.cause, 200))
             case Commit(action="fail"):
                 over = record.retriable is False or self._status in ("failed", "cancelled", "aborted")
-                return self._note(event, "bad", words.failure(record, 200) + ("" if over else " · may be retried"))
-            case Commit() if record.output is not None:
-                return self._answered(event, record.output)
+                text = words.failure(record, 200)
+                if not over:
+                    text += " · may be retried"
+                return self._note(event, "bad", text)
             case _:
                 return None
 
@@ -374,7 +419,9 @@ class Transcript:
         placed = event.record
         if event.name == PROMPT or not isinstance(placed, InputPlaced):
             is_run_input = self._input is not None and self._input[0] == event.value
-            return None if is_run_input else self._entry(event, "person", YOU, written(event.value))
+            if is_run_input:
+                return None
+            return self._entry(event, "person", YOU, written(event.value))
         if placed.mode == "follow_up":
             self._swap_text(event, "")  # the next answer is shown even if it equals the last one
         turn = event.call.turn if event.call else 1
@@ -407,24 +454,35 @@ class Transcript:
     def _row(self, event: Event, call: Call) -> Entry:
         origin = call.origin
         tone, note = self._progress(call, origin) if call.status == "open" else _ending(call, origin)
-        end = None if call.kind == "model" else call.end
+        kind = "model" if call.kind == "model" else "call"
+        who = visible(call.name)
+        if call.kind == "step":
+            who = f"step {who}"
+        declared = None if call.child else call.replay
+        arguments = result = error = None
+        if call.kind == "tool" and call.start:
+            arguments = details(call.start.value)
+        end = call.end
+        if end and call.kind != "model":
+            result = _outcome(end)
+            error = _error_lines(end)
         return Entry(
             id=f"call-{call.order}",
             seq=event.seq,
-            kind="model" if call.kind == "model" else "call",
-            who=f"step {visible(call.name)}" if call.kind == "step" else visible(call.name),
+            kind=kind,
+            who=who,
             where=_turn_title(event),
             tone=tone,
             note=note,
             position=call.position,
             origin=origin,
-            declared=None if call.child else call.replay,
-            arguments=details(call.start.value) if call.kind == "tool" and call.start else None,
-            result=end and _outcome(end),
+            declared=declared,
+            arguments=arguments,
+            result=result,
             child=call.child,
             past=event.turn in self._failed,
             call=_call_line(call),
-            error=end and _error_lines(end),
+            error=error,
             asked=call.name == FINAL_ANSWER and call.status in ("open", "completed"),
             panel=Panel(call, self._history.calls),
         )
@@ -432,17 +490,23 @@ class Transcript:
     def _progress(self, call: Call, origin: Origin) -> tuple[EntryTone, str]:
         """Describe a call that has no outcome. Only the run's status says whether the call is still executing."""
         if call.kind == "sleep":
-            return "quiet", "waiting" if self._status == "waiting" else ""
+            note = "waiting" if self._status == "waiting" else ""
+            return "quiet", note
         if origin not in ("started", "ran again", "continued"):
             return _origin_words(origin)
         if self._status in ("running", "rolling_back") and not self._no_holder:
-            return "running", "↻ running again" if origin == "ran again" else "⋯ running"
+            if origin == "ran again":
+                return "running", "↻ running again"
+            return "running", "⋯ running"
         if self._status in ("waiting", "halted") and (call.replay == "safe" or call.child):
             return "quiet", "waiting"
-        return _origin_words("outcome unknown" if call.replay == "unsafe" and not call.child else "interrupted")
+        if call.replay == "unsafe" and not call.child:
+            return _origin_words("outcome unknown")
+        return _origin_words("interrupted")
 
     def _answered(self, event: Event, output: JsonValue) -> Entry | None:
-        previous = self._swap_text(event, answer := written(output))
+        answer = written(output)
+        previous = self._swap_text(event, answer)
         if previous is not None and _same(previous, answer):
             return None
         return replace(self._entry(event, "agent", self._speaker(event), answer), attachments=_attachments(output))
@@ -451,7 +515,10 @@ class Transcript:
         """Return the name of the agent that is active at `event`. Defaults to the run's own agent."""
         agents = self._history.agents
         at = bisect_left(agents, event.seq + 1, key=itemgetter(0))
-        return visible(agents[at - 1][1]) if at else self._agent
+        if at == 0:
+            return self._agent
+        _, name = agents[at - 1]
+        return visible(name)
 
     def _swap_text(self, event: Event, text: str) -> str | None:
         """Store `text` as the agent's message at `event`, and return the agent's previous message, if any."""
@@ -470,7 +537,7 @@ class Transcript:
         self, event: Event, kind: EntryKind, who: str, text: str = "", *, how: str = "", note: str = ""
     ) -> Entry:
         where = words.joined(_turn_title(event), how)
-        position = event.call and event.call.position
+        position = event.call.position if event.call else None
         return Entry(str(event.seq), event.seq, kind, who, where, text, note=note, position=position)
 
 
@@ -490,7 +557,9 @@ def _attachments(value: JsonValue) -> str | None:
 def _turn_title(event: Event) -> str:
     iteration, attempt = event.turn
     turn = event.call.turn if event.call else iteration + 1
-    return f"turn {turn}" + (f" · attempt {attempt}" if attempt > 1 else "")
+    if attempt > 1:
+        return f"turn {turn} · attempt {attempt}"
+    return f"turn {turn}"
 
 
 def _sender(by: str | None) -> str:
@@ -510,9 +579,15 @@ def _call_line(call: Call) -> str:
         return "model"
     if call.kind == "sleep":
         return f"{visible(call.position)}: timer for {words.instant(visible(str(call.input), 40))}"
-    line = words.call(call.name, call.start and call.start.value) if call.kind == "tool" else visible(call.position)
+    if call.kind == "tool":
+        arguments = call.start.value if call.start else None
+        line = words.call(call.name, arguments)
+    else:
+        line = visible(call.position)
     end = call.end
-    return f"{line} → {words.brief(end.value)}" if end and end.kind == "returned" else line
+    if end and end.kind == "returned":
+        line += f" → {words.brief(end.value)}"
+    return line
 
 
 def _origin_words(origin: Origin) -> tuple[EntryTone, str]:
@@ -536,15 +611,22 @@ def _ending(call: Call, origin: Origin) -> tuple[EntryTone, str]:
     if call.status == "failed":
         return "bad", "✗ failed"
     last = call.events[-1]
-    printed = last.printed and f"printed {words.plural(len(last.printed.splitlines()), 'line')}"
-    return "quiet", words.joined(printed, _spent(last), None if call.ms is None else words.duration(call.ms))
+    parts: list[str] = []
+    if last.printed:
+        parts.append(f"printed {words.plural(len(last.printed.splitlines()), 'line')}")
+    parts.append(_spent(last))
+    if call.ms is not None:
+        parts.append(words.duration(call.ms))
+    return "quiet", words.joined(*parts)
 
 
 def _spent(event: Event) -> str:
     if not event.usage:
         return ""
     usage = read_usage(event.usage)
-    counts = [usage.tokens] if None in (usage.input, usage.output) else [usage.input, usage.output]
+    counts = [usage.input, usage.output]
+    if None in counts:
+        counts = [usage.tokens]
     return words.spent(" → ".join(f"{count:,.0f}" for count in counts if count is not None), usage.cost)
 
 
@@ -556,7 +638,9 @@ def _error_lines(end: Event) -> str | None:
 
 
 def _spoken(response: JsonValue) -> str:
-    text = response.get("text") if isinstance(response, dict) and not is_blob(response) else response
+    text = response
+    if isinstance(response, dict) and not is_blob(response):
+        text = response.get("text")
     return "" if text is None else written(text)
 
 
@@ -572,7 +656,9 @@ def _same(text: str, answer: str) -> bool:
 def _outcome(end: Event) -> str:
     if end.error is None:
         return details(end.value)
-    return prose(end.error.message, _DETAILS) if end.kind == "interrupted" else _raised(end.error)
+    if end.kind == "interrupted":
+        return prose(end.error.message, _DETAILS)
+    return _raised(end.error)
 
 
 def outcome_line(record: Record | None) -> str:
@@ -608,9 +694,14 @@ class Drafts:
         """Track a journal record. Return whether the streaming responses changed."""
         self._listener.recorded(record)
         kept = {id_: draft for id_, draft in self._texts.items() if self._listener.accepts(draft.of)}
-        gone, self._texts = len(kept) < len(self._texts), kept
-        early, self._early = self._early, []
-        return sum([self.receive(preview) for preview in early]) > 0 or gone
+        has_changed = len(kept) < len(self._texts)
+        self._texts = kept
+        early = self._early
+        self._early = []
+        for preview in early:
+            if self.receive(preview):
+                has_changed = True
+        return has_changed
 
     def receive(self, preview: Preview) -> bool:
         """Add a chunk of streamed text. Return whether the streaming responses changed."""
@@ -619,7 +710,10 @@ class Drafts:
             return False
         if not self._listener.accepts(preview):
             return False
-        draft = self._texts.get(id_ := f"{preview.step}/{preview.name}" if preview.name else preview.step)
+        id_ = preview.step
+        if preview.name:
+            id_ += f"/{preview.name}"
+        draft = self._texts.get(id_)
         if draft is None or (draft.of.holder, draft.of.request) != (preview.holder, preview.request):
             draft = self._texts[id_] = _PartialText(preview, "", 0)
         if preview.at < draft.reached:

@@ -1,4 +1,4 @@
-"""The data of a run's chat, which `chat.py` builds and `chat_display.py` renders."""
+"""The data of a run's chat, which `transcript.py` builds and `display.py` renders."""
 
 from __future__ import annotations
 

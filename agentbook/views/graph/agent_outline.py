@@ -47,11 +47,15 @@ def _heading(agent: AgentOutline) -> str:
 
 
 def _body(agent: AgentOutline) -> str:
-    instructions = agent.instructions and f"<p>{escape(prose(agent.instructions.strip()))}</p>"
+    instructions = ""
+    if agent.instructions:
+        instructions = f"<p>{escape(prose(agent.instructions.strip()))}</p>"
     if len(agent.instructions) > _SHORT_INSTRUCTIONS:
         instructions = f"<details><summary>{escape(_gist(agent.instructions, 100))}</summary>{instructions}</details>"
+    if not agent.tools:
+        return f'{instructions}<span class="ab-quiet">No declared tools.</span>'
     tools = "".join(f"<li>{_tool(tool)}</li>" for tool in agent.tools)
-    return instructions + (f"<ul>{tools}</ul>" if tools else '<span class="ab-quiet">No declared tools.</span>')
+    return f"{instructions}<ul>{tools}</ul>"
 
 
 def _tool(tool: ToolOutline) -> str:
@@ -60,13 +64,16 @@ def _tool(tool: ToolOutline) -> str:
     if tool.agent is not None:
         return f"{name} sub-agent {_heading(tool.agent)}{description}{_body(tool.agent)}"
     policy = '<span class="ab-unsafe">unsafe</span>' if tool.replay == "unsafe" else tool.policy
-    key = tool.key and f" effect key <code>{escape(visible(tool.key))}</code>"
-    return f"{name} {policy}{key}{description}"
+    if tool.key:
+        policy += f" effect key <code>{escape(visible(tool.key))}</code>"
+    return f"{name} {policy}{description}"
 
 
 def _gist(text: str, limit: int) -> str:
     first_paragraph = " ".join(text.strip().partition("\n\n")[0].split())
-    return first_paragraph and sentence(first_paragraph, limit)
+    if not first_paragraph:
+        return ""
+    return sentence(first_paragraph, limit)
 
 
 def draw(agent: AgentOutline, direction: Direction) -> Graph:
@@ -79,7 +86,9 @@ def draw(agent: AgentOutline, direction: Direction) -> Graph:
 def _add_agent(graph: Graph, agent: AgentOutline, title: str) -> None:
     source = f"n{len(graph.nodes)}"
     instructions = _gist(agent.instructions, 60)
-    lines = (title, visible(agent.model), instructions and f"“{instructions}”")
+    lines = [title, visible(agent.model)]
+    if instructions:
+        lines.append(f"“{instructions}”")
     graph.nodes.append(Node(source, tuple(filter(None, lines)), tone="input"))
     for tool in agent.tools:
         target = f"n{len(graph.nodes)}"
@@ -87,5 +96,7 @@ def _add_agent(graph: Graph, agent: AgentOutline, title: str) -> None:
         if tool.agent is not None:
             _add_agent(graph, tool.agent, f"{tool.name}: {tool.agent.name}")
             continue
-        lines = (visible(tool.name), tool.policy, tool.key and f"key: {visible(tool.key)}")
-        graph.nodes.append(Node(target, tuple(filter(None, lines)), unsafe=tool.replay == "unsafe"))
+        lines = [visible(tool.name), tool.policy]
+        if tool.key:
+            lines.append(f"key: {visible(tool.key)}")
+        graph.nodes.append(Node(target, tuple(lines), unsafe=tool.replay == "unsafe"))

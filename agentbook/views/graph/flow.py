@@ -47,7 +47,9 @@ class Item:
     @property
     def family(self) -> str:
         """The name without the numbers that tell the steps of a loop apart: ``fetch-*``."""
-        return self.name if self.kind == "tool" else re.sub(r"\d+", "*", self.name)
+        if self.kind == "tool":
+            return self.name
+        return re.sub(r"\d+", "*", self.name)
 
 
 class Fan(NamedTuple):
@@ -99,7 +101,7 @@ class _Reader:
         fences = {takeover.claim.seq: takeover.after.number for takeover in self._history.takeovers}
         crossings: dict[str, str] = {}
         fork = self._timeline.facts.fork
-        original = fork and fork.of
+        original = fork.of if fork else None
         for event in list(self._history.events):
             if event.seq in fences:
                 crossings[f"fence: process {fences[event.seq]}"] = "bad"
@@ -126,7 +128,7 @@ class _Reader:
         if event.hidden or (call.kind == "input" and call.own_position.endswith(f".{PROMPT}")):
             return None
         if call not in self._placed:
-            end = next((each.seq for each in call.events if each.is_outcome), event.seq)
+            end = next((outcome.seq for outcome in call.events if outcome.is_outcome), event.seq)
             if call.kind == "tool" and call.origin == "started":
                 end = self._history.events[-1].seq
             self._placed[call] = _Placed(self._with_sub_agent(call), self._path(call), event.seq, end)
@@ -153,12 +155,13 @@ class _Reader:
             return None
         undone = _call_item(start.call)
         flags = {"failed": record.error, "partial": record.partial, "skipped": record.skipped}
+        tone = "bad" if record.error else "again"
         return Item(
             "compensation",
             f"compensate {undone.name}",
             f"compensate {undone.title}",
             states=[state for state, applies in flags.items() if applies],
-            tone="bad" if record.error else "again",
+            tone=tone,
             position=undone.position,
         )
 
@@ -174,7 +177,8 @@ class _Reader:
         if call.kind == "tool" or is_approval:
             # The tools of one reply fan out. Those that code calls directly do so only if they overlap.
             reply = position.rpartition(".")[0], call.attempt
-            return *outer, _Branch(reply if call.call_id or is_approval else position, position)
+            fan = reply if call.call_id or is_approval else position
+            return *outer, _Branch(fan, position)
         if call.kind == "model" and position != call.step:
             return outer  # the tasks in which a library makes its requests are not the user's
         return *outer, *_task_branches(call)
@@ -194,20 +198,21 @@ def _arrange(placed: Sequence[_Placed], depth: int) -> Flow:
     """Arrange the items of one lane. Whatever starts before a fan-out has ended runs beside it."""
     ends: dict[object, int] = {}
     last_members: dict[object, int] = {}  # safe steps may share a record, and so a sequence
-    for index, each in enumerate(placed):
-        for branch in each.path[depth : depth + 1]:
-            ends[branch.fan] = max(each.end, ends.get(branch.fan, 0))
-            last_members[branch.fan] = index
+    for index, member in enumerate(placed):
+        if depth < len(member.path):
+            fan = member.path[depth].fan
+            ends[fan] = max(member.end, ends.get(fan, 0))
+            last_members[fan] = index
     if not ends:
-        return [each.item for each in placed]
+        return [member.item for member in placed]
 
     stages: list[dict[_Branch | None, list[_Placed]]] = []
     end = last_member = -1
-    for index, each in enumerate(placed):
-        if index > last_member and each.start >= end:
+    for index, member in enumerate(placed):
+        if index > last_member and member.start >= end:
             stages.append({})
-        branch = each.path[depth] if depth < len(each.path) else None
-        stages[-1].setdefault(branch, []).append(each)
+        branch = member.path[depth] if depth < len(member.path) else None
+        stages[-1].setdefault(branch, []).append(member)
         if branch is not None:
             end = max(end, ends[branch.fan])
             last_member = max(last_member, last_members[branch.fan])
@@ -215,13 +220,17 @@ def _arrange(placed: Sequence[_Placed], depth: int) -> Flow:
     flow: list[Item | Fan] = []
     for stage in stages:
         lanes = [_arrange(members, depth + 1) for members in stage.values()]
-        flow += lanes[0] if len(lanes) == 1 else [Fan(lanes)]
+        if len(lanes) == 1:
+            flow += lanes[0]
+        else:
+            flow.append(Fan(lanes))
     return flow
 
 
 def _call_item(call: Call, *, no_holder: bool = False) -> Item:
     if call.kind == "input":
-        name = visible(call.own_position if call.name == PROMPT else call.name.replace("_", "-"), LABEL_LENGTH)
+        mode = call.own_position if call.name == PROMPT else call.name.replace("_", "-")
+        name = visible(mode, LABEL_LENGTH)
         title = sentence(f"{name}: {_message(call)}", LABEL_LENGTH)
         return Item("input", name, title, tone="input", position=call.position)
 
@@ -259,7 +268,10 @@ def _message(call: Call) -> str:
 def _status(timeline: Timeline) -> Item:
     status = timeline.head.status
     label = words.status(status, timeline.facts.step.wait)
-    cause = timeline.facts.cause
     tone = "bad" if status in ("failed", "aborted", "halted") else "quiet"
-    states = ["not journaled"] if timeline.facts.step.unjournaled else []
-    return Item("status", label, label, cause and sentence(cause, LABEL_LENGTH), states, tone)
+    item = Item("status", label, label, tone=tone)
+    if timeline.facts.cause:
+        item.detail = sentence(timeline.facts.cause, LABEL_LENGTH)
+    if timeline.facts.step.unjournaled:
+        item.states.append("not journaled")
+    return item

@@ -171,8 +171,10 @@ class Graph:
         lines: list[str] = []
         for node in self.nodes:
             edges = [edge for edge in self.edges if edge.source == node.id]
-            targets = [names[edge.target] + (edge.label and f" ({edge.label})") for edge in edges]
-            lines.append(f"{node.label} → {', '.join(targets)}" if targets else node.label)
+            line = node.label
+            if edges:
+                line += " → " + ", ".join(_target_text(edge, names[edge.target]) for edge in edges)
+            lines.append(line)
         return "\n".join(lines)
 
     def __repr__(self) -> str:
@@ -188,6 +190,10 @@ class Graph:
                 return {"text/plain": str(self), "image/svg+xml": self.to_svg()}
             case "dot" | "text":
                 return {"text/plain": self.to_format(self.shown_as)}
+
+
+def _target_text(edge: Edge, name: str) -> str:
+    return f"{name} ({edge.label})" if edge.label else name
 
 
 def _form(graph: Graph) -> JsonValue:
@@ -268,7 +274,8 @@ def _dot_members(graph: Graph, parent: str | None) -> Iterator[str]:
     for node in graph.nodes:
         if node.cluster == parent:
             fill, line = _PAINTS[node.tone]
-            paint = f'fillcolor="{fill}" color="{line}" penwidth={2.5 if node.unsafe else 1}'
+            width = 2.5 if node.unsafe else 1
+            paint = f'fillcolor="{fill}" color="{line}" penwidth={width}'
             yield f'{node.id} [label="{_dot_label(*node.lines)}" class={node.id} {_DOT_SHAPES[node.shape]} {paint}]'
     for cluster in graph.clusters:
         if cluster.parent == parent:
@@ -290,8 +297,9 @@ def _mermaid_statements(graph: Graph) -> Iterator[str]:
     yield from _mermaid_members(graph, None)
     for number, edge in enumerate(graph.edges):
         arrow = "-.->" if edge.tone else "-->"
-        label = f'|"{_mermaid_label(edge.label)}"|' if edge.label else ""
-        yield f"{edge.source} {arrow}{label} {edge.target}"
+        if edge.label:
+            arrow += f'|"{_mermaid_label(edge.label)}"|'
+        yield f"{edge.source} {arrow} {edge.target}"
         if edge.tone or edge.width > 1:
             yield f"linkStyle {number} stroke:{edge.color},stroke-width:{edge.width}px"
     for tone in sorted({node.tone for node in graph.nodes}):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import NamedTuple
 
 from agentbook.views.graph.flow import LABEL_LENGTH, Fan, Flow, Item, flow_of, items_in
@@ -40,7 +41,9 @@ def forms_of(timeline: Timeline, direction: Direction = "TB") -> list[Graph]:
         rows //= 2
         calls = _Calls(direction, rows).draw([start, *flow])
     folded = _Folded(direction).draw(start, [flow])
-    return [folded, calls] if len(calls.nodes) > _FOLD_ABOVE else [calls, folded]
+    if len(calls.nodes) > _FOLD_ABOVE:
+        return [folded, calls]
+    return [calls, folded]
 
 
 def of_run(timeline: Timeline, folded: bool | None = None, direction: Direction = "TB") -> Graph:
@@ -57,7 +60,10 @@ def of_batch(timelines: Iterable[Timeline], direction: Direction = "TB") -> Grap
 
 
 def _add_node(graph: Graph, item: Item, cluster: str | None = None) -> str:
-    lines = [item.title, *item.detail.split("\n"), "unsafe" if item.unsafe else "", *item.states]
+    lines = [item.title, *item.detail.split("\n")]
+    if item.unsafe:
+        lines.append("unsafe")
+    lines += item.states
     shape = "box" if item.tone == "bad" else _SHAPES.get(item.kind, "box")
     node_id = f"n{len(graph.nodes)}"
     graph.nodes.append(Node(node_id, tuple(filter(None, lines)), shape, item.tone, item.unsafe, item.position, cluster))
@@ -80,13 +86,17 @@ def _counted(items: Sequence[Item]) -> Item:
         lines.append(f"and {plural(len(names) - _LISTED_NAMES, 'other name')}")
     if len(names) > 1:
         lines.insert(0, plural(len(items), "call"))
-    states = Counter(state for item in items for state in item.states)
+    states = Counter(chain.from_iterable(item.states for item in items))
     unsafe = sum(item.unsafe for item in items)
     if 0 < unsafe < len(items):
         states["unsafe"] = unsafe
     notable = min(items, key=_notability)
+    kind = notable.kind if len(names) == 1 else "calls"
+    crossings: dict[str, str] = {}
+    for item in items:
+        crossings |= item.crossings
     return Item(
-        kind=notable.kind if len(names) == 1 else "calls",
+        kind=kind,
         name=lines[0],
         title=lines[0],
         detail="\n".join(lines[1:]),
@@ -94,7 +104,7 @@ def _counted(items: Sequence[Item]) -> Item:
         tone=notable.tone,
         unsafe=unsafe == len(items),
         position=notable.position,
-        crossings={label: tone for item in items for label, tone in item.crossings.items()},
+        crossings=crossings,
     )
 
 
@@ -124,7 +134,9 @@ def _crossing(edge: Edge, crossings: dict[str, str]) -> Edge:
     if not crossings:
         return edge
     *earlier, last = crossings
-    labels = [edge.label, *earlier[:1], "…" if len(earlier) > 1 else "", last]
+    if len(earlier) > 1:
+        earlier = [earlier[0], "…"]
+    labels = [edge.label, *earlier, last]
     return replace(edge, label=", ".join(filter(None, labels)), tone=crossings[last])
 
 
@@ -150,7 +162,10 @@ class _Calls:
             lanes = _narrowed(stage.lanes, columns)
             if len(tails) > 1 and len(lanes) > 1:
                 tails = self._item(Item("join", "join", "join"), tails, columns, cluster)
-            tails = [tail for lane in lanes for tail in self._flow(lane, tails, columns // len(lanes), cluster)]
+            lane_tails: list[Edge] = []
+            for lane in lanes:
+                lane_tails += self._flow(lane, tails, columns // len(lanes), cluster)
+            tails = lane_tails
         return tails
 
     def _item(self, item: Item, tails: list[Edge], columns: int, cluster: str | None) -> list[Edge]:
@@ -160,13 +175,17 @@ class _Calls:
             self._graph.edges += [replace(tail, target=node) for tail in tails if tail.tone == "input"]
             return [*(tail for tail in tails if tail.tone != "input"), Edge(node, "", tone="input")]
         edges = [replace(tail, target=node) for tail in tails]
-        self._graph.edges += [_crossing(edge, item.crossings) for edge in edges[:1]] + edges[1:]
+        if edges:
+            edges[0] = _crossing(edges[0], item.crossings)
+        self._graph.edges += edges
         if not item.inner:
             return [Edge(node, "")]
         frame = Cluster(f"c{len(self._graph.clusters)}", item.agent, cluster)
         self._graph.clusters.append(frame)
         last = self._flow(item.inner, [Edge(node, "")], columns, frame.id)
-        return [replace(tail, label="returns") for tail in last] if item.returned else last
+        if not item.returned:
+            return last
+        return [replace(tail, label="returns") for tail in last]
 
 
 class _Name(NamedTuple):
@@ -198,9 +217,11 @@ class _Folded:
         self._items[first[0]] = [replace(start, states=totals)]
         ids: dict[_Name, str] = {}
         for names in self._groups():
-            item = _counted([item for name in names for item in self._items[name]])
-            agents = [f"in {names[0].agent}"] if len(names) == 1 and names[0].agent else []
-            node = _add_node(self._graph, replace(item, title=item.name, states=[*agents, *item.states]))
+            item = _counted(list(chain.from_iterable(self._items[name] for name in names)))
+            states = item.states
+            if len(names) == 1 and names[0].agent:
+                states = [f"in {names[0].agent}", *states]
+            node = _add_node(self._graph, replace(item, title=item.name, states=states))
             ids |= dict.fromkeys(names, node)
         counts = Counter[tuple[str, str]]()
         for sources, target in self._transitions:
@@ -212,12 +233,17 @@ class _Folded:
         for stage in flow:
             if isinstance(stage, Item):
                 tails = self._item(stage, tails, agent)
-            else:
-                tails = list(dict.fromkeys(tail for lane in stage.lanes for tail in self._flow(lane, tails, agent)))
+                continue
+            lane_tails: list[_Name] = []
+            for lane in stage.lanes:
+                lane_tails += self._flow(lane, tails, agent)
+            tails = list(dict.fromkeys(lane_tails))
         return tails
 
     def _item(self, item: Item, tails: list[_Name], agent: str) -> list[_Name]:
-        self._totals.update("takeover" for tone in item.crossings.values() if tone == "bad" and not agent)
+        for tone in item.crossings.values():
+            if tone == "bad" and not agent:
+                self._totals["takeover"] += 1
         if item.kind == "model":
             self._totals["model call"] += 1
             if item.tone != "bad":
@@ -238,7 +264,9 @@ class _Folded:
 
         calls = [name for name in self._items if name.kind not in ("start", "status")]
         # A chain may be long, but each edge that skips a row or leads back takes width.
-        pairs = {(source, target) for sources, target in self._transitions for source in sources}
+        pairs: set[tuple[_Name, _Name]] = set()
+        for sources, target in self._transitions:
+            pairs.update((source, target) for source in sources)
         detours = sum(self._depths[target] - self._depths[source] != 1 for source, target in pairs)
         is_tangled = detours > 2 * _EXTRA_EDGES and len(calls) > 2 * _COLUMNS
         most = _MOST_TANGLED_NAMES if is_tangled else _MOST_NAMES
@@ -263,11 +291,13 @@ class _Folded:
         ways_in = {target: (source, target) for source, target in reversed(counts)}
         ways_out = {source: (source, target) for source, target in reversed(by_count) if source != target}
         needed = {*ways_in.values(), *ways_out.values()}
-        omitted = set([pair for pair in by_count if pair not in needed][_EXTRA_EDGES:])
+        optional = [pair for pair in by_count if pair not in needed]
+        omitted = set(optional[_EXTRA_EDGES:])
         for (source, target), count in counts.items():
             if (source, target) not in omitted:
                 width = round(1 + 1.5 * (count - 1) / counts[by_count[0]], 1)
-                self._graph.edges.append(Edge(source, target, f"{count:,}" if count > 1 else "", width=width))
+                label = f"{count:,}" if count > 1 else ""
+                self._graph.edges.append(Edge(source, target, label, width=width))
         if omitted:
             start = self._graph.nodes[0]
             self._graph.nodes[0] = replace(start, lines=(*start.lines, f"{plural(len(omitted), 'rare edge')} omitted"))

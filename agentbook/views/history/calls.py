@@ -18,9 +18,19 @@ from agentbook.views.history.model_requests import Request, RequestLog
 CallKind = Literal["model", "tool", "step", "question", "sleep", "input"]
 CallStatus = Literal["open", "completed", "failed", "unknown", "unanswered", "skipped", "stopped"]
 EventKind = Literal[
-    "started", "emitted", "returned", "failed", "not_started", "unknown", "interrupted", "did_not_happen", "unanswered",
-    "skipped", "stopped", "other",
-]  # fmt: skip
+    "started",
+    "emitted",
+    "returned",
+    "failed",
+    "not_started",
+    "unknown",
+    "interrupted",
+    "did_not_happen",
+    "unanswered",
+    "skipped",
+    "stopped",
+    "other",
+]
 
 Origin = Literal[
     "ran",
@@ -43,9 +53,15 @@ PROMPT = "prompt"
 """The input name under which the initial prompt of an adapter's agent is listed."""
 
 _STATUS: dict[EventKind, CallStatus] = {
-    "returned": "completed", "failed": "failed", "not_started": "failed", "unknown": "unknown",
-    "interrupted": "unknown", "unanswered": "unanswered", "skipped": "skipped", "stopped": "stopped",
-}  # fmt: skip
+    "returned": "completed",
+    "failed": "failed",
+    "not_started": "failed",
+    "unknown": "unknown",
+    "interrupted": "unknown",
+    "unanswered": "unanswered",
+    "skipped": "skipped",
+    "stopped": "stopped",
+}
 
 
 @dataclass(slots=True, eq=False)
@@ -93,7 +109,7 @@ class Event:
     @property
     def of(self) -> CallKind | None:
         """The kind of the event's call."""
-        return self.call and self.call.kind
+        return self.call.kind if self.call else None
 
     @property
     def printed(self) -> str:
@@ -104,7 +120,9 @@ class Event:
     def shown(self) -> list[JsonValue]:
         """The serialized values that the call displayed for the user, if this event ends the call."""
         shown: JsonValue = getattr((self.reuses or self).record, "shown", None)
-        return shown if isinstance(shown, list) else [shown] if shown else []
+        if isinstance(shown, list):
+            return shown
+        return [shown] if shown else []
 
     @property
     def is_outcome(self) -> bool:
@@ -185,20 +203,23 @@ class Call:
     @property
     def position(self) -> str:
         """The call's address, which never changes: ``2.1`` in turn 2, a step's name, or ``2.1/1.0`` in a sub-agent."""
-        return f"{self.parent.position}/{self.own_position}" if self.parent else self.own_position
+        if self.parent is None:
+            return self.own_position
+        return f"{self.parent.position}/{self.own_position}"
 
     @property
     def origins(self) -> dict[int, Origin]:
         """The call's `origin` in each process that has met it, such as ``{1: "interrupted", 2: "ran again"}``."""
-        return {} if self._origins_of is None else self._origins_of(self)
+        if self._origins_of is None:
+            return {}
+        return self._origins_of(self)
 
     @property
     def origin(self) -> Origin:
         """How the latest process got the outcome: ``ran``, ``from the journal``, ``ran again`` and so on."""
         if self.events[-1].resolution:
             return "resolved"
-        origins = self.origins
-        return origins.popitem()[1] if origins else "ran"
+        return next(reversed(self.origins.values()), "ran")
 
     @property
     def is_named(self) -> bool:
@@ -223,7 +244,9 @@ class Call:
     def end(self) -> Event | None:
         """The event that holds the outcome; None while the call is open."""
         last = self.events[-1]
-        return (last.reuses or last) if last.is_outcome else None
+        if not last.is_outcome:
+            return None
+        return last.reuses or last
 
     @property
     def status(self) -> CallStatus:
@@ -232,7 +255,8 @@ class Call:
         A step is ``skipped`` if it got the result of an equal unsafe step, or if a cancellation prevented it. `source`
         is then ``equal`` or ``prevented``. A model request is ``stopped`` if the user stopped the answer during it.
         """
-        return _STATUS.get(self.events[-1].kind, "completed" if self.elapsed else "open")
+        without_outcome = "completed" if self.elapsed else "open"
+        return _STATUS.get(self.events[-1].kind, without_outcome)
 
     @property
     def is_copied(self) -> bool:
@@ -262,7 +286,10 @@ class Call:
     @property
     def output(self) -> JsonValue:
         """The reply, return value, answer or message as plain data; None unless the call has completed."""
-        return codec.plain(end.value) if (end := self.end) and end.kind == "returned" else None
+        end = self.end
+        if end is None or end.kind != "returned":
+            return None
+        return codec.plain(end.value)
 
     @property
     def error(self) -> ErrorInfo | None:
@@ -285,9 +312,12 @@ class Call:
     @property
     def ms(self) -> float | None:
         """The duration of the latest execution in milliseconds; None if it is not known."""
-        if (end := self.end) is None or end.kind == "interrupted" or end.resolution:
+        end = self.end
+        if end is None or end.kind == "interrupted" or end.resolution:
             return None
-        return end.ms_since(end.start) if end.ms is None and end.start else end.ms
+        if end.ms is None and end.start:
+            return end.ms_since(end.start)
+        return end.ms
 
     @property
     def iteration(self) -> int:

@@ -76,10 +76,14 @@ def predict(
             predictions[call] = recovery.predict_inside(caller, latest[caller], recovery.predict(call, event))
         else:
             predictions[call] = recovery.predict(call, event)
-        child = history_of(call.child) if call.child and call.child.startswith(f"{call.run}~") else None
+        if call.child is None or not call.child.startswith(f"{call.run}~"):
+            continue
+        child = history_of(call.child)
         if child is not None:
             below = predict(child, upto, history_of)
-            predictions |= below if predictions[call] is _SUB_AGENT else dict.fromkeys(below, _CALLER_ENDED)
+            if predictions[call] is not _SUB_AGENT:
+                below = dict.fromkeys(below, _CALLER_ENDED)
+            predictions |= below
     return predictions
 
 
@@ -95,7 +99,8 @@ class _Recovery:
         self._tries = block_steps.Tries(records)
         self._newest_at = records[-1].at
         self._last_reply = max((record.seq for record in records if _is_reply(record)), default=0)
-        ending, holder = self._fold.closed_by, self._fold.holder
+        ending = self._fold.closed_by
+        holder = self._fold.holder
         has_failed = isinstance(ending, Commit)
         self._is_over = has_failed and ending.retriable is False
         self._attempt = records[-1].attempt + int(has_failed)
@@ -117,18 +122,23 @@ class _Recovery:
             return Prediction("not visited again", "unless the block makes this call again")
         if call.kind in ("question", "sleep"):
             has_elapsed = call.kind == "sleep" and str(latest.value) <= self._newest_at
-            return _REPLAYED if latest.is_outcome or has_elapsed else Prediction("continues", "it keeps waiting")
+            if latest.is_outcome or has_elapsed:
+                return _REPLAYED
+            return Prediction("continues", "it keeps waiting")
         if call.step is not None:
             return self._step(call.step)
+        is_current = call.attempt == self._attempt
         if call.kind == "input":
-            return _REPLAYED if call.is_named or call.attempt == self._attempt else _ATTEMPT_ENDED
+            return _REPLAYED if call.is_named or is_current else _ATTEMPT_ENDED
         position: int = getattr(call.events[0].record, "position", 0)
         if call.kind == "model":
-            return self._model(position) if call.attempt == self._attempt else _ATTEMPT_ENDED
+            return self._model(position) if is_current else _ATTEMPT_ENDED
         recorded = self._fold.attempt(call.attempt).calls.get(position)
         if not isinstance(recorded, PastCall):
             return _COMMITTED  # only its resolution belongs to this turn
-        return self._tool(recorded) if call.attempt == self._attempt else self._tool_of_earlier_attempt(recorded)
+        if is_current:
+            return self._tool(recorded)
+        return self._tool_of_earlier_attempt(recorded)
 
     def predict_inside(self, tool: Call, latest: Event, if_reached: Prediction) -> Prediction:
         """Predict for a call that the function of `tool` has made."""
@@ -144,7 +154,9 @@ class _Recovery:
             decision = replay_by_position.decide_model_call(self._fold, self._attempt, position)
         except ReplayMismatch:
             return Prediction("not visited again", "a tool call has taken its position")
-        return self._again(None, "it has no reply") if isinstance(decision, replay_by_position.RunNow) else _REPLAYED
+        if isinstance(decision, replay_by_position.RunNow):
+            return self._again(None, "it has no reply")
+        return _REPLAYED
 
     def _tool(self, recorded: PastCall) -> Prediction:
         intent = self._fold.intent_of(recorded)
@@ -153,10 +165,14 @@ class _Recovery:
                 return _UNKNOWN
             case replay_by_position.RunAgain() if intent.child is not None:
                 return _SUB_AGENT
+            case replay_by_position.RunAgain() if recorded.resolution:
+                return self._again(intent, "it did not happen")
             case replay_by_position.RunAgain():
-                return self._again(intent, "it did not happen" if recorded.resolution else "safe")
+                return self._again(intent, "safe")
             case replay_by_position.Interrupted() | replay_by_position.Unresolved():
-                return self._again(intent, "nothing was executed") if recorded.is_unexecuted else _unknown(intent)
+                if recorded.is_unexecuted:
+                    return self._again(intent, "nothing was executed")
+                return _unknown(intent)
             case _:
                 return _REPLAYED
 
@@ -182,7 +198,8 @@ class _Recovery:
             return self._failed_request_of_block(name)
         role = step.first_record.role
         by_adapter = role is not None and role.form is not None
-        outcome = self._facts.replayed_outcome(name, self._tried, self._last_reply if by_adapter else 0)
+        last_reply = self._last_reply if by_adapter else 0
+        outcome = self._facts.replayed_outcome(name, self._tried, last_reply)
         if isinstance(outcome, Resolution) and outcome.outcome == "unknown":
             return _UNKNOWN
         if outcome is not None:
@@ -191,12 +208,16 @@ class _Recovery:
             return _SUB_AGENT
         if step.marker is not None and step.outcome_unknown:
             has_no_effect = step.is_unexecuted() or step.invokes_adapter or step.asked == OTHER_RUN
-            return self._again(step.marker, "nothing was executed") if has_no_effect else _unknown(step.marker)
+            if has_no_effect:
+                return self._again(step.marker, "nothing was executed")
+            return _unknown(step.marker)
         if self._facts.is_rolling_back(step.sagas):
             return Prediction("not visited again", "its saga is rolling back")
         if by_adapter and self._facts.unsafe_failure(name) is not None:
             return Prediction("from the journal", "the model is told of its error")
-        return self._again(step.marker, "it did not happen" if step.resolution else "its error is retried")
+        if step.resolution:
+            return self._again(step.marker, "it did not happen")
+        return self._again(step.marker, "its error is retried")
 
     def _failed_request_of_block(self, name: str) -> Prediction:
         if block_steps.replays_failure(self._facts, name):
@@ -208,7 +229,9 @@ class _Recovery:
     def _compensation(self, step: NamedStep) -> str:
         if step.value is None or not self._facts.is_rolling_back(step.sagas):
             return ""
-        return "already compensated" if self._facts.is_compensated(step.start_record.seq) else "the rollback continues"
+        if self._facts.is_compensated(step.start_record.seq):
+            return "already compensated"
+        return "the rollback continues"
 
     def _again(self, intent: ToolIntent | StepAttempt | None, reason: str) -> Prediction:
         if self._facts.stopped is not None:

@@ -86,11 +86,13 @@ class Feed:
     async def leave(self, subscriber: Subscriber) -> None:
         """Remove a subscriber, and stop the background tasks that no remaining subscriber needs."""
         self._subscribers.remove(subscriber)
-        end = None if any(each.end is subscriber.end for each in self._subscribers) else subscriber.end
+        is_end_shared = any(other.end is subscriber.end for other in self._subscribers)
+        end = None if is_end_shared else subscriber.end
         self._ends = {until: task for until, task in self._ends.items() if task is not end}
         if not self._subscribers and _feeds.get((self._connection, self._run)) is self:
             del _feeds[self._connection, self._run]
-        await stop_tasks(end, None if self._subscribers else self.consumer)
+        consumer = None if self._subscribers else self.consumer
+        await stop_tasks(end, consumer)
 
     def end(self, until: Until) -> asyncio.Task[int]:
         """Return a task, shared by subscribers, that awaits `until` and then returns the journal's last sequence."""
@@ -106,7 +108,8 @@ class Feed:
                     return await self._page(seq + 1)
             except ShortRead as short:  # a replica lags, the disk is unavailable, or the run is being purged
                 log.info("reading run %s again: %s", self._run, short)
-        return list(takewhile(lambda entry: entry.seq > seq, reversed(self._buffer)))[::-1]
+        newest_first = list(takewhile(lambda entry: entry.seq > seq, reversed(self._buffer)))
+        return newest_first[::-1]
 
     async def last_seq(self) -> int:
         """Return the sequence of the newest stored record, or 0."""
@@ -127,7 +130,8 @@ class Feed:
         async with aclosing(found):
             async for stored in found:
                 page.append(Received.of(stored))
-                if (size := size + len(stored.data)) >= _PAGE_BYTES:
+                size += len(stored.data)
+                if size >= _PAGE_BYTES:
                     break
         return page
 
@@ -135,13 +139,15 @@ class Feed:
         connection = self._connection
         previews = await connection.subscribe(connection.names.tokens(self._run, "*"), self._on_preview, wait=False)
         try:
-            self._buffered_after, size = await self.last_seq(), 0
+            self._buffered_after = await self.last_seq()
+            size = 0
             self._announce()
             async with aclosing(connection.follow(JOURNAL, self._subject, start=self._buffered_after + 1)) as arriving:
                 async for stored in arriving:
                     while size > _PAGE_BYTES:
                         oldest = self._buffer.popleft()
-                        self._buffered_after, size = oldest.seq, size - oldest.size
+                        self._buffered_after = oldest.seq
+                        size -= oldest.size
                     self._buffer.append(Received.of(stored))
                     size += len(stored.data)
                     self._announce()
@@ -153,7 +159,8 @@ class Feed:
         self.grown = asyncio.Future[None]()
 
     async def _on_preview(self, message: Message) -> None:
-        if (preview := Preview.decode(message.data)) is not None:
+        preview = Preview.decode(message.data)
+        if preview is not None:
             for subscriber in self._subscribers:
                 subscriber.on_preview(preview)
 
@@ -172,9 +179,15 @@ class Subscriber:
     end: asyncio.Task[int] | None = None
 
     def __init__(
-        self, connection: Connection, run: str, start: int = 1, *, until: Until | None = None,
-        on_preview: Callable[[Preview], None] = lambda _: None, skip_unreadable: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        connection: Connection,
+        run: str,
+        start: int = 1,
+        *,
+        until: Until | None = None,
+        on_preview: Callable[[Preview], None] = lambda _: None,
+        skip_unreadable: bool = False,
+    ) -> None:
         self._connection = connection
         self._run = run
         self._position = start - 1
@@ -185,20 +198,27 @@ class Subscriber:
     async def open(self) -> Feed:
         """Join the feed. No preview is missed after this returns."""
         be_patient()
-        if (feed := self._feed) is None:
+        feed = self._feed
+        if feed is None:
             feed = self._feed = Feed.join(self._connection, self._run, self)
-            self.end = self._until and feed.end(self._until)
+            if self._until is not None:
+                self.end = feed.end(self._until)
         if not feed.started.done():
             await asyncio.wait([feed.started, feed.consumer], return_when=asyncio.FIRST_COMPLETED)
         return feed
 
     async def next(self) -> list[Record]:
         """Wait for the next records. Return an empty list after the last one."""
-        feed, end = await self.open(), self.end
+        feed = await self.open()
+        end = self.end
         while not (end and end.done() and self._position >= end.result()):
-            events = [feed.grown, feed.consumer, *([end] if end and not end.done() else [])]
-            if entries := await feed.after(self._position):
-                if records := self._take(entries):
+            events: list[asyncio.Future[Any]] = [feed.grown, feed.consumer]
+            if end and not end.done():
+                events.append(end)
+            entries = await feed.after(self._position)
+            if entries:
+                records = self._take(entries)
+                if records:
                     return records
             elif feed.consumer.done():
                 feed.consumer.result()
@@ -207,7 +227,8 @@ class Subscriber:
         return []
 
     async def close(self) -> None:
-        if (feed := self._feed) is not None:
+        feed = self._feed
+        if feed is not None:
             self._feed = None
             await feed.leave(self)
 

@@ -6,7 +6,6 @@ import textwrap
 from collections.abc import Iterator
 from contextlib import suppress
 from html import escape
-from itertools import chain
 from typing import Any, cast
 
 from pydantic import Field, JsonValue, ValidationError
@@ -67,12 +66,15 @@ class Request(ModelRequest):
     def _text(self, limit: int | None) -> str:
         lines: list[str] = []
         for label, text in self.sections():
-            shown = text if limit is None or len(text) <= limit else f"{text[:limit]}… ({len(text):,} characters)"
+            shown = text
+            if limit is not None and len(text) > limit:
+                shown = f"{text[:limit]}… ({len(text):,} characters)"
             lines += [printable(label).replace("\n", "\\n") + ":", textwrap.indent(printable(shown), "  ")]
         return "\n".join(lines)
 
     def _repr_html_(self) -> str:
-        style, rows = "text-align:left;vertical-align:top;white-space:pre-wrap;overflow-wrap:anywhere", list[str]()
+        style = "text-align:left;vertical-align:top;white-space:pre-wrap;overflow-wrap:anywhere"
+        rows: list[str] = []
         for label, text in self.sections():
             shown = escape(printable(text))
             if len(text) > _BRIEF:
@@ -85,12 +87,14 @@ class Request(ModelRequest):
 
 def serialized(message: Message) -> Message:
     """Return a message of a `Request` with its values serialized, as an agent holds it."""
-    return message.model_copy(update={k: codec.encode(v) for k, v in message if k in ("content", "output")})
+    encoded = {name: codec.encode(value) for name, value in message if name in ("content", "output")}
+    return message.model_copy(update=encoded)
 
 
 def _section(message: Message) -> tuple[str, str]:
     if isinstance(message, UserMessage):
-        return "note" if message.source == "note" else "user", _as_text(message.content)
+        label = "note" if message.source == "note" else "user"
+        return label, _as_text(message.content)
     if isinstance(message, AssistantMessage):
         calls = [f"calls {call.name}({_json(call.input)})" for call in message.tool_calls]
         return "assistant", "\n".join(filter(None, [message.text, *calls]))
@@ -120,24 +124,37 @@ class RequestLog:
     def add(self, record: Record) -> None:
         """Add a record, or replace one with a copy whose large values have been loaded."""
         self._records[record.seq] = record
-        for key in record.parts or () if isinstance(record, WithRequest) else ():
+        if not isinstance(record, WithRequest):
+            return
+        for key in record.parts or ():
             if isinstance(key, str):
                 self._first_use.setdefault(key, record.seq)
 
     def request(self, record: WithRequest, model: str) -> Request | None:
         """Rebuild the request of a record. Return None if it was not recorded, or if a part is missing."""
-        known, parts = list(self._first_use), record.parts or ()
         try:
-            spans = ([each] if isinstance(each, str) else [known[n] for n in range(*each)] for each in parts)
-            first, second, *keys = chain.from_iterable(spans)
-            options, tools = self._part(first), self._part(second)
+            options_key, tools_key, *message_keys = self._keys(record)
+            options = self._part(options_key)
+            tools = self._part(tools_key)
             if "body" in options:
-                return _from_body(model, options["body"], options["field"], tools, [*map(self._part, keys)])
-            messages = [*map(self._message, keys)]
+                raw_messages = [self._part(key) for key in message_keys]
+                return _from_body(model, options["body"], options["field"], tools, raw_messages)
+            messages = [self._message(key) for key in message_keys]
         except (LookupError, ValueError):
             return None
         declared = [ToolSpec(tool["name"], tool["description"], tool.pop("declared", tool["schema"])) for tool in tools]
         return Request(model=model, tools=tools, declared_tools=declared, messages=messages, **options)
+
+    def _keys(self, record: WithRequest) -> list[str]:
+        """Return the keys of a request's parts. A range stands for known keys, in the order of their first use."""
+        known = list(self._first_use)
+        keys: list[str] = []
+        for part in record.parts or ():
+            if isinstance(part, str):
+                keys.append(part)
+            else:
+                keys += [known[number] for number in range(*part)]
+        return keys
 
     def _message(self, key: str) -> Message:
         if key not in self._messages:  # most messages recur in every later request
@@ -150,50 +167,68 @@ class RequestLog:
         return codec.decode(resolved(part, self._records))
 
 
-def _from_body(model: str, rest: dict[str, Any], field: str | None, tools: Any, given: list[Any]) -> Request:
+def _from_body(model: str, rest: dict[str, Any], field: str | None, tools: Any, raw_messages: list[Any]) -> Request:
     """Read a request in agentbook's, OpenAI's or Anthropic's JSON format."""
-    body = {**rest, **({field: given} if field else {}), **({} if tools is None else {"tools": tools})}
+    body = {**rest}
+    if field:
+        body[field] = raw_messages
+    if tools is not None:
+        body["tools"] = tools
     system = [rest.pop(name) for name in ("system", "instructions") if rest.get(name)]
-    given = given or [rest.pop(name) for name in ("input", "prompt", "contents") if rest.get(name)]
+    if not raw_messages:
+        raw_messages = [rest.pop(name) for name in ("input", "prompt", "contents") if rest.get(name)]
     messages: list[Message] = []
     names: dict[str, str] = {}
-    for each in given:
-        match each:
+    for raw in raw_messages:
+        match raw:
             case {"role": "system" | "developer", "content": content}:
                 system.append(content)
             case _:
-                messages.append(_message(each, names))
-    specs = list(map(_tool, cast("list[Any]", tools) if isinstance(tools, list) else ()))
+                messages.append(_message(raw, names))
+    specs: list[ToolSpec] = []
+    if isinstance(tools, list):
+        specs = [_tool(tool) for tool in cast("list[Any]", tools)]
     settings = {name: value for name, value in rest.items() if name != "model" and value is not None}
     instructions = "\n\n".join(map(_as_text, system))
     return Request(model=model, system=instructions, messages=messages, tools=specs, settings=settings, body=body)
 
 
-def _message(given: Any, names: dict[str, str]) -> Message:
+def _message(raw: Any, names: dict[str, str]) -> Message:
     """Convert a message. One in an unknown format becomes the content of a note. `names` collects the called tools."""
     with suppress(ValidationError):
-        return restored([given])[0]
+        return restored([raw])[0]
     try:
-        if given["role"] == "tool":
-            id_ = given["tool_call_id"]
-            return ToolMessage(call_id=id_, name=names.get(id_, "tool"), output=given["content"])
-        if given["role"] == "assistant":
-            calls = [
-                ToolRequest(id=id_, name=names.setdefault(id_, call["name"]), input=arguments_of(call["arguments"]))
-                for id_, call in ((each["id"], each["function"]) for each in given.get("tool_calls") or ())
-            ]
-            return AssistantMessage(text=given.get("content") and _as_text(given["content"]), tool_calls=calls)
-        return UserMessage(content=given["content"])
+        if raw["role"] == "tool":
+            id_ = raw["tool_call_id"]
+            return ToolMessage(call_id=id_, name=names.get(id_, "tool"), output=raw["content"])
+        if raw["role"] == "assistant":
+            calls = [_tool_request(call, names) for call in raw.get("tool_calls") or ()]
+            text = raw.get("content")
+            if text:
+                text = _as_text(text)
+            return AssistantMessage(text=text, tool_calls=calls)
+        return UserMessage(content=raw["content"])
     except (LookupError, TypeError, AttributeError, ValidationError):
-        return UserMessage(content=given, source="input" if isinstance(given, str) else "note")
+        source = "input" if isinstance(raw, str) else "note"
+        return UserMessage(content=raw, source=source)
 
 
-def _tool(given: Any) -> ToolSpec:
-    match given:
+def _tool_request(raw: Any, names: dict[str, str]) -> ToolRequest:
+    id_ = raw["id"]
+    function = raw["function"]
+    name = names.setdefault(id_, function["name"])
+    return ToolRequest(id=id_, name=name, input=arguments_of(function["arguments"]))
+
+
+def _tool(raw: Any) -> ToolSpec:
+    match raw:
         case {"function": {"name": str()} as inner}:
             return _tool(inner)
         case {"name": str(name)}:
-            keys = [key for key in ("parameters", "input_schema", "schema") if isinstance(given.get(key), dict)]
-            return ToolSpec(name, str(given.get("description") or ""), given[keys[0]] if keys else {})
+            description = str(raw.get("description") or "")
+            for key in ("parameters", "input_schema", "schema"):
+                if isinstance(raw.get(key), dict):
+                    return ToolSpec(name, description, raw[key])
+            return ToolSpec(name, description, {})
         case _:
-            return ToolSpec(_as_text(given), "", {})
+            return ToolSpec(_as_text(raw), "", {})

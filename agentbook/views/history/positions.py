@@ -43,7 +43,9 @@ class _Place(NamedTuple):
     turn: int
 
     def below(self, name: str) -> _Place:
-        return _Place(f"{self.position}/{name}" if self.position else name, self.turn)
+        if not self.position:
+            return _Place(name, self.turn)
+        return _Place(f"{self.position}/{name}", self.turn)
 
 
 class Positions:
@@ -111,7 +113,9 @@ class Positions:
         if approved is not None:
             return self._of_name(approved, record).below("approval")
         name = call.step or call.key
-        return self._of_name(name.removesuffix("/denied") if call.kind == "tool" else name, record)
+        if call.kind == "tool":
+            name = name.removesuffix("/denied")
+        return self._of_name(name, record)
 
     def _of_input(self, record: InputPlaced) -> _Place:
         if record.before is not None:
@@ -132,10 +136,11 @@ class Positions:
             above = self._of_name(scope, record)
         else:
             above = _Place("", record.iteration + 1)
-        match = scope in self._scopes and (_ADAPTER_MODEL.fullmatch(last) or _ADAPTER_TOOL.fullmatch(last))
-        if match:
-            self._places[name] = self._of_adapter_call(scope, above, match.groupdict())
-            return self._places[name]
+        if scope in self._scopes:
+            match = _ADAPTER_MODEL.fullmatch(last) or _ADAPTER_TOOL.fullmatch(last)
+            if match:
+                self._places[name] = self._of_adapter_call(scope, above, match.groupdict())
+                return self._places[name]
         return _of_key(name, record) or above.below(last)
 
     def _of_adapter_call(self, scope: str, above: _Place, parts: dict[str, str]) -> _Place:

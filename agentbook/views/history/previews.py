@@ -89,7 +89,9 @@ class Preview(BaseModel):
     @property
     def call_position(self) -> str | None:
         """The `Call.position` of the request that streams the text; None if a step does."""
-        return None if self.name else call_position(self.iteration + 1, self.position, self.attempt)
+        if self.name:
+            return None
+        return call_position(self.iteration + 1, self.position, self.attempt)
 
 
 @dataclass(slots=True)
@@ -116,7 +118,8 @@ class Listener:
         # A resolution written by the holder itself does not fence.
         if record.kind in FENCING and (record.kind == "claim" or record.claim != self.claim):
             self.fence = max(self.fence, record.seq)
-        self.upto, self.claim = max(self.upto, record.seq), record.claim
+        self.upto = max(self.upto, record.seq)
+        self.claim = record.claim
         if isinstance(record, StepValue | StepError):
             self.ended[record.name] = record.seq
         elif isinstance(record, ModelResponse):
@@ -152,7 +155,8 @@ class UnrecordedReply:
 
     def add(self, upto: int, step: str, text: str) -> None:
         if upto != self.upto:
-            self.upto, self.chunks = upto, []
+            self.upto = upto
+            self.chunks = []
         if is_own_reply(step):
             self.chunks.append(text)
 
@@ -165,6 +169,10 @@ class _Unsent:
     of: Preview
     text: str = ""
     at: int = 0
+
+    def advance(self, characters: int) -> None:
+        self.at += characters
+        self.text = self.text[characters:]
 
 
 class PreviewSender:
@@ -193,16 +201,13 @@ class PreviewSender:
         # Redact before truncating, because a partial secret would not be recognized.
         unsent.text = self._redactor.text(unsent.text + text)
         if len(unsent.text) > 2 * _MAX_CHARS:
-            dropped = len(unsent.text) - _MAX_CHARS
-            unsent.at, unsent.text = unsent.at + dropped, unsent.text[dropped:]
+            unsent.advance(len(unsent.text) - _MAX_CHARS)
         if self._sending is None or self._sending.done():
             # Use a new context: this task and its timer are not part of the run's code.
             self._sending = asyncio.create_task(self._send(), name=f"preview {of.run}", context=Context())
 
     async def _send(self) -> None:
-        while chunks := [
-            chunk for unsent in self._unsent.values() if unsent.text and (chunk := self._take(unsent)).text
-        ]:
+        while chunks := self._take_all():
             for chunk in chunks:
                 try:
                     await self._connection.send(self._subject, chunk.encode())
@@ -211,9 +216,13 @@ class PreviewSender:
                     log.debug("Failed to send a preview chunk of run %s: %s", chunk.run, error)
             await asyncio.sleep(INTERVAL_SECONDS)
 
+    def _take_all(self) -> list[Preview]:
+        chunks = [self._take(unsent) for unsent in self._unsent.values() if unsent.text]
+        return [chunk for chunk in chunks if chunk.text]
+
     def _take(self, unsent: _Unsent) -> Preview:
         """Take the text that is ready to send, holding back a suffix that could be the start of a secret."""
         end = min(len(unsent.text) - self._redactor.partial_match_length(unsent.text), _MAX_CHARS)
         chunk = unsent.of.model_copy(update={"at": unsent.at, "text": unsent.text[:end]})
-        unsent.at, unsent.text = unsent.at + end, unsent.text[end:]
+        unsent.advance(end)
         return chunk

@@ -112,7 +112,7 @@ class ProcessLog:
 
     def process_of(self, claim: str) -> Process | None:
         holding = self._holdings.get(claim)
-        return holding and holding.process
+        return holding.process if holding else None
 
     def add(self, event: Event) -> None:
         record = event.record
@@ -155,7 +155,8 @@ class ProcessLog:
         if before is not None:
             before.until = claim.seq
             if before.ended is None:
-                before.ended = before.process.ended = "abandoned" if claim.attempt > before.claim.attempt else "lost"
+                before.ended = "abandoned" if claim.attempt > before.claim.attempt else "lost"
+                before.process.ended = before.ended
             if before.process is not process:
                 self.handovers.append(Handover(before.process, process, claim, before.ended))
         process.claims.append(claim)
@@ -189,15 +190,17 @@ class ProcessLog:
             if before is None or (holding.process in met and before.is_outcome):
                 continue  # a process that replays its own result still is the one that ran the call
             has_recorded_since = holding.process in met and met[holding.process][0] > holding.claim.seq
-            origin = None if has_recorded_since else self._replayed(call, before, holding)
+            if has_recorded_since:
+                continue
+            origin = self._replayed(call, before, holding)
             if origin is not None:
                 met[holding.process] = holding.claim.seq, origin
         return {process.number: met[process][1] for process in sorted(met, key=met.__getitem__)}
 
     def _replaying(self, call: Call) -> Iterator[_Holding]:
         """Yield the latest claim of each process that has replayed the call's turn."""
-        scope = (call.iteration, None if call.is_named else call.attempt)
-        for holdings in self._replays.get(scope, {}).values():
+        attempt = None if call.is_named else call.attempt
+        for holdings in self._replays.get((call.iteration, attempt), {}).values():
             latest = next((holding for holding in reversed(holdings) if holding.has_replayed), None)
             if latest is not None:
                 yield latest
@@ -232,7 +235,7 @@ class ProcessLog:
                 return "resolved"  # only a reconciler can know how another claim's unsafe call has ended
             if not holding.claim.in_place or starter.process is not holding.process:
                 return "ran again"
-        if any(each is not event.start and not _never_ran(each, earlier) for each in earlier):
+        if any(other is not event.start and not _never_ran(other, earlier) for other in earlier):
             return "ran again"
         return "ran" if event.is_outcome else "started"
 
@@ -251,7 +254,9 @@ class ProcessLog:
             is_replayed = _is_replayable(before) and not self._is_retried(before, holding.claim)
             return "from the journal" if is_replayed else None
         if call.kind in ("question", "sleep"):
-            return None if self.process_of(before.claim) is holding.process else "from the journal"
+            if self.process_of(before.claim) is holding.process:
+                return None
+            return "from the journal"
         if call.replay == "unsafe" and call.child is None:
             return "outcome unknown"
         if holding.stopped:
@@ -265,8 +270,8 @@ class ProcessLog:
         error = outcome.record
         if not isinstance(error, StepError) or outcome.of != "step" or error.seq in self._pinned_errors:
             return False
-        intent = outcome.start and outcome.start.record
-        if isinstance(intent, StepAttempt) and intent.saga:
+        start = outcome.start
+        if start and isinstance(start.record, StepAttempt) and start.record.saga:
             return False
         return claim.code == CELL_CODE or claim.attempt > error.attempt
 
@@ -282,8 +287,10 @@ def _why_not_executed(call: Call, event: Event) -> Origin | None:
         return "started" if call.source else "skipped"  # with a source, it waits for its effect key
     if event.kind in ("unknown", "interrupted") and (call.source or "").startswith("once "):
         return "outcome unknown"  # like that of the call that has its effect key
+    if call.is_copied:
+        return "from the original"
     if call.source is not None:
-        return "from the original" if call.is_copied else _OF_SOURCE.get(call.source.partition(" ")[0], "supplied")
+        return _OF_SOURCE.get(call.source.partition(" ")[0], "supplied")
     # The user's own exceptions may have the same names.
     match event.error:
         case ErrorInfo(type="Stopped", message=message) if "the user stopped the answer" in message:
@@ -299,7 +306,7 @@ def _last_before(events: Sequence[Event], seq: int) -> Event | None:
 
 
 def _never_ran(event: Event, events: Sequence[Event]) -> bool:
-    return any(each.kind == "not_started" and event in (each, each.start) for each in events)
+    return any(other.kind == "not_started" and event in (other, other.start) for other in events)
 
 
 def _is_replayable(outcome: Event) -> bool:

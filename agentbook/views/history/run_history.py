@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
+from itertools import chain
 from operator import attrgetter
 from typing import Any, cast
 
@@ -53,8 +54,11 @@ from agentbook.views.history.processes import Handover, Process, ProcessLog
 _Outcome = tuple[EventKind, JsonValue, ErrorInfo | None]
 _SEQ = attrgetter("seq")
 _RESOLVED: dict[str, EventKind] = {
-    "happened": "returned", "failed": "failed", "did_not_happen": "did_not_happen", "unknown": "interrupted",
-}  # fmt: skip
+    "happened": "returned",
+    "failed": "failed",
+    "did_not_happen": "did_not_happen",
+    "unknown": "interrupted",
+}
 
 
 class History:
@@ -121,8 +125,8 @@ class History:
         child._log.parent = self._log
         child._log.renumber()
         call.children = child.calls
-        for each in child.calls:
-            each.parent = call
+        for child_call in child.calls:
+            child_call.parent = call
 
     @property
     def takeovers(self) -> list[Handover]:
@@ -170,7 +174,10 @@ class History:
 
     def name_at(self, seq: int) -> str:
         """Return the name of the call that a record belongs to."""
-        return event.name if (event := self.event_at(seq)) and event.call else f"record {self.number_of(seq)}"
+        event = self.event_at(seq)
+        if event and event.call:
+            return event.name
+        return f"record {self.number_of(seq)}"
 
     def fence_after(self, seq: int) -> Record | None:
         """Return the first fencing record after `seq`. That record fenced the holder that wrote `seq`."""
@@ -180,7 +187,10 @@ class History:
     def claim_before(self, claim: Claim) -> Claim | None:
         """Return the claim that `claim` directly replaced, or None if the previous fencing record is not a claim."""
         index = bisect_right(self._fences, claim.seq - 1, key=_SEQ)
-        return before if index and isinstance(before := self._fences[index - 1], Claim) else None
+        if index == 0:
+            return None
+        before = self._fences[index - 1]
+        return before if isinstance(before, Claim) else None
 
     def _read(self, record: Record) -> Event:
         event = Event(record, self._continued.get(record.claim, record.claim), usage=usage_in(record))
@@ -190,20 +200,8 @@ class History:
             self._read_claim(event, record)
         elif isinstance(record, Commit | Pause):
             self.endings[event.claim] = record
-        elif (call := self._call_of(event)) is not None:
-            event.call = call
-            self._read_outcome(event)
-            if event.kind != "started" and event.start is None and call.events:
-                event.start = call.start
-            has_intent = event.start is not None and isinstance(event.start.record, StepAttempt)
-            if isinstance(record, ModelResponse | Answer | Timer | StepValue | StepError) and not has_intent:
-                call.source = record.source
-            if isinstance(record, StepValue | StepError) and call.kind != "model" and event.start:
-                event.ms = event.ms_since(event.start)
-            call.events.append(event)
-            call.replay = (event.start or event).replay or ("safe" if call.kind == "step" else None)
-            if not (call.order or event.hidden):
-                self._list(call, event)
+        else:
+            self._add_to_call(event)
         self._track_sleeps(event)
         if event.hidden or (event.kind == "interrupted" and event.of != "step"):
             return event  # this includes the resolution with which a holder closes an interrupted tool call
@@ -212,6 +210,27 @@ class History:
         if record.kind in FENCING and event.kind != "skipped":
             self._fences.append(record)
         return event
+
+    def _add_to_call(self, event: Event) -> None:
+        call = self._call_of(event)
+        if call is None:
+            return
+        record = event.record
+        event.call = call
+        self._read_outcome(event)
+        if event.kind != "started" and event.start is None and call.events:
+            event.start = call.start
+        has_intent = event.start is not None and isinstance(event.start.record, StepAttempt)
+        if isinstance(record, ModelResponse | Answer | Timer | StepValue | StepError) and not has_intent:
+            call.source = record.source
+        if isinstance(record, StepValue | StepError) and call.kind != "model" and event.start:
+            event.ms = event.ms_since(event.start)
+        call.events.append(event)
+        call.replay = (event.start or event).replay
+        if call.replay is None and call.kind == "step":
+            call.replay = "safe"
+        if not (call.order or event.hidden):
+            self._list(call, event)
 
     def _list(self, call: Call, event: Event) -> None:
         self.calls.append(call)
@@ -226,7 +245,8 @@ class History:
             heappush(self._sleeps, (record.wake_at, record.seq, event.call))
         ends_run = isinstance(record, Commit) and record.action in ("complete", "abort")
         while self._sleeps and (ends_run or self._sleeps[0][0] <= record.at):
-            heappop(self._sleeps)[2].elapsed = True
+            _, _, sleep = heappop(self._sleeps)
+            sleep.elapsed = True
 
     def _read_claim(self, event: Event, claim: Claim) -> None:
         before = next(reversed(self.claims.values()), None)
@@ -240,14 +260,16 @@ class History:
 
     def _call(self, kind: CallKind, record: Record, key: str, *identity: object) -> Call:
         identity = (kind, key, *identity)
-        if (call := self._by_identity.get(identity)) is None:
+        call = self._by_identity.get(identity)
+        if call is None:
             call = Call(kind, record.run, key, _requests=self._requests, _origins_of=self._log.origins)
             self._by_identity[identity] = call
         return call
 
     def _call_of(self, event: Event) -> Call | None:
         """Find or create the call of an event, and copy the record's description of the call."""
-        match record := event.record:
+        record = event.record
+        match record:
             case StepAttempt() | StepStarted() | StepValue() | StepError():
                 return self._step_call(event, record)
             case StepSkipped():
@@ -256,27 +278,18 @@ class History:
                 call.source = record.reason
                 event.replay = record.replay
                 return call
-            case FailedRequest(name=str() as name):
-                event.name, event.ms = record.model, record.ms
-                call = self._call("model", record, step_key(record.run, record.step, name))
-                call.step = name
-                return call
             case ModelResponse() | FailedRequest():
-                event.name, event.ms = record.model, record.ms
-                key = call_key(record.run, record.step, record.iteration, record.position)
-                return self._call("model", record, key, record.attempt)
+                return self._model_call(event, record)
             case ToolIntent():
-                call, event.name = self._call("tool", record, record.key, record.attempt, record.name), record.name
-                event.replay, call.child, call.source = record.replay, record.child, record.source
-                call.call_id = record.call_id
-                return call
+                return self._intent_call(event, record)
             case ToolResult():
                 return self._result_call(event, record)
             case ToolPartial(intent=seq) | Resolution(of=seq):
                 event.start = start = self.event_at(seq)
                 if start is None:
                     return None
-                event.name, event.hidden = start.name, start.hidden
+                event.name = start.name
+                event.hidden = start.hidden
                 return start.call
             case InputPlaced():
                 event.name = record.mode
@@ -292,20 +305,46 @@ class History:
             call.branch = tuple(record.branch)
         return call
 
+    def _model_call(self, event: Event, record: ModelResponse | FailedRequest) -> Call:
+        event.name = record.model
+        event.ms = record.ms
+        if isinstance(record, FailedRequest) and record.name is not None:
+            call = self._call("model", record, step_key(record.run, record.step, record.name))
+            call.step = record.name
+            return call
+        key = call_key(record.run, record.step, record.iteration, record.position)
+        return self._call("model", record, key, record.attempt)
+
+    def _intent_call(self, event: Event, intent: ToolIntent) -> Call:
+        event.name = intent.name
+        event.replay = intent.replay
+        call = self._call("tool", intent, intent.key, intent.attempt, intent.name)
+        call.child = intent.child
+        call.source = intent.source
+        call.call_id = intent.call_id
+        return call
+
     def _result_call(self, event: Event, result: ToolResult) -> Call:
-        event.start, event.reuses, event.ms = self.event_at(result.intent), self.event_at(result.reused), result.ms
-        first = event.start and event.start.call
-        event.name = first.name if first else "tool"
-        if first is not None and result.reused is None:
+        event.start = self.event_at(result.intent)
+        event.reuses = self.event_at(result.reused)
+        event.ms = result.ms
+        if event.start is None or event.start.call is None:
+            event.name = "tool"
+            key = call_key(result.run, result.step, result.iteration, result.position)
+            return self._call("tool", result, key, result.attempt, event.name)
+        first = event.start.call
+        event.name = first.name
+        if result.reused is None:
             return first
-        key = first.key if first else call_key(result.run, result.step, result.iteration, result.position)
-        call = self._call("tool", result, key, result.attempt, event.name)
-        if first is not None:
-            call.call_id, call.child, call.source = first.call_id, first.child, first.source
+        call = self._call("tool", result, first.key, result.attempt, event.name)
+        call.call_id = first.call_id
+        call.child = first.child
+        call.source = first.source
         return call
 
     def _step_call(self, event: Event, record: StepAttempt | StepStarted | StepValue | StepError) -> Call:
-        key, role = step_key(record.run, record.step, record.name), record.role or self._roles.get(record.name)
+        key = step_key(record.run, record.step, record.name)
+        role = record.role or self._roles.get(record.name)
         kind: CallKind = "step"
         event.name = record.name
         if role is not None:
@@ -313,25 +352,37 @@ class History:
             self._positions.note_scope(record)
             if role.agent and isinstance(record, StepAttempt | StepValue):
                 self.agents.append((record.seq, role.agent))
-            if role.kind == "model":
-                kind, event.name, event.ms = "model", role.name, role.ms
-            elif role.kind == "tool" and (
-                isinstance(record, StepAttempt | StepStarted) or ("tool", key) in self._by_identity
-            ):
-                kind, event.name = "tool", role.name
-            elif role.kind == "prompt" and isinstance(record, StepValue):
-                kind, event.name = "input", PROMPT
+            kind = self._read_role(event, role, key)
         call = self._call(kind, record, key)
         is_internal = kind == "step" and role is not None and role.kind != "tool"
         event.hidden = is_internal and not call.order and not isinstance(record, StepError)
-        call.step, call.call_id = record.name, role and role.call_id
+        call.step = record.name
+        call.call_id = role.call_id if role else None
         if isinstance(record, StepAttempt):
-            event.replay, call.child, call.source = record.replay, record.child, record.source
+            event.replay = record.replay
+            call.child = record.child
+            call.source = record.source
         elif isinstance(record, StepStarted):
             event.replay = "safe"
         if isinstance(record, StepAttempt | StepValue):
-            call.saga, call.branch = record.saga or call.saga, tuple(record.branch) or call.branch
+            call.saga = record.saga or call.saga
+            call.branch = tuple(record.branch) or call.branch
         return call
+
+    def _read_role(self, event: Event, role: Role, key: str) -> CallKind:
+        """Return the kind of call that a step with a role stands for, and name its event accordingly."""
+        if role.kind == "model":
+            event.name = role.name
+            event.ms = role.ms
+            return "model"
+        is_start = isinstance(event.record, StepAttempt | StepStarted)
+        if role.kind == "tool" and (is_start or ("tool", key) in self._by_identity):
+            event.name = role.name
+            return "tool"
+        if role.kind == "prompt" and isinstance(event.record, StepValue):
+            event.name = PROMPT
+            return "input"
+        return "step"
 
     def _read_outcome(self, event: Event) -> None:
         record = (event.reuses or event).record
@@ -359,7 +410,7 @@ def call_tree(history: History, history_of: Callable[[str], History | None]) -> 
             if below is not None:
                 above.adopt(call, below)
                 histories.append(below)
-    calls = [call for each in histories for call in each.calls]
+    calls = list(chain.from_iterable(part.calls for part in histories))
     # All runs share one stream, so a later call never sorts before an earlier one.
     calls.sort(key=lambda call: next(event.seq for event in call.events if not event.hidden))
     return calls
@@ -375,13 +426,15 @@ def outcome_in(record: Record) -> _Outcome:
         case Question(prompt=value) | Timer(wake_at=value):
             return "started", value, None
         case ToolResult(interrupted=None):
-            return "failed" if record.error else "returned", record.output, record.error
+            kind = "failed" if record.error else "returned"
+            return kind, record.output, record.error
         case ToolResult(interrupted=cut) if cut is not None:
             return "interrupted", cut.partial, ErrorInfo(type="OutcomeUnknown", message=cut.cause)
         case ToolPartial():
             return "emitted", record.output, None
         case FailedRequest():
-            return "stopped" if record.stopped else "failed", record.response, record.error
+            kind = "stopped" if record.stopped else "failed"
+            return kind, record.response, record.error
         case StepError():
             return record.outcome, None, record.error
         case Resolution():
@@ -402,6 +455,10 @@ def _from_adapter(role: Role, value: JsonValue) -> _Outcome:
     if role.kind == "model" and role.form:
         reply = {"text": stored["text"] or None, "tool_calls": stored["tool_calls"], "usage": role.usage}
         return "returned", codec.plain(reply), None
-    if role.kind == "model" or not role.form:
-        return "returned", codec.plain(value) if role.kind == "model" else value, None
-    return ("failed", None, ErrorInfo(**stored["error"])) if stored["error"] else ("returned", stored["output"], None)
+    if role.kind == "model":
+        return "returned", codec.plain(value), None
+    if not role.form:
+        return "returned", value, None
+    if stored["error"]:
+        return "failed", None, ErrorInfo(**stored["error"])
+    return "returned", stored["output"], None

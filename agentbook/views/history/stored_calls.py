@@ -96,9 +96,9 @@ async def _read_calls(connection: Connection, run: str) -> list[Call]:
     snapshot = (await storage.require(connection, run)).snapshot
     histories: dict[str, History] = {}
     runs = [run]
-    for each in runs:  # the list grows during the loop
-        if each not in histories:
-            step = snapshot.step_name if each == run else AGENT_STEP
-            histories[each] = History(await read_journal(connection, each, step))
-            runs += [call.child for call in histories[each].calls if call.child]
+    for member in runs:  # the list grows during the loop
+        if member not in histories:
+            step = snapshot.step_name if member == run else AGENT_STEP
+            histories[member] = History(await read_journal(connection, member, step))
+            runs += [call.child for call in histories[member].calls if call.child]
     return call_tree(histories[run], histories.get)

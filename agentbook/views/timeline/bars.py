@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Literal, NamedTuple
 
 from agentbook.views.history.calls import Call, Event
@@ -26,8 +26,11 @@ class Bar(NamedTuple):
 def bars(lines: Sequence[Line]) -> list[list[Bar]]:
     """Return the bars of each line on a common scale, on which long waits are compressed."""
     by_line = [list(_executions(line)) for line in lines]
-    percent = _scale([bar for found in by_line for bar in found])
-    return [[Bar(percent[bar.begin], percent[bar.end], bar.kind) for bar in found] for found in by_line]
+    percent = _scale(list(chain.from_iterable(by_line)))
+    scaled: list[list[Bar]] = []
+    for line_bars in by_line:
+        scaled.append([Bar(percent[bar.begin], percent[bar.end], bar.kind) for bar in line_bars])
+    return scaled
 
 
 def _scale(found: Sequence[Bar]) -> dict[float, float]:
@@ -69,7 +72,9 @@ def _duration(outcome: Event, line: Line) -> float:
     if outcome.ms is not None:
         return outcome.ms
     start = outcome.start or line.previous
-    return outcome.ms_since(start) if start and start.claim == outcome.claim else 0.0
+    if start is None or start.claim != outcome.claim:
+        return 0.0
+    return outcome.ms_since(start)
 
 
 def _wait(call: Call, line: Line) -> Bar:
@@ -85,7 +90,8 @@ def _unfinished(start: Event, line: Line) -> Bar:
     fence = history.fence_after(start.seq)
     begin = _seconds(start.at)
     end = _seconds((fence or history.events[-1]).at)
-    return Bar(begin, max(begin, end), "lost" if fence else "work")
+    kind = "lost" if fence else "work"
+    return Bar(begin, max(begin, end), kind)
 
 
 def _seconds(at: str) -> float:

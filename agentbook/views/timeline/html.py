@@ -23,8 +23,10 @@ def render(sections: Sequence[Section], *, live: bool = False) -> str:
         return '<div class="ab-timeline"><p class="ab-quiet">No call is recorded.</p></div>'
     width = max(len(section.columns) for section in sections)
     bodies = "".join(f"<tbody>{''.join(_section(section, width, live))}</tbody>" for section in sections)
-    several = " ab-several" if width > 1 or len(sections) > 1 else ""
-    return f'<div class="ab-timeline{several}"><table aria-label="Timeline">{bodies}</table></div>'
+    classes = "ab-timeline"
+    if width > 1 or len(sections) > 1:
+        classes += " ab-several"
+    return f'<div class="{classes}"><table aria-label="Timeline">{bodies}</table></div>'
 
 
 def _section(section: Section, width: int, live: bool) -> Iterator[str]:
@@ -33,13 +35,18 @@ def _section(section: Section, width: int, live: bool) -> Iterator[str]:
     yield '<tr class="ab-columns"><th scope="col">position</th><th scope="col">call</th>'
     yield from map(_heading, section.columns)
     yield padding
-    yield '<th scope="col" colspan="2">time</th></tr>' if is_timed else "</tr>"
+    if is_timed:
+        yield '<th scope="col" colspan="2">time</th>'
+    yield "</tr>"
     turn = section.rows[0].turn
     for row in section.rows:
-        starts_turn = ' class="ab-new-turn"' if row.turn != turn else ""
-        current = ' aria-current="step"' if row.is_current else ""
+        attributes = ""
+        if row.turn != turn:
+            attributes += ' class="ab-new-turn"'
+        if row.is_current:
+            attributes += ' aria-current="step"'
         turn = row.turn
-        yield f"<tr{starts_turn}{current}>{_position(row, live)}{_call(row)}"
+        yield f"<tr{attributes}>{_position(row, live)}{_call(row)}"
         yield from (_cell(row, column) for column in section.columns)
         yield padding
         if is_timed:
@@ -50,15 +57,18 @@ def _section(section: Section, width: int, live: bool) -> Iterator[str]:
 def _classes(column: Column) -> str:
     if column.key == CRASH:
         return "ab-origins ab-fenced ab-prediction"
-    return "ab-origins ab-fenced" if column.fence else "ab-origins"
+    if column.fence:
+        return "ab-origins ab-fenced"
+    return "ab-origins"
 
 
 def _heading(column: Column) -> str:
-    fence = f'<b class="ab-bad" title="{_FENCE}">fence</b> ' if column.fence and column.key != CRASH else ""
-    state = f' <span class="ab-bad">{column.state}</span>' if column.state else ""
-    return (
-        f'<th scope="col" class="{_classes(column)}" title="{escape(column.worker)}">{fence}{column.title}{state}</th>'
-    )
+    shown = column.title
+    if column.fence and column.key != CRASH:
+        shown = f'<b class="ab-bad" title="{_FENCE}">fence</b> {shown}'
+    if column.state:
+        shown += f' <span class="ab-bad">{column.state}</span>'
+    return f'<th scope="col" class="{_classes(column)}" title="{escape(column.worker)}">{shown}</th>'
 
 
 def _position(row: Row, live: bool) -> str:
@@ -68,21 +78,28 @@ def _position(row: Row, live: bool) -> str:
     position = escape(visible(row.position))
     shown = "→" if row.is_input else f"<bdi>{position}</bdi>"
     if live:
-        name = f' aria-label="{position}" title="{position}"' if row.is_input else ""
-        shown = f'<button type="button" tabindex="-1" data-position="{quote(row.position)}"{name}>{shown}</button>'
-    order = f" <small>#{row.order}</small>" if row.order else ""
-    return f'<th scope="row">{shown}{order}</th>'
+        attributes = f'type="button" tabindex="-1" data-position="{quote(row.position)}"'
+        if row.is_input:
+            attributes += f' aria-label="{position}" title="{position}"'
+        shown = f"<button {attributes}>{shown}</button>"
+    if row.order:
+        shown += f" <small>#{row.order}</small>"
+    return f'<th scope="row">{shown}</th>'
 
 
 def _call(row: Row) -> str:
-    indent = f'<span class="ab-indent" aria-hidden="true">{"│&nbsp;" * row.depth}</span>' if row.depth else ""
     kind = "ab-invocation" if row.position and row.label != "step" else "ab-quiet"
     label = f'<bdi class="{kind}">{escape(row.label)}</bdi>'
-    unsafe = ' <span class="ab-unsafe">unsafe</span>' if row.unsafe else ""
-    result = f' <bdi class="ab-returned">→ {escape(row.result)}</bdi>' if row.result else ""
+    if row.unsafe:
+        label += ' <span class="ab-unsafe">unsafe</span>'
+    if row.result:
+        label += f' <bdi class="ab-returned">→ {escape(row.result)}</bdi>'
+    call = f'<span class="ab-named-call">{label}</span>'
+    if row.depth:
+        indent = "│&nbsp;" * row.depth
+        call = f'<span class="ab-indent" aria-hidden="true">{indent}</span>{call}'
     notes = "".join(map(_mark, row.notes))
-    call = f'<span class="ab-named-call">{label}{unsafe}{result}</span>'
-    return f'<td class="ab-subject"><div>{indent}{call}</div>{notes}</td>'
+    return f'<td class="ab-subject"><div>{call}</div>{notes}</td>'
 
 
 def _cell(row: Row, column: Column) -> str:
@@ -91,16 +108,19 @@ def _cell(row: Row, column: Column) -> str:
 
 
 def _mark(mark: Mark) -> str:
-    meaning = _MEANINGS.get(mark.text) if mark.tone != "ok" else None
-    title = f' title="{escape(meaning)}"' if meaning else ""
-    return f'<div class="ab-{mark.tone}"{title}>{escape(mark.text)}</div>'
+    attributes = f'class="ab-{mark.tone}"'
+    if mark.tone != "ok" and mark.text in _MEANINGS:
+        attributes += f' title="{escape(_MEANINGS[mark.text])}"'
+    return f"<div {attributes}>{escape(mark.text)}</div>"
 
 
 def _bars(bars: Sequence[Bar]) -> str:
     """Draw bars as SVG, because the web page's content security policy forbids inline styles."""
+    if not bars:
+        return ""
     shapes = ""
     for bar in bars:
         begin = min(bar.begin, 100 - _THINNEST_BAR)
         width = max(bar.end - begin, _THINNEST_BAR)
         shapes += f'<rect class="ab-bar-{bar.kind}" x="{begin:.1f}%" width="{width:.1f}%" height="8" rx="2"/>'
-    return shapes and f'<svg width="120" height="8" aria-hidden="true">{shapes}</svg>'
+    return f'<svg width="120" height="8" aria-hidden="true">{shapes}</svg>'

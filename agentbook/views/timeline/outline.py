@@ -1,6 +1,6 @@
 """The order and the nesting of a timeline's rows.
 
-The outline covers the whole run, so it holds no text. `timeline_rows` describes only the lines that are shown.
+The outline covers the whole run, so it holds no text. `rows.py` describes only the lines that are shown.
 """
 
 from __future__ import annotations
@@ -86,14 +86,15 @@ def outline(timeline: RunTree) -> list[Line]:
     turn = 1
     for line in lines:
         if line.timeline is timeline:
-            turn = max(turn, line.call.turn if line.call else line.event.record.iteration + 1)
+            own_turn = line.call.turn if line.call else line.event.record.iteration + 1
+            turn = max(turn, own_turn)
         line.turn = turn
     return lines
 
 
 def _flattened(lines: list[Line], depth: int, listed_runs: set[str]) -> Iterator[Line]:
     for line in lines:
-        if line.kind == "parallel" and len({_lane(each.event) for each in line.below}) < 2:
+        if line.kind == "parallel" and len({_lane(member.event) for member in line.below}) < 2:
             yield from _flattened(line.below, depth, listed_runs)
             continue
         line.depth = depth
@@ -134,7 +135,8 @@ class _Tree:
         elif call not in self._of_call:
             self._add_call(call, event)
         self._newest = event
-        self._newest_of_task[call.branch if call else ()] = event
+        branch = call.branch if call else ()
+        self._newest_of_task[branch] = event
 
     def _add_call(self, call: Call, event: Event) -> None:
         line = Line("call", self._timeline, event, self._previous(call.branch))
@@ -163,7 +165,8 @@ class _Tree:
                 self._add_refusal(before, siblings)
         if _is_notable(event, self._history):
             saga = self._groups.get((event.turn, self._saga_of(event)))
-            siblings = saga.below if saga else siblings
+            if saga:
+                siblings = saga.below
             siblings.append(Line("record", self._timeline, event, self._newest))
 
     def _add_refusal(self, claim: Claim, siblings: list[Line]) -> None:
@@ -174,10 +177,13 @@ class _Tree:
             siblings.append(Line("refused", self._timeline, event))
 
     def _saga_of(self, event: Event) -> str | None:
+        if isinstance(event.record, SagaFailed):
+            return event.record.saga
         if isinstance(event.record, SagaCompensated):
             start = self._history.event_at(event.record.of)
-            return start.call.saga if start and start.call else None
-        return event.record.saga if isinstance(event.record, SagaFailed) else None
+            if start and start.call:
+                return start.call.saga
+        return None
 
     def _top(self, event: Event) -> list[Line]:
         if event.record.iteration in self._retried:
@@ -200,12 +206,16 @@ class _Tree:
 def _fan_out(event: Event) -> object:
     """Identify the `run.parallel` that has made a step, within its claim; None for other calls."""
     first_step = getattr(event.record, "parallel", None)
-    return first_step and (event.claim, first_step)
+    if first_step is None:
+        return None
+    return event.claim, first_step
 
 
 def _lane(event: Event) -> object:
     """Return a value that calls share if they run one after another."""
-    return event.name if _fan_out(event) else event.call and event.call.branch
+    if _fan_out(event):
+        return event.name
+    return event.call.branch if event.call else None
 
 
 def _runs_beside(event: Event, group: Line) -> bool:
@@ -221,7 +231,8 @@ def _was_fenced(before: Claim, claim: Claim, history: History) -> bool:
 
 def _is_notable(event: Event, history: History) -> bool:
     """Return whether a record that belongs to no call says something that the rows of the calls do not."""
-    match record := event.record:
+    record = event.record
+    match record:
         case Claim():
             before = history.claim_before(record)
             ending = history.endings.get(before.claim) if before else None

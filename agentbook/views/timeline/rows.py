@@ -92,19 +92,22 @@ def row_of(line: Line) -> Row:
 
 def call_row(call: Call) -> Row:
     """Describe a call, as far as its own records tell."""
-    return Row(
+    row = Row(
         label=_label(call),
         position=call.position,
-        order=call.order if call.kind in ("step", "question", "sleep") and call.within is None else None,
         result=_result(call),
         unsafe=call.replay == "unsafe" and call.child is None,
         cells={process: _origin(call, origin) for process, origin in call.origins.items()},
         notes=list(_notes(call)),
-        took="" if call.ms is None or call.source else words.duration(call.ms),
         is_input=call.kind == "input",
         depth=call.depth,
         turn=call.turn,
     )
+    if call.kind in ("step", "question", "sleep") and call.within is None:
+        row.order = call.order
+    if call.ms is not None and not call.source:
+        row.took = words.duration(call.ms)
+    return row
 
 
 def _label(call: Call) -> str:
@@ -115,8 +118,10 @@ def _label(call: Call) -> str:
     match call.kind:
         case "model" if is_auxiliary(first.usage):
             return f"request to {visible(call.name)}"
+        case "model" if call.name.endswith(RECORDED):
+            return f"model{RECORDED}"
         case "model":
-            return f"model{RECORDED}" if call.name.endswith(RECORDED) else "model"
+            return "model"
         case "tool":
             return words.call(call.name, arguments)
         case "input":
@@ -131,8 +136,10 @@ def _label(call: Call) -> str:
             return f"{kind} {words.duration(length.total_seconds() * 1000)}, until {words.instant(visible(arguments))}"
         case "step" if call.saga == call.name:
             return "saga completed"
+        case "step" if arguments is None:
+            return "step"
         case "step":
-            return "step" if arguments is None else words.call("step", arguments)
+            return words.call("step", arguments)
 
 
 def _result(call: Call) -> str:
@@ -172,21 +179,31 @@ def _notes(call: Call) -> Iterator[Mark]:
             if call.replay == "unsafe":
                 yield Mark("may have happened: not run again", "bad")
         elif event.error and call.origin != "stopped":
-            again = record.again if isinstance(record, FailedRequest) else None
-            retry = again and f"next request at {words.instant(visible(again, 40))}"
-            yield Mark(words.joined(words.failed(event.error, event.kind), retry), "bad")
+            failure = words.failed(event.error, event.kind)
+            if isinstance(record, FailedRequest) and record.again:
+                failure += f" · next request at {words.instant(visible(record.again, 40))}"
+            yield Mark(failure, "bad")
             place = place_in_user_code(event.error)
             if place:
                 yield Mark(sentence(place, 200))
         elif isinstance(record, Answer):
-            value = words.yes_or_no(record.value) or words.brief(record.value)
-            answer = words.decision(record) if key_of_approval(record.id) else f"answered {value}"
-            yield Mark(f"{answer} by {visible(record.by, 30)}" if record.by else answer)
+            yield Mark(_answered(record))
         elif isinstance(record, QuestionClosed):
             yield Mark(words.unanswered(record.at))
     pieces = sum(event.kind == "emitted" for event in call.events)
     if pieces and call.status != "completed":
         yield Mark(words.plural(pieces, "partial output"))
+
+
+def _answered(answer: Answer) -> str:
+    if key_of_approval(answer.id):
+        text = words.decision(answer)
+    else:
+        value = words.yes_or_no(answer.value) or words.brief(answer.value)
+        text = f"answered {value}"
+    if answer.by:
+        text += f" by {visible(answer.by, 30)}"
+    return text
 
 
 def _show_progress(row: Row, call: Call, line: Line) -> None:
@@ -216,7 +233,8 @@ def _how_to_answer(question: Call) -> str:
     position = question.position.removesuffix("/approval")
     # A step's name may be taken by another call, and a sub-agent's own timeline does not count from the root.
     is_unambiguous = question.run == run and "@" not in key
-    return visible(shlex.join(["agentbook", "approve", run, position if is_unambiguous else key]), 400)
+    reference = position if is_unambiguous else key
+    return visible(shlex.join(["agentbook", "approve", run, reference]), 400)
 
 
 def _remark(line: Line) -> Row:
@@ -229,8 +247,9 @@ def _remark(line: Line) -> Row:
             name = visible(line.event.call.saga or "", 60)
             return Row(name if name == "saga" else f"saga {name}")
         case "attempt":
-            # A manual retry or a rollback can exceed the policy's limit.
-            limit = facts.step.max_attempts if record.attempt <= (facts.step.max_attempts or 0) else None
+            limit = facts.step.max_attempts
+            if limit is not None and record.attempt > limit:
+                limit = None  # a manual retry or a rollback can exceed the policy's limit
             return Row(f"turn {record.iteration + 1} · {words.attempt(record.attempt, limit)}")
         case "fence" if isinstance(record, Claim):
             return _fence(record, line)
@@ -259,15 +278,17 @@ def _fence(claim: Claim, line: Line) -> Row:
     else:
         row.cells = {fenced.number: Mark("fenced", "bad"), **_own_cell(line, Mark("took over"))}
     if claim.attempt > before.attempt:
-        timeout = None if facts.saga else facts.step.timeout
-        reason = f"timed out after {timeout:g} s" if timeout else "was abandoned"
+        reason = "was abandoned"
+        if facts.step.timeout and not facts.saga:
+            reason = f"timed out after {facts.step.timeout:g} s"
         row.notes.append(Mark(f"attempt {before.attempt} {reason}", "bad"))
     return row
 
 
 def _record(line: Line) -> Row:
     history = line.timeline.history
-    match record := line.event.record:
+    record = line.event.record
+    match record:
         case Claim():
             before = history.claim_before(record) or record
             waited = words.after_wait(history.endings.get(before.claim), record)

@@ -54,7 +54,10 @@ class Past:
 
     def at(self, number: int, page: int | None = None) -> Message:
         """Return a page of the table after the slider's record `number`, with what a crash would do to each call."""
-        stops = sorted((record.seq, run) for run, records in self._records.items() for record in records)
+        stops: list[tuple[int, str]] = []
+        for run, records in self._records.items():
+            stops += [(record.seq, run) for record in records]
+        stops.sort()
         if not stops:
             return present(self._until(self._run, 0))
         number = min(max(number, 1), len(stops))
@@ -86,9 +89,10 @@ def _newest_position(events: Sequence[Event]) -> str | None:
     return next((call.position for call in calls if call.kind != "input"), None)
 
 
-def _predicted(
-    timeline: Timeline, predictions: Mapping[Call, Prediction], current: Event, page: int | None
-) -> tuple[list[Section], Message]:
+def _fold_committed_turns(
+    timeline: Timeline, predictions: Mapping[Call, Prediction]
+) -> tuple[list[Line], dict[Line, list[Call]]]:
+    """Return the outline with one line for each committed turn, and the calls that each such line stands for."""
     lines: list[Line] = []
     folded: dict[Line, list[Call]] = {}
     for _, grouped in groupby(outline(timeline), key=lambda line: line.turn):
@@ -99,12 +103,22 @@ def _predicted(
             folded[turn[0]] = calls
             turn = turn[:1]
         lines += turn
+    return lines, folded
+
+
+def _predicted(
+    timeline: Timeline, predictions: Mapping[Call, Prediction], current: Event, page: int | None
+) -> tuple[list[Section], Message]:
+    lines, folded = _fold_committed_turns(timeline, predictions)
     newest = next((index for index, line in enumerate(lines) if _shows(line, current)), len(lines))
     shown, paging = _paged(lines, page, newest)
     rows = [_folded(line, folded[line]) if line in folded else row_of(line) for line in lines[shown]]
-    unrecorded = Row("an unrecorded model request or safe step", turn=rows[-1].turn if rows else 1)
+    unrecorded = Row("an unrecorded model request or safe step")
+    if rows:
+        unrecorded.turn = rows[-1].turn
     may_be_calling = shown.stop == len(lines) and any(process.ended is None for process in timeline.history.processes)
-    found = sections([*rows, unrecorded] if may_be_calling else rows, timeline)
+    all_rows = [*rows, unrecorded] if may_be_calling else rows
+    found = sections(all_rows, timeline)
     unrecorded.cells[CRASH] = Mark("runs, even if it was in flight")
     for line, row in zip(lines[shown], rows, strict=True):
         row.took = ""
@@ -113,13 +127,17 @@ def _predicted(
         if call and call in predictions:
             fate, reason = predictions[call]
             word = words.FATES[fate]
-            text = f"{word.sign} {fate}: {reason}" if reason and line not in folded else f"{word.sign} {fate}"
+            text = f"{word.sign} {fate}"
+            if reason and line not in folded:
+                text += f": {reason}"
             row.cells[CRASH] = Mark(text, word.tone)
     return [Section([*section.columns, _CRASH_COLUMN], section.rows) for section in found], paging
 
 
 def _shows(line: Line, event: Event) -> bool:
-    return line.call is event.call if event.call else line.event is event
+    if event.call:
+        return line.call is event.call
+    return line.event is event
 
 
 def _folded(first: Line, calls: Sequence[Call]) -> Row:
@@ -135,10 +153,12 @@ def _paged(lines: Sequence[Line], page: int | None, newest: int) -> tuple[slice,
     pages = [slice(start, stop) for start, stop in pairwise(bounds)]
     wanted = newest // PAGE if page is None else page
     index = min(max(wanted, 0), count - 1)
-    return pages[index], {"page": index, "pages": [_title(lines[each]) for each in pages]}
+    return pages[index], {"page": index, "pages": [_title(lines[span]) for span in pages]}
 
 
 def _title(lines: Sequence[Line]) -> str:
     first = next((line.call.position for line in lines if line.call), "…")
-    has_fence = any(line.kind == "fence" for line in lines)
-    return words.joined(f"from {visible(first, 30)}", "fence" if has_fence else "")
+    title = f"from {visible(first, 30)}"
+    if any(line.kind == "fence" for line in lines):
+        title += " · fence"
+    return title

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import groupby
+from itertools import chain, groupby
 
 from agentbook.views import words
 from agentbook.views.history.calls import Call
@@ -89,7 +89,7 @@ def sections(rows: list[Row], timeline: RunTree | None) -> list[Section]:
     turns = [list(group) for _, group in groupby(rows, key=lambda row: row.turn)]
     found: list[Section] = []
     for numbers, alike in groupby(turns, key=_processes):
-        found.append(Section(_columns(numbers, timeline), [row for turn in alike for row in turn]))
+        found.append(Section(_columns(numbers, timeline), list(chain.from_iterable(alike))))
     return found
 
 
@@ -114,14 +114,17 @@ def _with_gaps(rows: Sequence[Row], indexes: Sequence[int]) -> list[Row]:
 
 
 def _processes(rows: Sequence[Row]) -> list[int]:
-    return sorted({number for row in rows for number in row.cells})
+    numbers = set(chain.from_iterable(row.cells for row in rows))
+    return sorted(numbers)
 
 
 def _columns(numbers: Sequence[int], timeline: RunTree | None) -> list[Column]:
     if len(numbers) > _MOST_COLUMNS:
         return [Column(None, f"processes {words.spans(numbers)}")]
     columns = {number: Column(number, f"process {number}") for number in numbers}
-    for part in timeline.tree() if timeline else ():
+    if timeline is None:
+        return list(columns.values())
+    for part in timeline.tree():
         for process in part.history.processes:
             column = columns.get(process.number)
             if column is not None:
@@ -140,4 +143,6 @@ def _state(process: Process, timeline: RunTree) -> str:
         return "stalled"
     if process.ended == "lost" or (process.ended is None and facts.no_holder):
         return "lost"
-    return "not responding" if process.ended is None and facts.silent else ""
+    if process.ended is None and facts.silent:
+        return "not responding"
+    return ""

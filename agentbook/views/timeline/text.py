@@ -47,22 +47,33 @@ def _section(section: Section, commands: bool) -> Iterator[str]:
             yield _line(texts, widths)
         if commands and row.command:
             notes.append(f"To answer: {row.command}")
-        yield from (f"{margin}  {line}" for note in notes for line in note.split("\n"))
+        for note in notes:
+            for line in note.split("\n"):
+                yield f"{margin}  {line}"
 
 
 def _heading(column: Column) -> str:
-    title = f"{column.title} ({column.state})" if column.state else column.title
-    return f"┃ {title}" if column.fence else title
+    title = column.title
+    if column.state:
+        title += f" ({column.state})"
+    return _behind_fence(title, column)
+
+
+def _behind_fence(text: str, column: Column) -> str:
+    return f"┃ {text}" if column.fence else text
 
 
 def _cells(row: Row, columns: Sequence[Column]) -> list[str]:
-    position = row.position and visible(row.position)
-    order = f" #{row.order}" if row.order else ""
-    result = row.result and f" → {row.result}"
-    cells = [position + order, "  " * row.depth + row.label + _unsafe(row) + result]
+    position = visible(row.position) if row.position else ""
+    if row.order:
+        position += f" #{row.order}"
+    call = "  " * row.depth + row.label + _unsafe(row)
+    if row.result:
+        call += f" → {row.result}"
+    cells = [position, call]
     for column in columns:
         marks = ", ".join(mark.text for mark in column.marks(row))
-        cells.append(f"┃ {marks}" if column.fence else marks)
+        cells.append(_behind_fence(marks, column))
     return [*cells, row.took]
 
 
@@ -77,11 +88,15 @@ def _shortened_call(row: Row, width: int) -> str:
         label = label.partition("(")[0].partition(' "')[0]
     call = _clipped(label, width - len(_unsafe(row))) + _unsafe(row)
     has_room = cell_len(call) + 8 < width and not is_whole()
-    return _clipped(f"{call} → {row.result}", width) if row.result and has_room else call
+    if row.result and has_room:
+        return _clipped(f"{call} → {row.result}", width)
+    return call
 
 
 def _clipped(text: str, width: int) -> str:
-    return text if cell_len(text) <= width else set_cell_size(text, width - 1) + "…"
+    if cell_len(text) <= width:
+        return text
+    return set_cell_size(text, width - 1) + "…"
 
 
 def _line(cells: Sequence[str], widths: Sequence[int]) -> str:
