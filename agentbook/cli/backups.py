@@ -45,7 +45,9 @@ def restore(
     file: File, folder: Folder = None, url: Url = None, replicas: Replicas = None, overwrite: Replace = False
 ) -> None:
     """Restore a backup to a folder or a server. Unfinished runs are suspended until you resume them."""
-    contents, settings, server = backups.contents_of(file), settings_for(folder), url_for(folder, url)
+    contents = backups.contents_of(file)
+    settings = settings_for(folder)
+    server = url_for(folder, url)
     if settings.namespace != contents.namespace:
         raise UsageError(
             f"The backup has a different namespace. Set AGENTBOOK_NAMESPACE={contents.namespace or ''} to restore it."
@@ -57,12 +59,21 @@ def restore(
             say(f"{plural(len(contents.trees), 'run')} restored to {place}, as of {contents.made}")
             return unfinished
 
-    if unfinished := asyncio.run(work()):
-        there = " --url URL" if url else f" --dir {shlex.quote(str(folder))}" if folder else ""
+    unfinished = asyncio.run(work())
+    if unfinished:
+        there = _place_option(folder, url)
         count = plural(len(unfinished), "run")
         say(f"Unfinished and suspended: {count}. Calls that they made after the backup may be repeated.")
         say(f"    agentbook pending{there}  lists them")
         say(f"    agentbook resume --all --reason suspended{there}  resumes them; stop the old book first")
+
+
+def _place_option(folder: Path | None, url: str | None) -> str:
+    if url:
+        return " --url URL"
+    if folder:
+        return f" --dir {shlex.quote(str(folder))}"
+    return ""
 
 
 @asynccontextmanager
@@ -72,7 +83,8 @@ async def _connected(settings: Settings, url: str | None) -> AsyncGenerator[tupl
         if url is None:
             lease = embedded.acquire(settings)
             held.callback(lease.release)
-            target, place = lease.target, str(lease.dir)
+            target = lease.target
+            place = str(lease.dir)
         else:
             target = parse(url)
             place = target.url
@@ -83,7 +95,8 @@ async def _connected(settings: Settings, url: str | None) -> AsyncGenerator[tupl
 
 @asynccontextmanager
 async def existing_book(folder: Path | None, url: str | None) -> AsyncGenerator[tuple[Connection, str]]:
-    settings, url = settings_for(folder), url_for(folder, url)
+    settings = settings_for(folder)
+    url = url_for(folder, url)
     if url is None:
         refuse_no_book(settings)
     async with _connected(settings, url) as (connection, place):
@@ -101,4 +114,6 @@ async def _destination(
         if replicas is None:
             replicas = (settings.replicas or REPLICAS) if "cluster" in connection.server_info else 1
         connection.settings = replace(settings, replicas=replicas)
-        yield connection, place if replicas == 1 else f"{place} ({replicas} replicas)"
+        if replicas != 1:
+            place += f" ({replicas} replicas)"
+        yield connection, place

@@ -1,4 +1,4 @@
-"""The ``check-deploy`` command, which predicts what new code would do with the open runs (`agents/worker/deploy_check.py`)."""
+"""The ``check-deploy`` command, which prints the predictions of `agents/worker/deploy_check.py` for the open runs."""
 
 from __future__ import annotations
 
@@ -38,9 +38,11 @@ def check_deploy(
     Nothing is written, and no step, tool or model is called. Your code outside steps does run, as in any replay, and
     it continues past pending approvals as if they were granted.
     """
-    known, wanted = KnownCode(""), [name.strip() for name in (types or "").split(",") if name.strip()]
+    known = KnownCode("")
     known.registered = agents_in(sources)
-    if unknown := sorted(set(wanted) - known.registered.keys()):
+    wanted = [name.strip() for name in (types or "").split(",") if name.strip()]
+    unknown = sorted(set(wanted) - known.registered.keys())
+    if unknown:
         raise ConfigError(f"The code has no type {', '.join(unknown)}. It has: {', '.join(sorted(known.registered))}.")
 
     async def check() -> list[Prediction]:
@@ -52,23 +54,27 @@ def check_deploy(
     if json:
         as_json(found)
     else:
-        for prediction in (prediction for prediction in found if prediction.outlook != "continues"):
-            say(f"{prediction.outlook}: run {prediction.run} of {prediction.type}: {prediction.reason}")
-        say(plural(len(found), "open run") + "".join(f" · {name}: {count}" for name, count in counts.items()), "bold")
+        for prediction in found:
+            if prediction.outlook != "continues":
+                say(f"{prediction.outlook}: run {prediction.run} of {prediction.type}: {prediction.reason}")
+        breakdown = "".join(f" · {name}: {count}" for name, count in counts.items())
+        say(plural(len(found), "open run") + breakdown, "bold")
     if counts["halts"] or counts["unchecked"]:
         raise typer.Exit(BAD_NEWS)
 
 
 async def _predictions(connection: Connection, known: KnownCode, types: Collection[str]) -> AsyncIterator[Prediction]:
-    redactor, slots = Redactor(connection.settings.secrets), asyncio.Semaphore(connection.settings.concurrency)
+    redactor = Redactor(connection.settings.secrets)
+    slots = asyncio.Semaphore(connection.settings.concurrency)
     for task in known.registered.values():
         prepare(task, redactor)
     unreadable: dict[str, JournalError] = {}
-    runs = [
-        run
-        async for run in storage.every(connection, unreadable=unreadable)
-        if run.parent is None and not run.shown.ended and (not types or run.type in types)
-    ]
+    runs: list[RunSnapshot] = []
+    async for snapshot in storage.every(connection, unreadable=unreadable):
+        if snapshot.parent is not None or snapshot.shown.ended:
+            continue
+        if not types or snapshot.type in types:
+            runs.append(snapshot)
 
     async def check(run: RunSnapshot) -> Prediction:
         async with slots:

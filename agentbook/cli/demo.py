@@ -77,5 +77,8 @@ def _print_outcome(outcome: Outcome) -> None:
         say_lines(outcome.graph.to_mermaid())
     say_lines("\nGuarantees", "bold")
     for guarantee in outcome.guarantees:
-        sign, style = ("✓", "green") if guarantee.held else ("✗", "bold red")
-        say_lines(f"  {sign} {guarantee.text}: {guarantee.figures}", style)
+        text = f"{guarantee.text}: {guarantee.figures}"
+        if guarantee.held:
+            say_lines(f"  ✓ {text}", "green")
+        else:
+            say_lines(f"  ✗ {text}", "bold red")

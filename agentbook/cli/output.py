@@ -60,7 +60,9 @@ class TakesValues(TyperCommand):
     """A command whose arguments may start with a dash, such as ``-5``. Mistyped options are still rejected."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        known = {name for parameter in self.get_params(ctx) for name in parameter.opts}
+        known: set[str] = set()
+        for parameter in self.get_params(ctx):
+            known.update(parameter.opts)
         ctx.ignore_unknown_options = all(found[0] in known for found in map(_OPTION.match, args) if found)
         return super().parse_args(ctx, args)
 
@@ -77,8 +79,9 @@ def _warning_line(
     message: Warning | str, category: type[Warning], filename: str, lineno: int, line: str | None = None
 ) -> str:
     """Format a warning, omitting the source location of agentbook's own."""
-    ours = category is AgentbookWarning
-    return f"warning: {message}\n" if ours else _with_place(message, category, filename, lineno, line)
+    if category is AgentbookWarning:
+        return f"warning: {message}\n"
+    return _with_place(message, category, filename, lineno, line)
 
 
 def error_text(error: Exception) -> str:
@@ -123,13 +126,16 @@ def bad_news(text: object) -> typer.Exit:
 
 
 def as_json(value: object) -> None:
-    typer.echo(printable(json.dumps(value, indent=2, default=_plain, ensure_ascii=False).translate(_JSON_ESCAPES)))
+    text = json.dumps(value, indent=2, default=_plain, ensure_ascii=False)
+    typer.echo(printable(text.translate(_JSON_ESCAPES)))
 
 
 def _plain(value: object) -> object:
     if isinstance(value, BaseModel):
         return value.model_dump(mode="json")
-    return asdict(value) if is_dataclass(value) and not isinstance(value, type) else str(value)
+    if is_dataclass(value) and not isinstance(value, type):
+        return asdict(value)
+    return str(value)
 
 
 def short_duration(time: timedelta) -> str:
@@ -147,18 +153,25 @@ def settings_for(folder: Path | None) -> Settings:
         return settings
     # Also accept the parent folder, which contains the user's notebooks.
     within = folder / settings.dir.name
-    return replace(settings, dir=within if EmbeddedFolder(within).config.exists() else folder)
+    if EmbeddedFolder(within).config.exists():
+        return replace(settings, dir=within)
+    return replace(settings, dir=folder)
 
 
 def url_for(folder: Path | None, url: str | None) -> str | None:
     """Return the server's URL, or None for the embedded server. Options override ``AGENTBOOK_URL``."""
-    return url or (url_from_environment() if folder is None else None)
+    if url:
+        return url
+    if folder is not None:
+        return None
+    return url_from_environment()
 
 
 @contextmanager
 def opened(folder: Path | None, url: str | None, *, new: bool = False) -> Generator[Book]:
     """Open the book for a command. Unless `new` is set, raise `UsageError` if the folder has no book."""
-    settings, url = settings_for(folder), url_for(folder, url)
+    settings = settings_for(folder)
+    url = url_for(folder, url)
     if url is None and not new:
         refuse_no_book(settings)
     with open_book(url, settings=settings) as book:
@@ -174,18 +187,28 @@ def with_book(command: Callable[..., None]) -> Callable[..., None]:
     first, *rest = inspect.signature(command, eval_str=True).parameters.values()
     if first.annotation not in (Book, Run):
         return command
-    options: type[Options] | None = next((each.annotation for each in rest if each.name == "options"), None)
+    annotations = {parameter.name: parameter.annotation for parameter in rest}
+    options: type[Options] | None = annotations.get("options")
 
     @functools.wraps(command)
     def call(folder: Path | None, url: str | None, **values: Any) -> None:
         if options is not None:
             values["options"] = options.parse({name: values.pop(name) for name in options.model_fields})
         with opened(folder, url) as book:
-            command(book if first.annotation is Book else book.get(values.pop(first.name)), **values)
+            if first.annotation is Book:
+                command(book, **values)
+            else:
+                run = book.get(values.pop(first.name))
+                command(run, **values)
 
-    parameters = [first.replace(annotation=RunId)] if first.annotation is Run else []
+    parameters: list[inspect.Parameter] = []
+    if first.annotation is Run:
+        parameters.append(first.replace(annotation=RunId))
     for parameter in rest:
-        parameters += _options_of(parameter.annotation) if parameter.name == "options" else [parameter]
+        if parameter.name == "options":
+            parameters += _options_of(parameter.annotation)
+        else:
+            parameters.append(parameter)
     _declare_parameters(call, [*parameters, _keyword("folder", Folder), _keyword("url", Url)])
     return call
 

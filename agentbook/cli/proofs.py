@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json as json_module
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -28,7 +28,8 @@ def prove(
     ] = None,
 ) -> None:
     """Write a proof that a call was part of a run, with its outcome. It discloses no other call."""
-    result = execute(run, operations.prove, None if call is None else TypedText(call))
+    typed = None if call is None else TypedText(call)
+    result = execute(run, operations.prove, typed)
     try:
         path = result.value.save(output)
     except OSError as error:
@@ -44,12 +45,7 @@ def verify(
     json: AsJson = False,
 ) -> None:
     """Verify a proof offline. Exit 0 if it holds, 1 if it does not, and 2 if it cannot be read."""
-    try:
-        parsed = None if arguments is None else json_module.loads(arguments)
-        if arguments is not None and parsed is None:
-            raise ValueError("expected a list or an object")  # None would skip the check
-    except (ValueError, RecursionError) as error:
-        raise ConfigError(f"Invalid JSON in --arguments: {error}.") from None
+    parsed = _parse_arguments(arguments)
     try:
         proof = verification.verify(file, key, arguments=parsed)
     except InvalidProof as error:
@@ -61,8 +57,22 @@ def verify(
     if json:
         facts = {name: getattr(proof, name) for name in ("statement", "key", "origin", "sealed")}
         as_json({"valid": True, **facts})
+    elif arguments is None:
+        say_lines(proof)
     else:
-        say_lines(f"{proof}{'' if arguments is None else _ARGUMENTS_MATCH}")
+        say_lines(f"{proof}{_ARGUMENTS_MATCH}")
+
+
+def _parse_arguments(arguments: str | None) -> Any:
+    if arguments is None:
+        return None
+    try:
+        parsed = json_module.loads(arguments)
+        if parsed is None:
+            raise ValueError("expected a list or an object")  # None would skip the check
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"Invalid JSON in --arguments: {error}.") from None
+    return parsed
 
 
 def key(
@@ -78,5 +88,8 @@ def key(
         typer.echo(f"Created the signing key {path}. Keep it secret. Runs are now sealed as they end.", err=True)
     elif name is not None:
         raise UsageError("A signing key exists already. Add --new to create another with this name.")
-    for public in keys.Keyring.load(settings).trusted if every else [keys.signing_key(settings).public]:
+    if not every:
+        say(keys.signing_key(settings).public)
+        return
+    for public in keys.Keyring.load(settings).trusted:
         say(public)

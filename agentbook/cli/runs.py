@@ -98,7 +98,8 @@ def runs(
         place = f" in {book.settings.dir.absolute()}" if book.core.embedded else ""
         say(f"No runs yet{place}. Start one in a notebook or a script, or see `agentbook demo`.")
     else:
-        for line in table(found, console.width if console.is_terminal else None, book.core.connection.clock.now()):
+        width = console.width if console.is_terminal else None
+        for line in table(found, width, book.core.connection.clock.now()):
             say(line)
 
 
@@ -109,19 +110,21 @@ def show(
 ) -> None:
     """Show a run's timeline: its calls, replays and takeovers."""
     with whole() if full else nullcontext():
-        timeline, info = run.timeline, run.info
+        timeline = run.timeline
+        info = run.info
         if json:
             as_json({"run": info, "timeline": timeline.to_json()})
-        else:
-            shown = timeline.to_text(commands=True)
-            say_lines(shown)
-            if full and (trace := _traceback(run)) is not None:
-                say_lines(one_message(prose(trace)))
-            elif info.location:
-                say(f"raised at {visible(info.location, 200)}")
-            say_lines(legend(shown), "dim")
-            if "…" in shown and not full:
-                say(f"… marks truncated text: see `agentbook show {run.id} --full`", "dim")
+            return
+        shown = timeline.to_text(commands=True)
+        say_lines(shown)
+        trace = _traceback(run) if full else None
+        if trace is not None:
+            say_lines(one_message(prose(trace)))
+        elif info.location:
+            say(f"raised at {visible(info.location, 200)}")
+        say_lines(legend(shown), "dim")
+        if "…" in shown and not full:
+            say(f"… marks truncated text: see `agentbook show {run.id} --full`", "dim")
 
 
 def calls(
@@ -131,29 +134,40 @@ def calls(
 ) -> None:
     """List a run's calls, or show one in full. A model call shows the request that was sent."""
     found = run.calls()
-    if call is None:
-        return as_json([_call_fields(each) for each in found]) if json else say_lines(repr(found))
-    one = found.find(TypedText(call).call)
+    if call is not None:
+        _print_call(found.find(TypedText(call).call), json)
+    elif json:
+        as_json([_call_fields(listed) for listed in found])
+    else:
+        say_lines(repr(found))
+
+
+def _print_call(call: history.Call, json: bool) -> None:
     if json:
-        return as_json({**_call_fields(one), "request": one.request})
-    say(f"call {visible(one.position)}: {one.kind} {visible(one.name)}, {one.status}, {one.origin}", "bold")
-    if one.kind == "model":
-        say_lines(one.request or "The code that called the model did not report its request.")
+        as_json({**_call_fields(call), "request": call.request})
+        return
+    say(f"call {visible(call.position)}: {call.kind} {visible(call.name)}, {call.status}, {call.origin}", "bold")
+    if call.kind == "model":
+        say_lines(call.request or "The code that called the model did not report its request.")
+    fields = _call_fields(call)
     for name in ("input", "output", "error"):
-        if (value := _call_fields(one)[name]) is not None:
-            say(f"{name}:\n{to_json(value, indent=2).decode()}")
-    return None
+        if fields[name] is not None:
+            say(f"{name}:\n{to_json(fields[name], indent=2).decode()}")
 
 
 def _call_fields(call: history.Call) -> dict[str, object]:
     names = ("position", "run", "kind", "name", "key", "replay", "origin", "status")
     names += ("input", "output", "usage", "at", "ms")
-    return {**{name: getattr(call, name) for name in names}, "error": call.error and call.error.model_dump()}
+    fields: dict[str, object] = {name: getattr(call, name) for name in names}
+    fields["error"] = call.error.model_dump() if call.error else None
+    return fields
 
 
 def _traceback(run: Run) -> str | None:
     last = next(reversed(run.journal()), None)
-    return last.error.traceback if isinstance(last, Commit | Pause) and last.error is not None else None
+    if isinstance(last, Commit | Pause) and last.error is not None:
+        return last.error.traceback
+    return None
 
 
 def attach(book: Book, run: RunId, force: Force = False) -> None:
@@ -162,13 +176,18 @@ def attach(book: Book, run: RunId, force: Force = False) -> None:
 
 
 def _watch(handle: Run) -> None:
-    book, run, info = handle.book, handle.id, handle.info
+    book = handle.book
+    run = handle.id
+    info = handle.info
     state = f": {LEFT_TO_CALLER}" if info.waiting_for == FOR_CALLER else f" is {info.status}"
-    say(f"run {run}{state}" + (". Ctrl-C stops watching, not the run" if info.ended is None else ""))
+    if info.ended is None:
+        state += ". Ctrl-C stops watching, not the run"
+    say(f"run {run}{state}")
     try:
         say_lines(handle.wait())
     except JournalError:
-        if (ended := book.core.snapshot_of(run)) is None or not ended.finished:
+        ended = book.core.snapshot_of(run)
+        if ended is None or not ended.finished:
             raise
         # The CLI cannot import the class of a typed result.
         say_lines(book.core.service.call(storage.output_of, book.core.connection, ended, codec.shown))
@@ -188,7 +207,10 @@ def resume(
     """Resume runs that no live process holds. Exit 1 if one of them is damaged, or fails to resume with --all."""
     if options.selects_all(all, one_run=bool(runs) or force):
         report = book.core.service.call(operations.resume_all, book, options)
-        as_json(report) if json else say_lines(report)
+        if json:
+            as_json(report)
+        else:
+            say_lines(report)
         raise typer.Exit(BAD_NEWS if report.failed else 0)
     if not runs:
         raise UsageError("Specify the runs: `agentbook resume RUN`, or `agentbook resume --all`.")
@@ -215,9 +237,14 @@ def fork(
     options: TypedFork,
 ) -> None:
     """Repeat a run with a change. New tool calls and steps wait for approvals. Without --code, a worker runs it."""
-    original = run if re.fullmatch(r"[\w~-]+", run) else load(run)
-    name = (book.get(original) if isinstance(original, str) else original).info.type
-    change = options.change(code and one_definition(code, name))
+    if re.fullmatch(r"[\w~-]+", run):
+        original = run
+        name = book.get(run).info.type
+    else:
+        original = load(run)
+        name = original.info.type
+    definition = one_definition(code, name) if code else code
+    change = options.change(definition)
     result = book.core.service.call(operations.fork, book, original, change, elsewhere=True)
     say(result.text)
     if code is not None:
@@ -275,7 +302,8 @@ def compare(
     book: Book, runs: Annotated[list[str], typer.Argument(metavar="RUN...", help="Run ids, or exported files.")]
 ) -> None:
     """Show where runs diverge. Each run is compared with the first."""
-    say_lines(agentbook.compare(*(agentbook.load(run) if Path(run).is_file() else book.get(run) for run in runs)))
+    compared = [agentbook.load(run) if Path(run).is_file() else book.get(run) for run in runs]
+    say_lines(agentbook.compare(*compared))
 
 
 def table(found: list[RunInfo], width: int | None, now: datetime) -> list[str]:
@@ -284,8 +312,11 @@ def table(found: list[RunInfo], width: int | None, now: datetime) -> list[str]:
     The wait and the cause are truncated to `width`, or moved to their own lines; the identifying columns never are. If
     `width` is None, as for scripts, nothing is truncated and statuses are raw values.
     """
-    rows = [("RUN", "AGENT", "STATUS", "TURNS", "AGE"), *(_identity(info, now, raw=width is None) for info in found)]
-    tails = [("WAITS", "CAUSE"), *((_line(info.waiting_for), _line(info.cause or info.warning)) for info in found)]
+    rows: list[tuple[str, ...]] = [("RUN", "AGENT", "STATUS", "TURNS", "AGE")]
+    tails = [("WAITS", "CAUSE")]
+    for info in found:
+        rows.append(_identity(info, now, raw=width is None))
+        tails.append((_line(info.waiting_for), _line(info.cause or info.warning)))
     widths = [max(cell_len(row[column]) for row in rows) for column in range(5)]
     waits = max(cell_len(tail[0]) for tail in tails)
     taken = sum(widths) + 2 * len(widths)
@@ -294,22 +325,28 @@ def table(found: list[RunInfo], width: int | None, now: datetime) -> list[str]:
         identity = "  ".join(_padded(cell, size) for cell, size in zip(row, widths, strict=True)).rstrip()
         if width is None or width - taken >= waits + _MIN_CAUSE_WIDTH:
             tail = f"{_padded(waiting, waits)}  {cause}".rstrip()
-            line = f"{_padded(identity, taken)}{tail if width is None else _truncate(tail, width - taken)}"
+            if width is not None:
+                tail = _truncate(tail, width - taken)
+            line = _padded(identity, taken) + tail
             lines.append(line.rstrip())
         else:
             lines.append(identity)
-            lines += [f"    {_truncate(text, width - 4)}" for text in (waiting, cause) if text and row is not rows[0]]
+            if row is not rows[0]:
+                lines += [f"    {_truncate(text, width - 4)}" for text in (waiting, cause) if text]
     return lines
 
 
 def _identity(info: RunInfo, now: datetime, *, raw: bool) -> tuple[str, ...]:
     age = short_duration(now - datetime.fromisoformat(info.created))
-    status = info.status if raw else info.status_text or info.status
+    status = info.status
+    if info.status_text and not raw:
+        status = info.status_text
     return info.id, visible(info.agent or info.type), status, str(info.turns), age
 
 
 def _line(text: str | None) -> str:
-    return printable(" ".join((text or "").partition("\n")[0].split()))
+    first_line = (text or "").partition("\n")[0]
+    return printable(" ".join(first_line.split()))
 
 
 def _padded(text: str, width: int) -> str:
@@ -317,7 +354,9 @@ def _padded(text: str, width: int) -> str:
 
 
 def _truncate(text: str, width: int) -> str:
-    return text if cell_len(text) <= width else set_cell_size(text, max(width - 1, 1)).rstrip() + "…"
+    if cell_len(text) <= width:
+        return text
+    return set_cell_size(text, max(width - 1, 1)).rstrip() + "…"
 
 
 def steer(run: Run, text: Text, id: Id = None, wait: Wait = None, by: By = None) -> None:  # noqa: A002
@@ -336,13 +375,17 @@ def inputs(run: Run, json: AsJson = False) -> None:
     if json:
         names = ("request_id", "mode", "state", "content", "by", "step", "iteration", "position")
         as_json([{name: getattr(item, name) for name in names} for item in found])
-    elif not found:
+        return
+    if not found:
         say(f"Run {run.id} has no inputs. Send one with `agentbook steer {run.id} TEXT`.")
-    for item in found if not json else ():
+    for item in found:
         if item.state == "closed":  # a question that timed out has no content
             say(f"{item.request_id}  {item.status_text}")
             continue
-        say(f"{item.request_id}  {item.mode}  {item.status_text}" + (f"  by {item.by}" if item.by else ""))
+        heading = f"{item.request_id}  {item.mode}  {item.status_text}"
+        if item.by:
+            heading += f"  by {item.by}"
+        say(heading)
         say(f"    {item.content}", "dim")
 
 
@@ -351,13 +394,15 @@ def withdraw(
     id: Annotated[str, typer.Argument(metavar="ID", help="The input's id.", show_default=False)],  # noqa: A002
 ) -> None:
     """Withdraw an unread input. Exit 1 if the run has already read it."""
-    if not (result := execute(run, operations.withdraw, id)).ok:
+    result = execute(run, operations.withdraw, id)
+    if not result.ok:
         raise bad_news(result.text)
     say(result.text)
 
 
 def _print_state(sent: Input, wait: float | None) -> None:
-    say(f"{sent.request_id}: {(sent if wait is None else sent.wait(wait)).status_text}")
+    latest = sent if wait is None else sent.wait(wait)
+    say(f"{sent.request_id}: {latest.status_text}")
 
 
 @journal.command("show")
@@ -388,10 +433,10 @@ def check(book: Book, run: RunId, key: SealKey = None, json: AsJson = False) -> 
     except JournalError as damage:
         raise bad_news(damage) from damage
     if json:
-        found = [
-            {"rule": each.rule, "seq": each.seq, "text": each.text, "records": list(map(_as_json, each.records))}
-            for each in report.violations
-        ]
+        found: list[dict[str, object]] = []
+        for violation in report.violations:
+            records = [_as_json(record) for record in violation.records]
+            found.append({"rule": violation.rule, "seq": violation.seq, "text": violation.text, "records": records})
         as_json({"clean": bool(report), "records": report.records, "violations": found, "seal": report.seal})
     else:
         say_lines(report)
@@ -417,9 +462,10 @@ def pending(book: Book, json: AsJson = False) -> None:
     found = book.pending()
     if json:
         as_json(found)
-    elif not found:
+        return
+    if not found:
         say("nothing is waiting for you")
-    for item in found if not json else ():
+    for item in found:
         age = short_duration(book.core.connection.clock.now() - datetime.fromisoformat(item.since))
         say(f"{item.kind}  run {item.run}  {item.label}  {age} ago", "bold")
         say(f"    {item.prompt or item.cause}")
@@ -428,8 +474,10 @@ def pending(book: Book, json: AsJson = False) -> None:
         if item.until:
             say(f"    {still_waits(item.until)}")
         say(f"    {item.command}", "dim")
-        for change, steps in item.mismatch.rulings.items() if item.mismatch else ():
-            say(f"    {shlex.join(['agentbook', 'override', item.run, change, *steps])}", "dim")
+        if item.mismatch:
+            for change, steps in item.mismatch.rulings.items():
+                command = shlex.join(["agentbook", "override", item.run, change, *steps])
+                say(f"    {command}", "dim")
 
 
 def effects(
@@ -462,7 +510,8 @@ def answer(
     id: Id = None,  # noqa: A002 - the option's name
 ) -> None:
     """Answer an open question. The first answer is final."""
-    _answered(run, execute(run, operations.answer, question, TypedText(value), by=by, early=early, request_id=id).text)
+    result = execute(run, operations.answer, question, TypedText(value), by=by, early=early, request_id=id)
+    _answered(run, result.text)
 
 
 def approve(run: Run, call: Call, *, options: TypedApproval) -> None:
@@ -489,9 +538,10 @@ def list_(
     found = [letter for letter in book.dead_letters() if run in (None, letter.run)]
     if json:
         as_json(found)
-    elif not found:
+        return
+    if not found:
         say("no dead letters")
-    for letter in found if not json else ():
+    for letter in found:
         say(f"{letter.seq}  {letter.at[:19].replace('T', ' ')}  run {letter.run}  {letter.subject}")
         say(f"    {letter.error}", "dim")
 
@@ -506,7 +556,8 @@ def replay(
     """Requeue a dead letter, for example after an upgrade."""
     if (seq is None) != everything:
         raise UsageError("Specify the letters: `agentbook dead replay SEQ`, or `agentbook dead replay --all`.")
-    for number in [seq] if seq is not None else [letter.seq for letter in book.dead_letters()]:
+    numbers = [seq] if seq is not None else [letter.seq for letter in book.dead_letters()]
+    for number in numbers:
         say(f"{number}: requeued for run {book.replay_dead_letter(number)}")
 
 
@@ -517,7 +568,8 @@ def prune(
     yes: Yes = False,
 ) -> None:
     """Permanently delete every run that ended more than a given time ago."""
-    if not (old := book.prune(duration(older_than), dry_run=True)):
+    old = book.prune(duration(older_than), dry_run=True)
+    if not old:
         say(f"no run ended more than {older_than} ago")
     elif dry_run:
         say_lines("\n".join(old))

@@ -26,7 +26,8 @@ from agentbook.gateway import require_extra, tokens
 from agentbook.gateway.tokens import Grant
 from agentbook.jetstream.server.nats_server import Folder as BookFolder
 
-_HOST, _PORT = "127.0.0.1", 8080
+_HOST = "127.0.0.1"
+_PORT = 8080
 _DAYS = 30
 _MAX_DAYS = 36_500
 
@@ -72,18 +73,21 @@ def serve(
         own, path = _own_token(book)
         book.core.service.call(storage.note_gateway_address, book.core.connection, urls[0])
         worker.add_hooks(book)
-        offered = f"{', '.join(sorted(agents)) or 'the book'}{'' if works else ' without a worker'}"
-        # Any other output may be kept as a log.
-        link = f"\n    {_link(urls[0], own)}\n\nThis link has full access. " if sys.stdout.isatty() else ""
-        say_lines(
-            f"serving {offered} on {urls[-1]} · stop it with Ctrl-C\n{link}"
-            f"The owner's token is in {path}. For a colleague: agentbook token NAME --for talk"
-        )
-        web = server.Server(app, certfile, keyfile, say if access_log else None)
+        offered = ", ".join(sorted(agents)) or "the book"
+        if not works:
+            offered += " without a worker"
+        _announce(offered, urls, own, path)
+        log_access = say if access_log else None
+        web = server.Server(app, certfile, keyfile, log_access)
+
+        def stop_if_unexpected(_: object) -> None:
+            if not web.should_exit:
+                stops()
+
         # Uvicorn runs in a thread so that this one handles signals, and stops worker and web server together.
         with ThreadPoolExecutor(1, "agentbook-http") as thread:
             serving = thread.submit(web.run, [listener])
-            serving.add_done_callback(lambda _: web.should_exit or stops())
+            serving.add_done_callback(stop_if_unexpected)
             try:
                 worker.watch(book, stops, math.inf, say)
                 worker.finish_turns(book, stops, drain, say)  # first, so that open streams receive the answers
@@ -91,6 +95,14 @@ def serve(
                 web.should_exit = True
             serving.result()
         worker.close(book, stops)
+
+
+def _announce(offered: str, urls: list[str], own_token: str, token_file: Path) -> None:
+    text = f"serving {offered} on {urls[-1]} · stop it with Ctrl-C\n"
+    if sys.stdout.isatty():  # any other output may be kept as a log
+        text += f"\n    {_link(urls[0], own_token)}\n\nThis link has full access. "
+    text += f"The owner's token is in {token_file}. For a colleague: agentbook token NAME --for talk"
+    say_lines(text)
 
 
 def agents_in(sources: list[str]) -> dict[str, Runnable]:
@@ -106,8 +118,11 @@ def agents_in(sources: list[str]) -> dict[str, Runnable]:
 def _own_token(book: Book) -> tuple[str, Path]:
     """Return the owner's token and its file. A new token is issued only if the stored one is invalid."""
     folder = BookFolder(book.settings.dir)
-    folders_own = book.core.embedded and book.settings.namespace is None
-    path = folder.path / ("token" if folders_own else f"token-{book.core.service.call(book.core.connection.book_id)}")
+    if book.core.embedded and book.settings.namespace is None:
+        path = folder.path / "token"
+    else:
+        book_id = book.core.service.call(book.core.connection.book_id)
+        path = folder.path / f"token-{book_id}"
     try:
         own = path.read_text("utf-8", "replace").strip() if path.exists() else ""
         if book.core.service.call(tokens.verify, book.core.connection, own) is None:
@@ -155,27 +170,31 @@ def token(
     with opened(folder, url) as book:
         if name is not None:
             now = book.core.service.call(book.core.connection.read_clock)
-            grant = Grant(
-                name=name, right=right or "read", run=run,
-                agents=tuple(value.strip() for value in ",".join(agents).split(",")) if agents else None,
-                expires=None if days == math.inf else now + timedelta(days=days),
-            )  # fmt: skip
+            expires = None if days == math.inf else now + timedelta(days=days)
+            grant = Grant(name=name, right=right or "read", run=run, agents=_agent_names(agents), expires=expires)
             _issue(book, grant, json)
         elif revoke is None:
             _show(book.core.service.call(tokens.grants, book.core.connection), "valid", json)
-        elif revoked := book.core.service.call(tokens.revoke, book.core.connection, revoke):
-            _show(revoked, "revoked", json)
         else:
-            raise UsageError(f"{revoke!r} has no token. List the tokens with `agentbook token`.")
+            revoked = book.core.service.call(tokens.revoke, book.core.connection, revoke)
+            if not revoked:
+                raise UsageError(f"{revoke!r} has no token. List the tokens with `agentbook token`.")
+            _show(revoked, "revoked", json)
+
+
+def _agent_names(options: list[str] | None) -> tuple[str, ...] | None:
+    if not options:
+        return None
+    return tuple(name.strip() for name in ",".join(options).split(","))
 
 
 def _issue(book: Book, grant: Grant, json: bool) -> None:
     """Print a new link or worker token. Notes go to stderr, so that a shell can capture the token."""
-    if not grant.is_customer and ((grant.right == "work") != bool(grant.agents) or (grant.agents and grant.run)):
+    is_for_worker = grant.right == "work"
+    has_wrong_scope = is_for_worker != bool(grant.agents) or bool(grant.agents and grant.run)
+    if has_wrong_scope and not grant.is_customer:
         raise ConfigError("--for work and --agent require each other, and exclude --run: --for work --agent billing")
-    earlier = [
-        other for other in book.core.service.call(tokens.grants, book.core.connection) if other.name == grant.name
-    ]
+    earlier = book.core.service.call(tokens.grants, book.core.connection)
     new = book.core.service.call(tokens.issue, book.core.connection, grant)
     address = book.core.service.call(storage.gateway_address, book.core.connection) or f"http://{_HOST}:{_PORT}"
     link = _link(address, new, grant.run)
@@ -184,7 +203,7 @@ def _issue(book: Book, grant: Grant, json: bool) -> None:
         return
     say(link if grant.may("read") else new)
     notes = ["{} may {}: {} · expires {} · it is shown only now".format(*_row(grant))]
-    if earlier:
+    if any(other.name == grant.name for other in earlier):
         notes.append("Earlier tokens with this name stay valid; --revoke revokes them all.")
     if address.startswith("http:"):
         notes.append(f"{address} is only reachable from this machine. See --public-url of `agentbook serve`.")
@@ -195,15 +214,18 @@ def _show(grants: list[Grant], state: str, json: bool) -> None:
     if json:
         as_json(grants)
     elif grants:
-        say_lines(f"{state}:\n{views.tables.text(('NAME', 'FOR', 'ON', 'EXPIRES'), [_row(grant) for grant in grants])}")
+        table = views.tables.text(("NAME", "FOR", "ON", "EXPIRES"), [_row(grant) for grant in grants])
+        say_lines(f"{state}:\n{table}")
     else:
         say("No tokens. Create one with: agentbook token ada --for talk")
 
 
 def _row(grant: Grant) -> tuple[str, ...]:
     on = f"run {grant.run}" if grant.run else ", ".join(grant.agents or ["all runs"])
-    return grant.name, grant.right, on, f"{grant.expires:%Y-%m-%d %H:%M} UTC" if grant.expires else "never"
+    expires = f"{grant.expires:%Y-%m-%d %H:%M} UTC" if grant.expires else "never"
+    return grant.name, grant.right, on, expires
 
 
 def _link(address: str, token: str, run: str | None = None) -> str:
-    return f"{address.rstrip('/')}/#{f'/runs/{run}?' if run else ''}token={token}"
+    route = f"/runs/{run}?" if run else ""
+    return f"{address.rstrip('/')}/#{route}token={token}"

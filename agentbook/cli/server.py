@@ -56,7 +56,10 @@ def down(
             "AGENTBOOK_URL names an external server, which agentbook does not stop. To stop an embedded server, "
             f"specify its folder: agentbook down --dir {settings.dir}"
         )
-    say("down" if embedded.down(settings, force=force) else f"no server runs in {settings.dir}")
+    if embedded.down(settings, force=force):
+        say("down")
+    else:
+        say(f"no server runs in {settings.dir}")
 
 
 def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
@@ -70,7 +73,8 @@ def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
         counts.update(await count_runs(connection))
         return await examine_runs(connection)
 
-    settings, url = settings_for(folder), url_for(folder, url)
+    settings = settings_for(folder)
+    url = url_for(folder, url)
     checks = asyncio.run(jetstream_doctor.doctor(settings, url, more=examine))
     failed = {check.name: check for check in checks if check.verdict == "fail"}
     trouble = "; ".join(f"{check.found}: {check.advice}" for check in failed.values())
@@ -81,29 +85,43 @@ def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
         if "connection" in failed:
             raise ServerError(trouble)
         lines = [f"{facts['url']}  external server, reachable; run `agentbook doctor` for details"]
-    elif "supervisor" not in failed and (found := embedded.status(settings)) is not None:
-        facts, users = asdict(found), ", ".join(map(str, found.leases)) or "nobody"
-        lines = [
-            f"{found.url}  durability {found.durability}  in {found.dir}",
-            f"supervisor {found.supervisor_pid}  server {found.server_pid or 'stopped'}  restarts {found.restarts}  "
-            f"used by {users}",
-        ]
-    elif not failed:
+    elif "supervisor" not in failed:
+        facts, lines = _embedded_status(settings)
+    if not lines and not failed:
         lines = [f"no server runs in {settings.dir}; `agentbook up` starts it, and so does opening a book"]
         counts = _count_offline(settings)
     if counts:
         facts["runs"] = counts
-        lines.append("runs: " + (", ".join(f"{count:,} {name}" for name, count in counts.items() if count) or "none"))
+        by_status = ", ".join(f"{count:,} {name}" for name, count in counts.items() if count)
+        lines.append(f"runs: {by_status or 'none'}")
+    if trouble:
+        facts["trouble"] = trouble
     if json:
-        as_json({**facts, "trouble": trouble} if trouble else facts or None)
+        as_json(facts or None)
     else:
         for line in lines:
             say(line)
-        _say_checks(
-            [each for each in checks if each.verdict == "fail" or (each.name, each.verdict) == ("runs", "warn")]
-        )
+        _say_checks([check for check in checks if _needs_attention(check)])
     if failed or counts.get("halted"):
         raise typer.Exit(BAD_NEWS)
+
+
+def _embedded_status(settings: Settings) -> tuple[dict[str, object], list[str]]:
+    """Describe the embedded server as data and as lines of text. Both are empty if it is not running."""
+    found = embedded.status(settings)
+    if found is None:
+        return {}, []
+    users = ", ".join(map(str, found.leases)) or "nobody"
+    server = found.server_pid or "stopped"
+    lines = [
+        f"{found.url}  durability {found.durability}  in {found.dir}",
+        f"supervisor {found.supervisor_pid}  server {server}  restarts {found.restarts}  used by {users}",
+    ]
+    return asdict(found), lines
+
+
+def _needs_attention(check: jetstream_doctor.Check) -> bool:
+    return check.verdict == "fail" or (check.name == "runs" and check.verdict == "warn")
 
 
 def _count_offline(settings: Settings) -> dict[str, int]:
@@ -139,7 +157,10 @@ def doctor(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
 def _say_checks(checks: list[jetstream_doctor.Check]) -> None:
     for check in checks:
         sign, style = _SIGNS[check.verdict]
-        say(f"{sign} {check.name}: {check.found}" + (f" — {check.advice}" if check.advice else ""), style)
+        line = f"{sign} {check.name}: {check.found}"
+        if check.advice:
+            line += f" — {check.advice}"
+        say(line, style)
 
 
 def lab(
@@ -157,10 +178,14 @@ def lab(
     place = prepared(folder)
     say(f"JupyterLab on {place}; stop it with Ctrl-C")
     command = [sys.executable, "-m", "jupyterlab", f"--ServerApp.root_dir={place}", "--ServerApp.ip=127.0.0.1"]
-    command += [f"--LabApp.default_url=/lab/tree/{_INDEX}"] if (place / _INDEX).exists() else []
-    command += [] if browser else ["--no-browser"]
-    command += [] if port is None else [f"--ServerApp.port={port}"]
-    command += ["--allow-root"] if system.is_root() else []
+    if (place / _INDEX).exists():
+        command.append(f"--LabApp.default_url=/lab/tree/{_INDEX}")
+    if not browser:
+        command.append("--no-browser")
+    if port is not None:
+        command.append(f"--ServerApp.port={port}")
+    if system.is_root():
+        command.append("--allow-root")
     sys.stdout.flush()
     system.exec_program([*command, *context.args])
 

@@ -106,9 +106,10 @@ def worker(
         book.register(*served)
         add_hooks(book)
         on_failed_start.pop_all()
+        engine_state = "on" if engine else "off"
         report(
             f"worker {os.getpid()} serves {', '.join(book.core.worker.types)} on {book.core.target.url} · "
-            f"engine {'on' if engine else 'off'} · concurrency {settings.concurrency} · stop it with Ctrl-C"
+            f"engine {engine_state} · concurrency {settings.concurrency} · stop it with Ctrl-C"
         )
         for reason in lacking:
             report(f"not served: {reason}")
@@ -145,11 +146,10 @@ def defined_in(source: str) -> tuple[dict[str, Runnable], list[str]]:
     """Return a source's runnables, and the reasons why other agents cannot be served. Raise if there are none."""
     namespace = load_source(source)
     found = startables_in(namespace)
-    lacking = [
-        f"agent {variable} {agent.lacks}. A worker needs that at the top level of {source}."
-        for variable, agent in declared_in(namespace).items()
-        if isinstance(agent, WrappedAgent) and agent.lacks and agent.name not in found
-    ]
+    lacking: list[str] = []
+    for variable, agent in declared_in(namespace).items():
+        if isinstance(agent, WrappedAgent) and agent.lacks and agent.name not in found:
+            lacking.append(f"agent {variable} {agent.lacks}. A worker needs that at the top level of {source}.")
     if not found:
         why = "\n".join(lacking) or "no Agent, no @handler and no @workflow at its top level."
         raise ConfigError(f"{source} defines nothing to run: {why}")
@@ -178,7 +178,8 @@ def watch(book: Book, stops: Stops, broken: float, report: Callable[[str], None]
     reported = ""
     while not stops.times:
         time.sleep(_TICK_SECONDS)
-        if (trouble := book.core.connection.trouble) != reported:
+        trouble = book.core.connection.trouble
+        if trouble != reported:
             reported = trouble
             report(trouble or "connected again")
         unavailable = any(isinstance(error, JournalUnavailable) for error in book.core.worker.errors.values())
@@ -200,7 +201,10 @@ def finish_turns(book: Book, stops: Stops, seconds: float, report: Callable[[str
     end = time.monotonic() + seconds + 1
     while not drained.done() and time.monotonic() < end and stops.times < 2:
         time.sleep(_TICK_SECONDS)
-    if drained.done() and (left := book.core.worker.holding):
+    if not drained.done():
+        return
+    left = book.core.worker.holding
+    if left:
         report(f"released: {', '.join(left)}")
 
 
@@ -212,7 +216,10 @@ def close(book: Book, stops: Stops) -> None:
         say("waiting for the server to store the remaining results; stop again to discard them")
     while book in lingering and stops.times < 2:
         time.sleep(_TICK_SECONDS)
-    if lingering.pop(book, None) and (runs := book.core.unrecorded):
+    if not lingering.pop(book, None):
+        return
+    runs = book.core.unrecorded
+    if runs:
         fail(
             f"The results of {', '.join(runs)} were not stored. Check `agentbook pending` for calls with unknown "
             "outcomes."
@@ -224,9 +231,13 @@ def one_definition(place: str, name: str) -> Runnable:
     """Return the variable that ``SOURCE:VARIABLE`` refers to, or else the definition in ``SOURCE`` with this name."""
     source, _, variable = place.rpartition(":")
     if not variable.isidentifier() or not source:
-        source, variable = place, ""
+        source = place
+        variable = ""
     declared = declared_in(load_source(source))
-    found = {what for held_by, what in declared.items() if (held_by == variable if variable else what.name == name)}
+    if variable:
+        found = {runnable for held_by, runnable in declared.items() if held_by == variable}
+    else:
+        found = {runnable for runnable in declared.values() if runnable.name == name}
     if len(found) != 1:
         raise ConfigError(
             f"Cannot tell which code {place} means. Use {source}:NAME with one of: {', '.join(declared)}."
