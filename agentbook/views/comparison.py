@@ -147,7 +147,10 @@ class SideBySide:
 
     def _answers(self) -> str:
         left = _answer(self.result.left or "")
-        right = '<div class="ab-dim">The same result.</div>' if self.result.same else _answer(self.result.right or "")
+        if self.result.same:
+            right = '<div class="ab-dim">The same result.</div>'
+        else:
+            right = _answer(self.result.right or "")
         sides = (
             f'<b>{escape(visible(name))}</b> <small class="ab-dim">{escape(totals)}</small>{answer}'
             for name, totals, answer in zip(self.names, self.totals, (left, right), strict=True)

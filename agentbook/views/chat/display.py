@@ -87,7 +87,9 @@ class Chat:
         )
 
     def to_json(self) -> Message:
-        return {"entries" if name == "rows" else name: part for name, part in to_json(self).items()}
+        renamed = {"rows": "entries"}
+        parts: Message = to_json(self)
+        return {renamed.get(name, name): part for name, part in parts.items()}
 
     def __str__(self) -> str:
         return render_text(self)
@@ -216,7 +218,10 @@ def _html_entry(entry: Entry, inline: str = "", panel: str = "") -> str:
         return f'<div class="{kind}">{row}</div>'
     if entry.kind in ("note", "handover"):
         return f'<div class="{kind} ab-{entry.tone}">{escape(entry.text)}</div>'
-    text = f'<div class="ab-md">{markdown.render(entry.text)}</div>' if entry.kind == "agent" else _lines(entry.text)
+    if entry.kind == "agent":
+        text = f'<div class="ab-md">{markdown.render(entry.text)}</div>'
+    else:
+        text = _lines(entry.text)
     if entry.note:
         kind += " ab-steer"
         text += f'<div class="ab-delivery">{escape(entry.note)}</div>'

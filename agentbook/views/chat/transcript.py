@@ -453,7 +453,10 @@ class Transcript:
 
     def _row(self, event: Event, call: Call) -> Entry:
         origin = call.origin
-        tone, note = self._progress(call, origin) if call.status == "open" else _ending(call, origin)
+        if call.status == "open":
+            tone, note = self._progress(call, origin)
+        else:
+            tone, note = _ending(call, origin)
         kind = "model" if call.kind == "model" else "call"
         who = visible(call.name)
         if call.kind == "step":

@@ -219,7 +219,10 @@ class Call:
         """How the latest process got the outcome: ``ran``, ``from the journal``, ``ran again`` and so on."""
         if self.events[-1].resolution:
             return "resolved"
-        return next(reversed(self.origins.values()), "ran")
+        origins = self.origins
+        if not origins:
+            return "ran"
+        return next(reversed(origins.values()))
 
     @property
     def is_named(self) -> bool:

@@ -129,7 +129,9 @@ class _Recovery:
             return self._step(call.step)
         is_current = call.attempt == self._attempt
         if call.kind == "input":
-            return _REPLAYED if call.is_named or is_current else _ATTEMPT_ENDED
+            if call.is_named or is_current:
+                return _REPLAYED
+            return _ATTEMPT_ENDED
         position: int = getattr(call.events[0].record, "position", 0)
         if call.kind == "model":
             return self._model(position) if is_current else _ATTEMPT_ENDED

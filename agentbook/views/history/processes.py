@@ -215,7 +215,9 @@ class ProcessLog:
         if call.kind in ("input", "question", "sleep"):
             return "ran" if event.is_outcome or call.elapsed else "started"
         if event.kind in ("unknown", "interrupted"):
-            return "interrupted" if call.replay == "safe" else "outcome unknown"
+            if call.replay == "safe":
+                return "interrupted"
+            return "outcome unknown"
         if event.resolution or (earlier and earlier[-1].resolution and earlier[-1].is_outcome):
             return "resolved"
         holding = self._holdings[event.claim]

@@ -144,7 +144,10 @@ class _Tree:
         if fan_out is not None:
             line.previous = self._before_fan_out.setdefault(fan_out, line.previous)
         self._of_call[call] = line
-        siblings = self._of_call[call.within].below if call.within in self._of_call else self._top(event)
+        if call.within in self._of_call:
+            siblings = self._of_call[call.within].below
+        else:
+            siblings = self._top(event)
         if call.saga is not None:
             siblings = self._group("saga", (event.turn, call.saga), event, siblings)
         if fan_out is not None:
@@ -206,7 +209,7 @@ class _Tree:
 def _fan_out(event: Event) -> object:
     """Identify the `run.parallel` that has made a step, within its claim; None for other calls."""
     first_step = getattr(event.record, "parallel", None)
-    if first_step is None:
+    if not first_step:
         return None
     return event.claim, first_step
 

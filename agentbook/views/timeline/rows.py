@@ -159,7 +159,9 @@ def _origin(call: Call, origin: Origin) -> Mark:
     if origin == "ran" and call.kind == "input":
         return Mark("✓ read")
     if origin == "ran" and call.kind == "question":
-        return Mark("✓ answered" if call.status == "completed" else "∅ no answer")
+        if call.status == "completed":
+            return Mark("✓ answered")
+        return Mark("∅ no answer")
     if origin == "ran" and call.status == "failed":
         return Mark(f"{word.sign} ran, failed", "bad")
     return Mark(f"{word.sign} {origin}", word.tone)
