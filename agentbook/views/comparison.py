@@ -147,9 +147,8 @@ class SideBySide:
 
     def _answers(self) -> str:
         left = _answer(self.result.left or "")
-        if self.result.same:
-            right = '<div class="ab-dim">The same result.</div>'
-        else:
+        right = '<div class="ab-dim">The same result.</div>'
+        if not self.result.same:
             right = _answer(self.result.right or "")
         sides = (
             f'<b>{escape(visible(name))}</b> <small class="ab-dim">{escape(totals)}</small>{answer}'

@@ -84,10 +84,7 @@ class HeadBuilder:
         since = None
         if label == "running" and events and not is_deserted:
             since = min((start.at for start in self._running()), default=events[-1].at)
-        if is_held:
-            headline = self._activity(label, facts)
-        else:
-            headline = self._reason(status, label, facts)
+        headline = self._activity(label, facts) if is_held else self._reason(status, label, facts)
         check = self._check(status, label, facts)
         tone = "you" if is_deserted or check else words.TONES.get(label, "quiet")
         tokens = f"{self._spent.tokens:,.0f}" if self._spent.tokens else ""

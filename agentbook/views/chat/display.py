@@ -218,14 +218,17 @@ def _html_entry(entry: Entry, inline: str = "", panel: str = "") -> str:
         return f'<div class="{kind}">{row}</div>'
     if entry.kind in ("note", "handover"):
         return f'<div class="{kind} ab-{entry.tone}">{escape(entry.text)}</div>'
-    if entry.kind == "agent":
-        text = f'<div class="ab-md">{markdown.render(entry.text)}</div>'
-    else:
-        text = _lines(entry.text)
+    text = _html_message(entry)
     if entry.note:
         kind += " ab-steer"
         text += f'<div class="ab-delivery">{escape(entry.note)}</div>'
     return f'<div class="{kind}">{_speaker(entry.who, _by(entry))}{text}{inline}</div>'
+
+
+def _html_message(entry: Entry) -> str:
+    if entry.kind == "agent":
+        return f'<div class="ab-md">{markdown.render(entry.text)}</div>'
+    return _lines(entry.text)
 
 
 def render_draft(draft: Draft) -> str:

@@ -146,10 +146,12 @@ class Positions:
     def _of_adapter_call(self, scope: str, above: _Place, parts: dict[str, str]) -> _Place:
         turn = int(parts["turn"])
         if scope in self._own_scopes:
-            if turn:
-                turn = self._own_turns.setdefault((scope, turn), len(self._own_turns) + 1)
+            if turn == 0:
+                # Turn 0 holds the calls that the previous answer has deferred.
+                turn = above.turn
             else:
-                turn = above.turn  # turn 0 holds the calls that the previous answer has deferred
+                next_turn = len(self._own_turns) + 1
+                turn = self._own_turns.setdefault((scope, turn), next_turn)
             above = _Place("", turn)
         whole_turn = above.below(str(turn)).position
         named_index = parts.get("index", "0")

@@ -144,10 +144,7 @@ class _Tree:
         if fan_out is not None:
             line.previous = self._before_fan_out.setdefault(fan_out, line.previous)
         self._of_call[call] = line
-        if call.within in self._of_call:
-            siblings = self._of_call[call.within].below
-        else:
-            siblings = self._top(event)
+        siblings = self._siblings(call, event)
         if call.saga is not None:
             siblings = self._group("saga", (event.turn, call.saga), event, siblings)
         if fan_out is not None:
@@ -187,6 +184,11 @@ class _Tree:
             if start and start.call:
                 return start.call.saga
         return None
+
+    def _siblings(self, call: Call, event: Event) -> list[Line]:
+        if call.within in self._of_call:
+            return self._of_call[call.within].below
+        return self._top(event)
 
     def _top(self, event: Event) -> list[Line]:
         if event.record.iteration in self._retried:
