@@ -142,8 +142,8 @@ def test_every_relative_link_leads_to_a_file_and_to_a_heading_of_it() -> None:
     assert not lost, "\n".join(lost)
 
 
-def test_every_station_of_the_architecture_is_a_function_of_its_file() -> None:
-    stations = STATION.findall(texts()["docs/contributing/architecture.md"])
+def test_every_station_of_a_walkthrough_is_a_function_of_its_file() -> None:
+    stations = STATION.findall(texts()["docs/internals/walkthroughs.md"])
     assert len(stations) > 20
     assert [f"{file}: {function}" for file, function in stations if function not in functions(file)] == []
 
