@@ -47,7 +47,8 @@ UNKNOWN = {
 
 WRITTEN = """
 from agentbook.jetstream.client.streams import INPUTS, JOURNAL, RUNS, TASKS
-[book.core.service.call(book.core.connection.info, name)["state"]["last_seq"] for name in (INPUTS, JOURNAL, RUNS, TASKS)]
+streams = (INPUTS, JOURNAL, RUNS, TASKS)
+[book.core.service.call(book.core.connection.info, name)["state"]["last_seq"] for name in streams]
 """
 
 

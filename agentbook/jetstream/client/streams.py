@@ -1,7 +1,7 @@
 """A book's streams: names, subjects, configuration, provisioning, and the object store.
 
 State that a run needs never expires, and a full stream rejects new messages instead of discarding old ones
-(docs/contributing/architecture.md, What is stored in JetStream).
+(internals/storage.md, What is stored in JetStream).
 
 Large values use the standard NATS object store layout: chunks under ``$O.{bucket}.C.{id}``, and metadata under
 ``$O.{bucket}.M.{name in base64}``. The metadata is written last, which makes a write atomic.
