@@ -100,7 +100,7 @@ def decision_at(calls: Sequence[Call], point: Call) -> tuple[Call, Request]:
 
 
 def model_for(request: Request, chosen: Any, name: str, known: Iterable[object]) -> Model:
-    """Return the `given` model, or else the one that received the request, from the known agent called `name`."""
+    """Return the `chosen` model, or else the one that received the request, from the known agent called `name`."""
     if chosen is not None:
         return ProviderModel(chosen, settings=request.settings) if is_provided(chosen) else as_model(chosen)
     agents = [agent for agent in known if isinstance(agent, BaseAgent)]

@@ -193,7 +193,7 @@ billing = Agent("billing", model=ScriptedModel([ToolCall("find_order", {}), deci
 cases = [Case(inputs=f"The cup of order {order} arrived damaged.", expected_output="590") for order in range(12)]
 cases.append(Case(name="late return", inputs="I bought it last year.", expected_output="0"))
 cases.append(Case(name="<img src=x>", inputs="It was stolen.", expected_output="0"))
-await book.evaluate("refunds-v2", Dataset(name="refunds", cases=cases, evaluators=[EqualsExpected()]), billing)
+book.evaluate(billing, Dataset(name="refunds", cases=cases, evaluators=[EqualsExpected()]), name="refunds-v2")
 '''
 
 

@@ -24,7 +24,7 @@ cases = [Case(name=name, inputs=number, expected_output=half) for name, (number,
 dataset = Dataset(name="halves", cases=cases, evaluators=[EqualsExpected()])
 dataset.add_evaluator(closeness)
 with warnings.catch_warnings(action="ignore"):
-    report = await book.evaluate("halves-v1", dataset, halves, live=["halve"])
+    report = book.evaluate(halves, dataset, name="halves-v1", live=["halve"])
 report
 """
 

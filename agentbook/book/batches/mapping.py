@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from agentbook.agents.authoring import Runnable
 from agentbook.agents.authoring.runnables import prepare
@@ -43,6 +44,10 @@ if TYPE_CHECKING:
     from pydantic_evals import Dataset
     from pydantic_evals.reporting import EvaluationReport
 
+    from agentbook.book.batches.evaluation import Report
+
+T = TypeVar("T")
+
 _LONGEST_WAIT = 60.0
 """A row keeps its place while it waits for a timer that is due within this many seconds, such as a retry's."""
 
@@ -65,10 +70,19 @@ class Batches(InCells, Starting):
     """The methods of `Book` that run many inputs."""
 
     def map(
-        self, what: Runnable | ForeignAgent, inputs: Iterable[object], *, name: str, times: int = 1, limit: int = 8,
-        per_minute: float | None = None, budget: Budget | None = None, keep_old: bool = False, append: bool = False,
+        self,
+        what: Runnable | ForeignAgent,
+        inputs: Iterable[object],
+        *,
+        name: str,
+        times: int = 1,
+        limit: int = 8,
+        per_minute: float | None = None,
+        budget: Budget | None = None,
+        keep_old: bool = False,
+        append: bool = False,
         progress: bool = True,
-    ) -> pd.DataFrame:  # fmt: skip
+    ) -> pd.DataFrame:
         """Run an agent or workflow once for each input, and return the results as a DataFrame. The runs are real.
 
         Each row is a run, identified by `name` and its input. Calling `map` again, for example after a crash or an
@@ -110,20 +124,23 @@ class Batches(InCells, Starting):
         batch, index = _table_batch(what, inputs, name, times, limit, per_minute, budget, keep_old, append)
         self.core.service.call(admit_run, name, read_only=is_read_only(what))
         with self._showing(batch, progress):
-            execution = self.core.service.submit(self._wait_for_rows(batch, budget, blocking=True))
-            try:
-                waited(execution)
-            except KeyboardInterrupt:
-                raise interrupted(_stopped(batch)) from None
-            finally:
-                execution.cancel()
+            _block_on(self.core.service.submit(self._wait_for_rows(batch, budget, blocking=True)), batch)
         return batch.frame(index)
 
     async def amap(
-        self, what: Runnable | ForeignAgent, inputs: Iterable[object], *, name: str, times: int = 1, limit: int = 8,
-        per_minute: float | None = None, budget: Budget | None = None, keep_old: bool = False, append: bool = False,
+        self,
+        what: Runnable | ForeignAgent,
+        inputs: Iterable[object],
+        *,
+        name: str,
+        times: int = 1,
+        limit: int = 8,
+        per_minute: float | None = None,
+        budget: Budget | None = None,
+        keep_old: bool = False,
+        append: bool = False,
         progress: bool = True,
-    ) -> pd.DataFrame:  # fmt: skip
+    ) -> pd.DataFrame:
         """Run a batch without blocking the event loop. See `map`.
 
         Cancelling this call starts no further rows. The rows in flight continue.
@@ -134,11 +151,22 @@ class Batches(InCells, Starting):
             await self._wait_for_rows(batch, budget)
         return batch.frame(index)
 
-    async def evaluate(
-        self, name: str, dataset: Dataset[Any, Any, Any], what: Runnable | ForeignAgent, *, live: Iterable[str] = (),
-        pretend: Mapping[str, object] | None = None, times: int = 1, limit: int = 8, per_minute: float | None = None,
-        budget: Budget | None = None, keep_old: bool = False, append: bool = False, progress: bool = True,
-    ) -> EvaluationReport[Any, Any, Any]:  # fmt: skip
+    def evaluate(
+        self,
+        what: Runnable | ForeignAgent,
+        dataset: Dataset[Any, Any, Any],
+        *,
+        name: str,
+        live: Iterable[str] = (),
+        pretend: Mapping[str, object] | None = None,
+        times: int = 1,
+        limit: int = 8,
+        per_minute: float | None = None,
+        budget: Budget | None = None,
+        keep_old: bool = False,
+        append: bool = False,
+        progress: bool = True,
+    ) -> EvaluationReport[Any, Any, Any]:
         """Run an agent or workflow on a pydantic-evals dataset without its effects, and return the scored report.
 
         This is `map` with the rules of a fork: only models, read-only calls and the calls named in `live` run. Any
@@ -149,9 +177,9 @@ class Batches(InCells, Starting):
         missing, and judges a case again only if its expected output, its metadata or the evaluator has changed.
 
         Args:
-            name: Identifies the evaluation in this book. Use another name to run the cases again.
-            dataset: The cases and evaluators. An evaluator finds the id of a case's run in ``ctx.attributes["run"]``.
             what: An agent, a workflow, or another library's agent.
+            dataset: The cases and evaluators. An evaluator finds the id of a case's run in ``ctx.attributes["run"]``.
+            name: Identifies the evaluation in this book. Use another name to run the cases again.
             live: The names of the tools and steps that run for real.
             pretend: The values that tools and steps return instead of running, by name.
             times: As in `map`, like `limit`, `per_minute`, `budget`, `keep_old`, `append` and `progress`.
@@ -162,29 +190,104 @@ class Batches(InCells, Starting):
             ConfigError: An argument is invalid, or the ``evals`` extra is not installed.
 
         Example:
-            >>> async def score(book, dataset, billing):
-            ...     report = await book.evaluate("billing-v1", dataset, billing, pretend={"refund": "ok"})
-            ...     report.print()
+            >>> from pydantic_evals import Case, Dataset
+            >>> dataset = Dataset(name="refunds", cases=[Case(inputs="Refund order 42.")])
+            >>> report = book.evaluate(agent, dataset, name="billing-v1", pretend={"refund": "ok"})
+            >>> report.cases[0].output
+            'Order 42 is refunded.'
         """
-        try:
-            from agentbook.book.batches.evaluation import inputs_of, name_rows, report_on, warn_of_lost_metrics
-        except ImportError as error:
-            raise MissingExtra("book.evaluate()", "evals") from error
-        fork = fork_of_nothing(self.core.redactor, live, pretend)
-        batch = Batch(
-            name, check_startable(what, budget=budget), inputs_of(dataset), times=times, limit=limit,
-            per_minute=per_minute, keep_old=keep_old, append=append, fork=fork,
-            parts={"live": fork.live, "pretend": codec.digest(fork.pretend)},
-        )  # fmt: skip
-        name_rows(batch, dataset)
-        warn_of_lost_metrics(batch)
-        if fork.live:
+        refuse_on_our_loops("book.evaluate()")
+        batch = self._case_batch(
+            what,
+            dataset,
+            name,
+            live,
+            pretend,
+            budget,
+            times=times,
+            limit=limit,
+            per_minute=per_minute,
+            keep_old=keep_old,
+            append=append,
+        )
+        if batch.fork and batch.fork.live:
+            self.core.service.call(admit_run, name, read_only=is_read_only(batch.what))
+        with self._showing(batch, progress):
+            _block_on(self.core.service.submit(self._wait_for_rows(batch, budget, blocking=True)), batch)
+            report = _block_on(self.core.user.submit(self._judge(batch, dataset)), batch)
+        return self._with_card(report, batch, progress)
+
+    async def aevaluate(
+        self,
+        what: Runnable | ForeignAgent,
+        dataset: Dataset[Any, Any, Any],
+        *,
+        name: str,
+        live: Iterable[str] = (),
+        pretend: Mapping[str, object] | None = None,
+        times: int = 1,
+        limit: int = 8,
+        per_minute: float | None = None,
+        budget: Budget | None = None,
+        keep_old: bool = False,
+        append: bool = False,
+        progress: bool = True,
+    ) -> EvaluationReport[Any, Any, Any]:
+        """Evaluate without blocking the event loop. See `evaluate`.
+
+        Cancelling this call starts no further cases. The cases in flight continue.
+        """
+        batch = self._case_batch(
+            what,
+            dataset,
+            name,
+            live,
+            pretend,
+            budget,
+            times=times,
+            limit=limit,
+            per_minute=per_minute,
+            keep_old=keep_old,
+            append=append,
+        )
+        if batch.fork and batch.fork.live:
             await admit_run(name, read_only=is_read_only(batch.what))
         with self._showing(batch, progress), stop_button(_stopped(batch)):
             await self._wait_for_rows(batch, budget)
-            report = await report_on(batch, dataset, self.once)
+            report = await self._judge(batch, dataset)
+        return self._with_card(report, batch, progress)
+
+    def _case_batch(
+        self,
+        what: Runnable | ForeignAgent,
+        dataset: Dataset[Any, Any, Any],
+        name: str,
+        live: Iterable[str],
+        pretend: Mapping[str, object] | None,
+        budget: Budget | None,
+        **options: Any,
+    ) -> Batch:
+        try:
+            from agentbook.book.batches.evaluation import inputs_of, name_rows, warn_of_lost_metrics
+        except ImportError as error:
+            raise MissingExtra("book.evaluate()", "evals") from error
+        fork = fork_of_nothing(self.core.redactor, live, pretend)
+        code = check_startable(what, budget=budget)
+        parts = {"live": fork.live, "pretend": codec.digest(fork.pretend)}
+        batch = Batch(name, code, inputs_of(dataset), fork=fork, parts=parts, **options)
+        name_rows(batch, dataset)
+        warn_of_lost_metrics(batch)
+        return batch
+
+    async def _judge(self, batch: Batch, dataset: Dataset[Any, Any, Any]) -> Report:
+        from agentbook.book.batches.evaluation import report_on  # lazy: it needs an extra
+
+        return await report_on(batch, dataset, self.once)
+
+    def _with_card(self, report: Report, batch: Batch, is_shown: bool) -> Report:
         if process_kind() == "kernel":
-            report.display = partial(self._display_again, batch, _cell_execution() if progress else None)
+            shown_in = _cell_execution() if is_shown else None
+            report.display = partial(self._display_again, batch, shown_in)
         return report
 
     def _display_again(self, batch: Batch, shown_in: object) -> None:
@@ -283,6 +386,15 @@ class Batches(InCells, Starting):
                 _skip(batch, rows)
 
 
+def _block_on(work: Future[T], batch: Batch) -> T:
+    try:
+        return waited(work)
+    except KeyboardInterrupt:
+        raise interrupted(_stopped(batch)) from None
+    finally:
+        work.cancel()
+
+
 def _skip(batch: Batch, rows: Sequence[BatchRow]) -> None:
     failed = batch.fatal_row or next(row for row in batch.rows if row.is_new and row.is_started)
     reason = "a tool is not journaled" if batch.fatal_row else "its first rows all failed with one type of error"
@@ -298,9 +410,16 @@ def _skip(batch: Batch, rows: Sequence[BatchRow]) -> None:
 
 
 def _table_batch(
-    what: Runnable | ForeignAgent, inputs: Iterable[object], name: str, times: int, limit: int,
-    per_minute: float | None, budget: Budget | None, keep_old: bool, append: bool,
-) -> tuple[Batch, pd.Index[Any]]:  # fmt: skip
+    what: Runnable | ForeignAgent,
+    inputs: Iterable[object],
+    name: str,
+    times: int,
+    limit: int,
+    per_minute: float | None,
+    budget: Budget | None,
+    keep_old: bool,
+    append: bool,
+) -> tuple[Batch, pd.Index[Any]]:
     values, index = read_table(inputs)
     code = check_startable(what, budget=budget)
     batch = Batch(name, code, values, times=times, limit=limit, per_minute=per_minute, keep_old=keep_old, append=append)
@@ -336,11 +455,16 @@ class _Pace:
 async def _until_idle(connection: Connection, run: str, is_new: bool) -> RunSnapshot:
     """Wait until a run has ended or halted, or waits for something other than a timer that is due soon."""
     while True:
-        snapshot, is_new = await settled(connection, run, until_pause=True, is_new=is_new), False
-        if snapshot.fork is not None and not snapshot.rolling_back and (wanted := await _wanted(connection, snapshot)):
-            await control.cancel(connection, run, f"wanted {wanted}")
-            continue
-        due = snapshot.step.wait.until if snapshot.shown.status == "waiting" and snapshot.step.wait else None
+        snapshot = await settled(connection, run, until_pause=True, is_new=is_new)
+        is_new = False
+        if snapshot.fork is not None and not snapshot.rolling_back:
+            wanted = await _wanted(connection, snapshot)
+            if wanted:
+                await control.cancel(connection, run, f"wanted {wanted}")
+                continue
+        if snapshot.shown.status != "waiting" or not snapshot.step.wait:
+            return snapshot
+        due = snapshot.step.wait.until
         if due is None or due > later(now_of(connection), _LONGEST_WAIT):
             return snapshot
         await until(connection, run, lambda now, seen=snapshot: now != seen)
@@ -348,5 +472,7 @@ async def _until_idle(connection: Connection, run: str, is_new: bool) -> RunSnap
 
 async def _wanted(connection: Connection, run: RunSnapshot) -> str:
     """Describe the held calls and the questions of a case. They end it, because an evaluation is unattended."""
-    items = [item async for item in waiting_in(connection, run) if item.prompt] if asked_by(run) else []
+    if not asked_by(run):
+        return ""
+    items = [item async for item in waiting_in(connection, run) if item.prompt]
     return " and ".join(call_in(item.prompt) if item.kind == "approval" else f"to ask: {item.prompt}" for item in items)

@@ -82,12 +82,12 @@ def test_a_batch_stops_at_the_first_result_that_bypassed_its_wrapper(book, serve
 async def test_an_evaluation_refuses_a_tool_that_was_defined_again(book, server):
     notebook, agent = stale_notebook(server)
     dataset = Dataset(name="mails", cases=[Case(inputs="a")])
-    report = await book.evaluate("stale", dataset, agent, pretend={"post": "sent"})
+    report = await book.aevaluate(agent, dataset, name="stale", pretend={"post": "sent"})
     assert notebook["mails"] == []
     assert "defined again" in report.failures[0].error_message
 
     [notebook["post"]] = journaled_tools([notebook["post"]])
-    report = await book.evaluate("wrapped", dataset, agent, pretend={"post": "sent"})
+    report = await book.aevaluate(agent, dataset, name="wrapped", pretend={"post": "sent"})
     assert (report.cases[0].output, notebook["mails"]) == ("Done.", [])
 
 

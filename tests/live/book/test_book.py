@@ -152,6 +152,7 @@ class Calls:
         self.book = {
             "start": lambda: book.start(greeter(), "other", run_id="other"),
             "map": lambda: book.map(greeter(), ["other"], name="other"),
+            "evaluate": lambda: book.evaluate(greeter(), None, name="other"),
             "register": lambda: book.register(greeter()),
             "resume_all": book.resume_all,
             "unregister": lambda: book.unregister(greeter()),
@@ -229,7 +230,7 @@ def test_the_table_of_calls_is_complete(book):
     calls = Calls(book, book.start(greeter(), "hi"))
     # These read only local state, and never block.
     immediate = {"status", "redact", "settings", "key", "core", "last_run"}
-    awaited = {"amap", "astart", "evaluate", "run", "once"}
+    awaited = {"amap", "astart", "aevaluate", "run", "once"}
     assert public(book) - immediate - awaited == set(calls.book)
     assert public(Run) - {"stream"} == set(calls.run), "a stream is iterated by whoever awaits"
 

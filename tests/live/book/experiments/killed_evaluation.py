@@ -56,7 +56,7 @@ async def judge(messages, info):
 
 async def evaluate(book, dataset, instructions="Refund it."):
     billing = Agent("billing", model=model, tools=[refund], instructions=instructions)
-    report = await book.evaluate("billing", dataset, billing, pretend={"refund": "ok"}, limit=options["limit"])
+    report = await book.aevaluate(billing, dataset, name="billing", pretend={"refund": "ok"}, limit=options["limit"])
     assert not report.failures, report.failures
     passed = [[case.name, case.assertions["LLMJudge"].value] for case in report.cases]
     print(json.dumps({"passed": passed, "requests": len(requests)}))

@@ -73,17 +73,17 @@ def dataset_of(*inputs, evaluators=()):
 async def test_a_call_runs_only_if_it_is_named_in_live(book, make):
     dataset, billing = dataset_of("Refund it."), make()
     for _ in range(2):
-        (held,) = (await book.evaluate("held", dataset, billing)).failures
+        (held,) = (await book.aevaluate(billing, dataset, name="held")).failures
         assert "wanted refund(order=0) " in held.error_message
-    (pretended,) = (await book.evaluate("pretended", dataset, billing, pretend={"refund": "ok"})).cases
+    (pretended,) = (await book.aevaluate(billing, dataset, name="pretended", pretend={"refund": "ok"})).cases
     assert ("ok" in pretended.output, effects, book.pending()) == (True, [], [])
     with pytest.raises(OperationRejected, match="changed: live"):
-        await book.evaluate("held", dataset, billing, live=["refund"])
+        await book.aevaluate(billing, dataset, name="held", live=["refund"])
     with pytest.raises(OperationRejected, match="changed: pretend"):
-        await book.evaluate("pretended", dataset, billing, pretend={"refund": "no"})
+        await book.aevaluate(billing, dataset, name="pretended", pretend={"refund": "no"})
     with pytest.raises(OperationRejected, match="evaluate"):
         await book.amap(billing, ["Refund it."], name="pretended", keep_old=True)
-    (real,) = (await book.evaluate("real", dataset, billing, live=["refund"])).cases
+    (real,) = (await book.aevaluate(billing, dataset, name="real", live=["refund"])).cases
     assert ("paid" in real.output, effects) == (True, [0])
 
 
@@ -97,12 +97,12 @@ async def test_a_question_or_a_long_held_call_ends_its_case_and_a_handler_is_ref
         effects.append(ctx.input)
 
     with pytest.warns(AgentbookWarning, match="averages omit 2 of 2 cases"):
-        question, mail = (await book.evaluate("asks", dataset_of("", "x" * 200), asks)).failures
+        question, mail = (await book.aevaluate(asks, dataset_of("", "x" * 200), name="asks")).failures
     assert "wanted to ask: Go on?" in question.error_message
     assert "wanted mail(" in mail.error_message
     assert "x" * 200 in mail.error_message
     with pytest.raises(UsageError):
-        await book.evaluate("unseen", dataset_of("a"), unseen)
+        await book.aevaluate(unseen, dataset_of("a"), name="unseen")
     assert (effects, book.pending()) == ([], [])
 
 
@@ -110,9 +110,9 @@ async def test_a_task_of_pydantic_evals_is_told_what_it_needs_and_what_it_loses(
     module = {}
     exec("import pydantic_evals\ndef task(_): pydantic_evals.increment_eval_metric('calls', 1)", module)
     with pytest.raises(ConfigError, match=r"FunctionAgent\(task\)"):
-        await book.evaluate("plain", dataset_of(), module["task"])
+        await book.aevaluate(module["task"], dataset_of(), name="plain")
     with pytest.warns(AgentbookWarning, match="increment_eval_metric"):
-        await book.evaluate("plain", dataset_of(), FunctionAgent(module["task"]))
+        await book.aevaluate(FunctionAgent(module["task"]), dataset_of(), name="plain")
 
 
 def longer_than(length):
@@ -130,7 +130,7 @@ async def test_only_a_failed_judgement_or_a_changed_evaluator_is_repeated(book):
         evaluators = [longer_than(length), EqualsExpected(), HasMatchingSpan({"name_contains": "refund"})]
         dataset = dataset_of("a", evaluators=evaluators)
         with pytest.warns(AgentbookWarning, match="2 of 2 cases"):
-            report = await book.evaluate("judged", dataset, ours(), pretend={"refund": "ok"}, times=2, limit=1)
+            report = await book.aevaluate(ours(), dataset, name="judged", pretend={"refund": "ok"}, times=2, limit=1)
         assert all("HasMatchingSpan" in [failure.name for failure in case.evaluator_failures] for case in report.cases)
         assert len({case.attributes["run"] for case in report.cases}) == 2
         return [{name: result.value for name, result in case.assertions.items()} for case in report.cases]

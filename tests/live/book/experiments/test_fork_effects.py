@@ -332,7 +332,7 @@ async def test_no_program_causes_a_real_effect_in_an_evaluation(book, ledger):
 
     book.start(gated, run_id="real").pending(DEADLINE)
     dataset = Dataset(name="programs", cases=[Case(name=name, inputs=name) for name in PROGRAMS])
-    report = await book.evaluate("programs", dataset, code, progress=False)
+    report = await book.aevaluate(code, dataset, name="programs", progress=False)
 
     # A case ends at its first held call or question, and has no original that could answer one.
     expected = {name: calls[0] for name, calls in STOPPED_AT.items()}

@@ -81,7 +81,7 @@ def test_a_halted_row_resumes_with_keep_old(book):
 @pytest.mark.filterwarnings("ignore::agentbook.base.notices.AgentbookWarning")
 async def test_a_halted_case_resumes_with_keep_old(book):
     dataset = Dataset(name="cases", cases=[Case(inputs="Go.")])
-    (failure,) = (await book.evaluate("cases", dataset, clerk(broken), progress=False)).failures
+    (failure,) = (await book.aevaluate(clerk(broken), dataset, name="cases", progress=False)).failures
     assert "book.evaluate() again with name='cases' and keep_old=True" in failure.error_message
-    (case,) = (await book.evaluate("cases", dataset, clerk(fixed), keep_old=True, progress=False)).cases
+    (case,) = (await book.aevaluate(clerk(fixed), dataset, name="cases", keep_old=True, progress=False)).cases
     assert case.output == "fixed"

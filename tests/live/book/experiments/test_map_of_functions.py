@@ -90,8 +90,8 @@ def test_a_row_that_finished_after_a_halt_is_not_taken_for_changed(book, library
 async def test_the_replay_of_a_case_runs_no_pretended_tool(book, library):
     dataset = Dataset(name="cases", cases=[Case(inputs="a")])
     for _ in range(2):
-        await book.evaluate("v1", dataset, library.agent, pretend={"pay": "ok"})
+        await book.aevaluate(library.agent, dataset, name="v1", pretend={"pay": "ok"})
     library.instructions = lambda: "Be kind."
     with pytest.raises(OperationRejected, match="changed: the requests"):
-        await book.evaluate("v1", dataset, library.agent, pretend={"pay": "ok"})
+        await book.aevaluate(library.agent, dataset, name="v1", pretend={"pay": "ok"})
     assert (len(library.provider.asked), library.paid) == (2, [])

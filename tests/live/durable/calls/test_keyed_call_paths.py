@@ -120,7 +120,7 @@ async def test_experiments_touch_a_key_only_with_a_live_call(book, pay, paid):
     run.wait()
     assert run.fork(at=1, code=agent, live=["pay"]).wait() == "receipt 1"
     dataset = Dataset(name="orders", cases=[Case(inputs="Pay.")])
-    report = await book.evaluate("orders", dataset, agent, live=["pay"], progress=False)
+    report = await book.aevaluate(agent, dataset, name="orders", live=["pay"], progress=False)
     assert report.cases[0].output == "receipt 1"
     assert run.fork(at=1, code=other, pretend={"pay": "pretended"}).wait() == "pretended"
     assert (book.start(other, "Pay.").wait(), paid) == ("receipt 2", [42, 43])
