@@ -43,8 +43,8 @@ def assert_replays(
         ConfigError: The run belongs to a different agent.
 
     Example:
-        >>> def test_order_42():  # doctest: +SKIP
-        ...     assert_replays("order-42.jsonl", billing)
+        >>> def test_order_42():
+        ...     assert_replays("order-42.jsonl", agent)
     """
     what = wrap_foreign(what)
     if not isinstance(run, Run | LoadedRun):

@@ -76,7 +76,7 @@ class Webhook:
         ConfigError: The URL or the secret is invalid.
 
     Example:
-        >>> book.on_pending("slack", Webhook(os.environ["SLACK_WEBHOOK_URL"]))  # doctest: +SKIP
+        >>> book.on_pending("slack", Webhook(os.environ["SLACK_WEBHOOK_URL"]))
     """
 
     def __init__(self, url: str, secret: str | None = None) -> None:

@@ -83,7 +83,7 @@ class Definitions:
             OperationRejected: (``run_conflict``) With `bulk`, this process's definition may be another run's.
                 Or it is of another kind, such as a workflow for an agent's run.
         """
-        refuse_on_our_loops("book.renew()")
+        refuse_on_our_loops("This method of Book or Run")
         self._core.check_open()
         run = self._core.snapshot_of(root_of(run_id))
         if run is None or run.ended or run.driver != "worker":

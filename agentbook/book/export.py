@@ -117,8 +117,9 @@ class Readable(ABC):
         """Return the model calls, tool calls, steps, questions, sleeps and inputs of the run and of its sub-agents.
 
         Example:
-            >>> run.calls().find("refund").output  # doctest: +SKIP
-            >>> run.calls().to_frame().groupby("name")["ms"].sum()  # doctest: +SKIP
+            >>> run.calls().find("refund").output
+            'refunded'
+            >>> durations = run.calls().to_frame().groupby("name")["ms"].sum()
         """
 
         def history_of(run: str) -> History | None:
@@ -141,7 +142,8 @@ class Readable(ABC):
             ConfigError: The direction is invalid.
 
         Example:
-            >>> print(run.graph(direction="LR").to_mermaid())  # doctest: +SKIP
+            >>> print(run.graph(direction="LR").to_mermaid())
+            flowchart LR ...
         """
         return views.run_graph.of_run(self.timeline, folded, direction)
 
@@ -149,8 +151,8 @@ class Readable(ABC):
         """Return the tokens, and the costs where known, that the models of the run and its sub-agents reported.
 
         Example:
-            >>> run.costs().total.output  # doctest: +SKIP
-            1234
+            >>> run.costs().total.output
+            36
         """
         return views.costs.costs(self.timeline)
 
@@ -169,7 +171,7 @@ class Readable(ABC):
             MissingExtra: pandas is not installed.
 
         Example:
-            >>> run.frame().groupby("name")["ms"].sum()  # doctest: +SKIP
+            >>> durations = run.frame().groupby("name")["ms"].sum()
         """
         timelines = list(self.timeline.tree()) if children else [self._own_timeline()]
         return frame(timelines)
@@ -297,8 +299,8 @@ def load(path: str | Path) -> LoadedRun:
 
     Example:
         >>> import agentbook
-        >>> run = agentbook.load("order-42.jsonl")  # doctest: +SKIP
-        >>> bool(run.check())  # doctest: +SKIP
+        >>> run = agentbook.load("order-42.jsonl")
+        >>> bool(run.check())
         True
     """
     runs: list[Whole] = []

@@ -8,12 +8,15 @@ setting, environment variable or message, and do nothing otherwise.
     >>> "after_intent" in crashlab.failpoints()
     True
 
-Kill a child process just after it has issued a refund, then resume the run in this process:
+Kill a child process just after it has issued a refund, then resume the run in this process. It halts,
+because the outcome is unknown and this tool has ``on_unknown="halt"``:
 
-    >>> child = crashlab.holder(agent, start="order-42", input="refund", fault="inside_tool:refund")  # doctest: +SKIP
-    >>> child.wait()  # doctest: +SKIP
+    >>> child = crashlab.holder(agent, start="order-42", input="refund", fault="inside_tool:refund")
+    >>> child.wait()
     -9
-    >>> book.start(agent, "refund", run_id="order-42").wait()  # doctest: +SKIP
+    >>> book.start(agent, "refund", run_id="order-42").wait()
+    Traceback (most recent call last):
+    agentbook.RunHalted: ...
 
 `explore` does that at every point of a run, and tests an invariant. `two_holders` demonstrates fencing. `crash` and
 `stall` inject a fault into the current process, as ``%crash FAILPOINT --kernel`` does.

@@ -96,9 +96,9 @@ def explore(
         AgentbookError: A child process exited unexpectedly.
 
     Example:
-        >>> def test_a_refund_is_paid_at_most_once():  # doctest: +SKIP
+        >>> def test_a_refund_is_paid_at_most_once():
         ...     result = crashlab.explore(
-        ...         billing, "Refund order 42.", stand_ins={"refund": "ok"}, check=lambda t: t.executed["refund"] <= 1
+        ...         agent, "Refund order 42.", stand_ins={"refund": "ok"}, check=lambda t: t.executed["refund"] <= 1
         ...     )
         ...     assert result, str(result)
     """

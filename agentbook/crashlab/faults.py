@@ -123,7 +123,7 @@ def crash(failpoint: str, *, iteration: int | None = None, tool: str | None = No
         ConfigError: The failpoint is unknown.
 
     Example:
-        >>> with crashlab.crash("after_intent:refund"):  # doctest: +SKIP
+        >>> with crashlab.crash("after_intent:refund"):
         ...     book.start(agent, "refund order 42", run_id="order-42").wait()
     """
     yield from _armed(failpoint, "crash", iteration, tool, nth)

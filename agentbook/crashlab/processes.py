@@ -131,7 +131,9 @@ class HolderProcess:
         Raises:
             subprocess.TimeoutExpired: The process is still running after `timeout` seconds.
         """
-        return self.process.wait(timeout)
+        code = self.process.wait(timeout)
+        self.end()  # closes the pipe to the process
+        return code
 
     def wait_stalled(self, timeout: float = 30.0) -> None:
         """Wait until a ``stall`` fault has suspended the process.
@@ -207,10 +209,10 @@ def holder(
 
     Example:
         >>> from agentbook import crashlab
-        >>> child = crashlab.holder(  # doctest: +SKIP
+        >>> child = crashlab.holder(
         ...     agent, start="order-42", input="refund order 42", fault="inside_tool:refund"
         ... )
-        >>> child.wait()  # doctest: +SKIP
+        >>> child.wait()
         -9
     """
     if not serves and (start is not None or not engine):
@@ -321,8 +323,10 @@ class TwoHolders:
         a worker has been silent for `ack_wait`.
 
         Example:
-            >>> pair.take_over()  # doctest: +SKIP
-            >>> pair.run.wait()  # doctest: +SKIP
+            >>> with crashlab.two_holders(agent, "Refund order 42.", at="inside_tool:lookup") as pair:
+            ...     successor = pair.take_over()
+            ...     pair.run.wait()
+            'Order 42 is refunded.'
         """
         if self.second is None:
             settings, url = joining(self.run.book)
@@ -383,11 +387,12 @@ def two_holders(
         TimeoutError: The run did not reach the failpoint.
 
     Example:
-        >>> with crashlab.two_holders(agent, "refund order 42", at="inside_tool:refund") as pair:  # doctest: +SKIP
-        ...     pair.take_over()
+        >>> with crashlab.two_holders(agent, "Refund order 42.", at="inside_tool:lookup") as pair:
+        ...     successor = pair.take_over()
         ...     print(pair.run.wait())
         ...     print("refused:", pair.wake())
-        >>> pair.run.timeline  # doctest: +SKIP
+        Order 42 is refunded.
+        refused: ...
     """
     fault = parse_fault(at, "stall") if isinstance(at, str) else replace(at, kind="stall")
     runnable = check_startable(what)

@@ -55,7 +55,9 @@ def app(
         ConfigError: A URL does not identify a single origin.
 
     Example:
-        >>> api.mount("/agents", agentbook.gateway.app(book))  # doctest: +SKIP
+        >>> from fastapi import FastAPI
+        >>> api = FastAPI()
+        >>> api.mount("/agents", agentbook.gateway.app(book))
     """
     if isinstance(public_urls, str) or isinstance(allow_origins, str):
         raise ConfigError("public_urls and allow_origins must be lists of URLs, not strings.")

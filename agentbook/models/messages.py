@@ -100,7 +100,7 @@ class Image(_Message):
         url: ``https://…`` or ``data:image/png;base64,…``.
 
     Example:
-        >>> book.start(agent, ["What does this chart say?", Image.read("chart.png")])  # doctest: +SKIP
+        >>> run = book.start(agent, ["What does this chart say?", Image.read("chart.png")])
     """
 
     url: str

@@ -41,8 +41,9 @@ class ProviderModel:
 
     Example:
         >>> from agentbook import ProviderModel
-        >>> ProviderModel("anthropic:claude-sonnet-4-5", fallback=["openai:gpt-5"], settings={"max_tokens": 4000})
-        ProviderModel('anthropic:claude-sonnet-4-5')
+        >>> settings = {"max_tokens": 4000}
+        >>> ProviderModel("anthropic:claude-sonnet-5-5", fallback=["openai:gpt-6.1-terra"], settings=settings)
+        ProviderModel('anthropic:claude-sonnet-5-5')
     """
 
     def __init__(

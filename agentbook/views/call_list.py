@@ -36,11 +36,11 @@ class CallList(Sequence[Call]):
     """The calls of a run and of its sub-agents, in the order in which they were first recorded.
 
     Example:
-        >>> calls = run.calls()  # doctest: +SKIP
-        >>> calls["2.1"].input  # doctest: +SKIP
+        >>> calls = run.calls()
+        >>> calls["2.1"].input
         {'order': 42}
-        >>> [call.name for call in calls if call.status == "failed"]  # doctest: +SKIP
-        ['get_invoice']
+        >>> [call.name for call in calls if call.kind == "tool"]
+        ['lookup', 'refund']
     """
 
     def __init__(self, run: str, calls: Sequence[Call]) -> None:

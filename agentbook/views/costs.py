@@ -67,8 +67,8 @@ class Costs:
         by_run: the usage of each run. `book.costs()` fills this instead of `by_turn`.
 
     Example:
-        >>> run.costs().total.output  # doctest: +SKIP
-        412
+        >>> run.costs().total.output
+        36
     """
 
     run: str

@@ -68,10 +68,14 @@ class PydanticAgent(SessionAgent):
         ConfigError: it is not a Pydantic AI agent, or the name or an option is invalid.
 
     Example:
-        >>> support = PydanticAgent(  # doctest: +SKIP
-        ...     agent, deps_factory=lambda ticket: Deps(ticket["customer"], db), prompt=lambda ticket: ticket["text"]
+        >>> import pydantic_ai
+        >>> support = PydanticAgent(
+        ...     pydantic_ai.Agent("test", name="support", deps_type=int, tools=[refund]),
+        ...     deps_factory=lambda ticket: ticket["customer"],
+        ...     prompt=lambda ticket: ticket["text"],
         ... )
-        >>> book.start(support, {"customer": 7, "text": "Refund my order."})  # doctest: +SKIP
+        >>> book.start(support, {"customer": 7, "text": "Refund my order."}).wait()
+        '{"refund":"refunded"}'
     """
 
     def __init__(

@@ -106,7 +106,8 @@ class BaseAgent(Declared):
             direction: ``LR`` (left to right, which has room for any number of tools), ``TB``, ``BT`` or ``RL``.
 
         Example:
-            >>> print(analyst.graph().to_mermaid())  # doctest: +SKIP
+            >>> print(agent.graph().to_mermaid())
+            flowchart ...
         """
         return views.agent_outline.draw(self._outline(), direction)
 

@@ -170,8 +170,8 @@ def mcp_tools(
 
     Example:
         >>> from agentbook import Agent, mcp_tools
-        >>> files = mcp_tools(["mcp-server-files", "."], replay={"touch": "safe"})  # doctest: +SKIP
-        >>> agent = Agent("clerk", model="openai:gpt-5", tools=[*files])  # doctest: +SKIP
+        >>> shop = mcp_tools([sys.executable, "shop_server.py"], replay={"search": "safe"})
+        >>> agent = Agent("clerk", model="openai:gpt-6.1-terra", tools=[*shop])
     """
     try:
         from agentbook.agents.mcp.connecting import McpServer, ServerGone

@@ -155,8 +155,11 @@ def compare(*runs: Comparable) -> Comparison:
         UsageError: There are fewer than two runs, or an argument is not a run.
 
     Example:
-        >>> print(agentbook.compare(run, run.fork(code=kinder)).summary)  # doctest: +SKIP
-        The runs diverge at call 2.0: the model's reply is ‘refund(cents=590)’ in the first, and ...
+        >>> fork = run.fork(code=stricter)
+        >>> fork.wait()
+        'No refund.'
+        >>> print(agentbook.compare(run, fork).summary)
+        The runs diverge at call ...
     """
     wrong = [run for run in runs if not hasattr(run, "_loaded")]
     if wrong:

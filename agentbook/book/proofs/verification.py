@@ -139,9 +139,9 @@ def verify(
         ConfigError: `key` or `arguments` is invalid.
 
     Example:
-        >>> proof = agentbook.verify("charge.tlog-proof", public_key)  # doctest: +SKIP
-        >>> proof.statement.run, proof.statement.name, proof.statement.output  # doctest: +SKIP
-        ('order-42', 'charge', 'receipt 7')
+        >>> proof = agentbook.verify("refund.tlog-proof", book.key())
+        >>> proof.statement.run, proof.statement.name, proof.statement.output
+        ('order-42', 'refund', 'refunded')
     """
     trusted = public_keys(key)
     data = proof if isinstance(proof, bytes) else _read(Path(proof))

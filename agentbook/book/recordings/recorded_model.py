@@ -55,7 +55,7 @@ class RecordedModel:
 
     Example:
         >>> from agentbook import Agent, RecordedModel
-        >>> agent = Agent("billing", model=RecordedModel("order-42.jsonl"))  # doctest: +SKIP
+        >>> agent = Agent("billing", model=RecordedModel("order-42.jsonl"))
     """
 
     def __init__(

@@ -54,10 +54,13 @@ def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: I
 
     Example:
         >>> import agentbook
-        >>> agentbook.record("answers.jsonl")  # doctest: +SKIP
+        >>> agentbook.record("answers.jsonl")
         models: live · each answer is written to answers.jsonl
-        >>> agentbook.record("answers.jsonl", recorded=True)  # doctest: +SKIP
-        models: recorded · 3 answers from answers.jsonl, no key and no network
+        >>> billing = Agent("billing", model="openai:gpt-6.1-terra", tools=agent.tools)
+        >>> book.start(billing, "Refund order 42.").wait()
+        'Order 42 is refunded.'
+        >>> agentbook.record("answers.jsonl", recorded=True)
+        models: recorded · 2 answers from answers.jsonl, no key and no network
     """
     forced = os.environ.get(FORCED, "").strip()
     if forced not in ("", "recorded"):

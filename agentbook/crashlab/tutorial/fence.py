@@ -139,7 +139,7 @@ def grade(path: str | Path) -> list[Grade]:
         OSError: The file cannot be read.
 
     Example:
-        >>> sum(map(bool, grade("13_build_a_fence.ipynb")))  # doctest: +SKIP
+        >>> sum(map(bool, grade("solutions.py")))
         5
     """
     path = Path(path)

@@ -101,9 +101,9 @@ class MemoryWaker:
         clock: the clock that deadlines refer to, usually a `SettableClock`.
 
     Example:
-        >>> clock = SettableClock(datetime(2026, 1, 1, tzinfo=UTC))  # doctest: +SKIP
-        >>> book = agentbook.open(waker=MemoryWaker(clock))  # doctest: +SKIP
-        >>> clock.advance(timedelta(days=7))  # doctest: +SKIP
+        >>> clock = SettableClock(datetime(2026, 1, 1, tzinfo=UTC))
+        >>> book = agentbook.open(waker=MemoryWaker(clock))
+        >>> clock.advance(timedelta(days=7))
     """
 
     durable = False

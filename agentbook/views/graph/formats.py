@@ -117,7 +117,8 @@ class Graph:
         shown_as: the format that a notebook displays. None is a drawing that follows the notebook's theme.
 
     Example:
-        >>> print(run.graph().to_mermaid())  # doctest: +SKIP
+        >>> print(run.graph().to_mermaid())
+        flowchart ...
     """
 
     direction: Direction = "TB"

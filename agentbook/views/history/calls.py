@@ -171,8 +171,8 @@ class Call:
         events: the call's records, in order.
 
     Example:
-        >>> refund = run.calls().find("refund")  # doctest: +SKIP
-        >>> refund.input, refund.status, refund.output  # doctest: +SKIP
+        >>> refund = run.calls().find("refund")
+        >>> refund.input, refund.status, refund.output
         ({'order': 42}, 'completed', 'refunded')
     """
 

@@ -35,10 +35,11 @@ class Request(ModelRequest):
             attributes are then read from it. Otherwise None.
 
     Example:
-        >>> request = run.calls()[0].request  # doctest: +SKIP
-        >>> request.system, request.messages[-1].content, request.settings  # doctest: +SKIP
-        ('Be brief.', 'Where is order 42?', {'temperature': 0})
-        >>> await ProviderModel(request.model, settings=request.settings).respond(request)  # doctest: +SKIP
+        >>> request = run.calls()[0].request
+        >>> request.system, request.messages[-1].content
+        ('Be brief. When in doubt, be generous.', 'Refund order 42.')
+        >>> model = ProviderModel("openai:gpt-6.1-terra", settings=request.settings)
+        >>> reply = asyncio.run(model.respond(request))
     """
 
     model: str = ""
