@@ -75,6 +75,9 @@ _ADVICE: dict[type[Exception] | None, str] = {
 _TOO_LONG = re.compile(r"context (size|length|window)|prompt is too long", re.IGNORECASE)
 """Matches a full context window in the messages of servers that Pydantic AI does not classify, such as llama.cpp."""
 
+_NO_IMAGES = re.compile(r"image input is not supported|not support images?\b(?!/)|image_url is only supported")
+"""Matches a text model's refusal of an image. llama.cpp reports it as a server error, but no retry can succeed."""
+
 _MAX_MESSAGE_CHARS = 500
 
 
@@ -307,6 +310,13 @@ def failures(model: str, keys: Mapping[str, str]) -> Generator[None]:
 def _failure(model: str, error: Exception, keys: Mapping[str, str]) -> ModelError:
     status = error.status_code if isinstance(error, ai_errors.ModelHTTPError) else None
     message = without_keys(" ".join(_provider_message(error).split()), keys)[:_MAX_MESSAGE_CHARS]
+    if _NO_IMAGES.search(message):
+        return ModelError(
+            f"Request to {model} failed: the model cannot read images. Use one that can, or start a new run without "
+            f"the image. A tool can show a plot only to you, with call.show(figure). Provider message: {message}",
+            retriable=False,
+            status=status,
+        )
     error_type = type(error)
     if status in (400, 413, 422) and _TOO_LONG.search(message):
         error_type = ai_errors.ModelContextWindowExceededError

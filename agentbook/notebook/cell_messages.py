@@ -111,16 +111,21 @@ def continue_here(run: Run, *, even_if_halted: bool = False) -> None:
         book.core.service.call(control.resume, book.core.connection, run.id)
 
 
-def past_exchange(run: Run, message: str) -> list[Call] | None:
-    """Return the calls that answered a message if the run has moved on to another cell's follow-up, or else None."""
+def has_moved_on(run: Run, message: str) -> bool:
+    """Return whether a run has read another cell's follow-up after this message."""
+    return any(_is_follow_up(call) and call.key.startswith(CELL_REQUEST) for call in _calls_after(run, message))
+
+
+def answer_to(run: Run, message: str, latest_answer: object = None) -> object:
+    """Return the answer to a message. That is `latest_answer`, unless a follow-up has come after the answer."""
     calls = _calls_after(run, message)
     for index, call in enumerate(calls):
-        if _is_follow_up(call) and call.key.startswith(CELL_REQUEST):
-            return calls[:index]
-    return None
+        if _is_follow_up(call) and any(earlier.kind != "input" for earlier in calls[:index]):
+            return _answer_in(calls[:index])
+    return latest_answer
 
 
-def answer_in(calls: list[Call]) -> object:
+def _answer_in(calls: list[Call]) -> object:
     """Return the last answer that these calls gave."""
     for call in reversed(calls):
         output: Any = call.output

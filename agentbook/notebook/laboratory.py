@@ -5,7 +5,6 @@ After ``%crash``, the next ``%%turn`` runs in a child process, which is killed o
 
 from __future__ import annotations
 
-import math
 import time
 from collections import Counter
 from dataclasses import replace
@@ -61,7 +60,7 @@ class Laboratory:
     def settle(self, run: Run) -> None:
         """Wait for a run's fault to trigger before this kernel resumes the run."""
         try:
-            self.wait_for_fault(run, _START_SECONDS)
+            self.wait_for_fault(run, _START_SECONDS, through_waits=False)
         except RunNotFound:
             self.end(run.id)  # the fault belongs to a closed book
 
@@ -69,13 +68,16 @@ class Laboratory:
         """Return whether a fault was injected into a run and its outcome has not been reported yet."""
         return run.id in self._children and run.id not in self._reported
 
-    def wait_for_fault(self, run: Run, timeout: float = math.inf) -> str | None:
-        """Wait up to `timeout` seconds for a run's fault. Return a report the first time it is seen, else None."""
+    def wait_for_fault(self, run: Run, timeout: float, *, through_waits: bool = True) -> str | None:
+        """Wait up to `timeout` seconds for a run's fault. Return a report the first time it is seen, else None.
+
+        With `through_waits`, the child keeps a run that waits for an approval, an answer or a timer.
+        """
         child = self._children.get(run.id)
         if child is None or child.fault is None or run.id in self._reported:
             return None
         deadline = time.monotonic() + timeout
-        while child.state == "running" and run.status in _ACTIVE:
+        while child.state == "running" and _is_under_way(run, through_waits=through_waits):
             if time.monotonic() > deadline:
                 return None
             child.wait_changed(_STATUS_POLL_SECONDS)
@@ -109,6 +111,14 @@ class Laboratory:
 
 
 laboratory = Laboratory()
+
+
+def _is_under_way(run: Run, *, through_waits: bool) -> bool:
+    status = run.status
+    if status == "waiting" and through_waits:
+        snapshot = run.book.core.snapshot_of(run.id)
+        return snapshot is not None and not snapshot.awaits_message
+    return status in _ACTIVE
 
 
 async def _release(book: Book, run: str, agent: str) -> None:

@@ -38,7 +38,7 @@ from agentbook.crashlab.faults import disarm, install, place
 from agentbook.crashlab.processes import discard_empty_book
 from agentbook.durable.runs import storage
 from agentbook.jetstream.server import embedded
-from agentbook.notebook.cell_messages import CellMessage, answer_in, continue_here, past_exchange
+from agentbook.notebook.cell_messages import CellMessage, answer_to, continue_here, has_moved_on
 from agentbook.notebook.cell_requests import CellRequest, executing_cell, last_run, trail, tries_of
 from agentbook.notebook.example_agent import clerk
 from agentbook.notebook.journal_table import shown_in_short
@@ -155,12 +155,12 @@ class AgentbookMagics(Magics):
 
 
 async def _fault_report(run: Run) -> str | None:
-    if not laboratory.watches(run):
-        return None
-    struck = asyncio.ensure_future(asyncio.to_thread(laboratory.wait_for_fault, run))
-    while not struck.done():
-        await asyncio.wait([struck], timeout=_TICK_SECONDS)  # a bare await would notice the stop button late
-    return struck.result()
+    while laboratory.watches(run):
+        report = await asyncio.to_thread(laboratory.wait_for_fault, run, 0)
+        if report is not None:
+            return report
+        await asyncio.sleep(_TICK_SECONDS)
+    return None
 
 
 async def shown_until_it_ends(card: RunCard, *, waits: bool = True) -> object:
@@ -170,19 +170,22 @@ async def shown_until_it_ends(card: RunCard, *, waits: bool = True) -> object:
     if not waits:
         return None
     # What a later cell has done to the run must not block or fail this cell in the next Run All.
-    if card.message is not None and card.found != "new" and not laboratory.watches(run):
-        calls = past_exchange(run, card.message)
-        if calls is not None:
-            return answer_in(calls)
+    is_rerun = card.found != "new" and not laboratory.watches(run)
+    if card.message is not None and is_rerun and has_moved_on(run, card.message):
+        return answer_to(run, card.message)
     if run.status == "cancelled":
         return None
     try:
-        if (happened := await _fault_report(run)) is not None:
-            echo(happened)
+        report = await _fault_report(run)
+        if report is not None:
+            echo(report)
             if run.status in ("running", "rolling_back"):
                 await asyncio.wait([asyncio.wrap_future(shown)], timeout=_SHOWN_SECONDS)
                 return None
-        return await run
+        latest_answer = await run
+        if card.message is None:
+            return latest_answer
+        return answer_to(run, card.message, latest_answer)
     except AgentbookError as error:
         raise UsageError(str(error)) from None
     except (asyncio.CancelledError, KeyboardInterrupt):
@@ -320,7 +323,7 @@ class TurnMagics(AgentbookMagics):
         card = None if again else message.recorded()
         if card is None:
             card = message.send(again=again)
-        elif mode == "follow_up" and card.message and past_exchange(run, card.message) is None:
+        elif mode == "follow_up" and card.message and not has_moved_on(run, card.message):
             laboratory.settle(run)
             continue_here(run, even_if_halted=True)
         _make_default(run)

@@ -20,11 +20,14 @@ import anywidget
 import traitlets
 from IPython.display import display
 
+from agentbook.agents.authoring import BaseAgent
+from agentbook.agents.authoring.reloading import outdated_tools
 from agentbook.base import system
 from agentbook.base.errors import RunNotFound, UsageError
 from agentbook.book import Book, Run, front_end
 from agentbook.book.base import BookBase
 from agentbook.book.book import WaitingList
+from agentbook.book.definitions import variables_named
 from agentbook.book.export import LoadedRun
 from agentbook.book.live.chat_actions import act, act_on_book, sample
 from agentbook.book.live.followers import LiveRuns, report
@@ -157,6 +160,7 @@ class CardWidget(LiveWidget):
             handle, name, ["chat", "comparison", "graph", "timeline"], ["timeline.css", "chat.css", "card.css"]
         )
         self._displayed = False
+        self._held_back: object = None  # the request id of the message that got a warning
         self._drawing = asyncio.Lock()
         self._graph: dict[object, str] = {}  # the latest drawing, by the state that it shows
         self._presenter = None
@@ -241,6 +245,8 @@ class CardWidget(LiveWidget):
         if "part" in message:
             await self._presenter.answer(message)
             return
+        if kind == "say":
+            await self._warn_of_outdated_tools(message.get("request"))
         reply = chat_display.done(request)
         if kind == "new_run":
             await self._start_new_run()
@@ -272,6 +278,16 @@ class CardWidget(LiveWidget):
             await self._presenter.answer(message)
             return
         self.send(reply)
+
+    async def _warn_of_outdated_tools(self, request: object) -> None:
+        """Refuse a message once. A Python warning has no cell to appear in, and would come too late to stop a call."""
+        outdated = await asyncio.to_thread(_outdated_tools_of, self._card.run)
+        if outdated and request != self._held_back:
+            self._held_back = request
+            raise UsageError(
+                f"Not sent: the agent still uses the old definition of {', '.join(outdated)}. Run the cell that "
+                "creates the agent, or send the message again to keep the old definition."
+            )
 
     def _try(self, message: Mapping[str, object]) -> Run:
         if (run := str(message.get("run"))) not in self._facts.tries:
@@ -398,6 +414,20 @@ async def _until_drawn(run: Run, idle: Coroutine[Any, Any, None]) -> None:
     tasks = [task for task, views in _drawings.copy().items() if views is _views_of(run)]
     if tasks:
         await asyncio.wait(tasks)
+
+
+def _outdated_tools_of(run: Run) -> list[str]:
+    """Return the tools that were edited after the agent that would answer a message was created."""
+    snapshot = run.book.core.snapshot_of(run.id)
+    if snapshot is None or snapshot.ended:
+        return []
+    variables = variables_named(snapshot.type)
+    started = run.book.core.worker.known.runs.get(run.id)
+    if started is None:
+        agent = next(reversed(variables.values()), None)
+    else:
+        agent = variables.get(started.variable or "", started.what)
+    return list(outdated_tools(agent)) if isinstance(agent, BaseAgent) else []
 
 
 def _state_of(timeline: Timeline) -> object:

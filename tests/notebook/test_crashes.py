@@ -49,6 +49,30 @@ def test_the_next_turn_dies_at_the_failpoint_and_resume_repeats_nothing_that_fin
     assert set(claims(kernel, "unharmed")) == {f"kernel {kernel.pid}"}
 
 
+MAILER = '''
+@tool(replay="unsafe", approve=True)
+def mail() -> str:
+    """Mail the report."""
+    with open(os.devnull, "w") as file:
+        print("report", file=file)
+    return "sent"
+
+mailer = Agent("mailer", model=ScriptedModel([ToolCall("mail", {}), "done"]), tools=[mail])
+'''
+
+
+def test_a_fault_waits_for_an_approval_and_the_childs_agent_counts_as_unchanged(kernel):
+    output(kernel.execute(MAILER))
+    output(kernel.execute("%crash inside_tool:mail"))
+    output(kernel.execute("%%turn mailer -o run\nMail it."))
+    output(kernel.execute("from agentbook.notebook.laboratory import laboratory\n(asked,) = run.pending(DEADLINE)"))
+    assert kernel.value("repr(laboratory.wait_for_fault(run, 0))") == "'None'"
+    output(kernel.execute("run.approve(asked.subject)"))
+    assert "was killed" in kernel.value("laboratory.wait_for_fault(run, DEADLINE)")
+    assert kernel.execute("%resume run --wait").answer == "done"
+    assert "has changed" not in kernel.value("str(run.chat)")
+
+
 def test_a_stalled_holder_is_fenced_and_writes_nothing_when_it_wakes(kernel):
     output(kernel.execute("%crash inside_tool:pay --stall"))
     begun = output(kernel.execute("%%turn holder --run asleep --wait\nasleep"))

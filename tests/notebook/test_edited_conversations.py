@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import count
 
 import pytest
+from notebook.test_tries import ask
 
 numbers = count()
 
@@ -81,6 +82,20 @@ def test_a_new_message_uses_the_edited_agent_and_marks_the_change_once(kernel, d
         execute(kernel, f"{send} {next(numbers)}")
         assert answer(kernel) == "small English".replace(old, "edited")
     assert marks(kernel) == repr([f"guide has changed: {part}"])
+
+
+@pytest.mark.parametrize("rebuilds_agent", [True, False])
+def test_the_card_holds_a_message_back_once_if_only_the_tools_cell_was_rerun(kernel, rebuilds_agent):
+    card = talk(kernel).chat
+    edited = OURS.replace("approve=False", "approve=True")
+    execute(kernel, edited.partition("async def model")[0])
+    message = {"type": "say", "mode": "follow_up", "text": "hello", "request": "first"}
+    assert "old definition of refund" in str(ask(kernel, card, **message))
+    assert kernel.value("len(run.inputs())") == "0"
+    if rebuilds_agent:
+        execute(kernel, edited)
+        message["request"] = "second"
+    assert ask(kernel, card, **message)["type"] == "done"
 
 
 def test_a_new_approval_holds_a_call_that_is_requested_in_the_card(kernel):

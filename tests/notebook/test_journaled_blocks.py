@@ -6,6 +6,7 @@ import sys
 import uuid
 
 import pytest
+from notebook.test_dashboard import ask
 
 
 @pytest.fixture
@@ -26,6 +27,20 @@ def order_in(prompt):
 def saved_card(cell):
     updates = [output for output in cell.outputs if output.kind == "update_display_data"]
     return updates[-1].content["data"]["text/plain"]
+
+
+def test_lists_of_runs_count_the_turns_of_a_block(kernel, run):
+    cell = kernel.begin(block(run, "Refund 1."), allow_stdin=True)
+    kernel.type(kernel.prompt(), "y")
+    cell.wait()
+    assert kernel.value(f"[info.turns for info in book.runs() if info.id == {run!r}]") == "[2]"
+    dashboard = kernel.execute("%agentbook").dashboard
+
+    def turns():
+        lines = ask(kernel, dashboard, type="snapshot")["dashboard"]["lines"]
+        return {line["run"]: line["turns"] for line in lines}.get(run)
+
+    assert kernel.until(turns) == 2
 
 
 def test_two_calls_in_other_threads_are_decided_one_after_the_other(kernel, run):

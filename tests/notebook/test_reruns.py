@@ -58,6 +58,17 @@ def test_each_cell_sends_its_message_once_until_again(kernel, cell, magic):
     assert heard(kernel) == "hi+yes+yes+yes"
 
 
+def test_a_cells_answer_stays_the_same_after_a_message_in_its_card(kernel, cell):
+    cell(0, "%%turn talker --wait -o run\nhi")
+    card = cell(1, "answer = %followup --wait one").chat
+    ask(kernel, card, type="say", mode="follow_up", text="typed", request="typed")
+    assert heard(kernel) == "hi+one+typed"
+    for _ in range(2):
+        cell(1, "answer = %followup --wait one")
+        assert kernel.value("answer") == "'hi+one'"
+        cell(2, "%followup --wait two")
+
+
 def test_the_journal_prevents_a_repeat_when_the_request_id_and_the_receipt_are_gone(kernel, cell):
     cell(0, "%%turn talker --wait -o run\nhi")
     cell(1, "%followup --wait pay")

@@ -235,7 +235,7 @@ def _depth_first(calls: Iterable[Call]) -> Iterator[Call]:
 
 def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, str | None]:
     setup = list(_setup_changes(first, second))
-    calls = list(_matched(first.calls, second.calls))
+    calls = list(_matched(_comparable_calls(first, second), _comparable_calls(second, first)))
     before = Counter(map(_arguments, first.calls))
     after = Counter(map(_arguments, second.calls))
     shared = {arguments for arguments, count in before.items() if after[arguments] == count}
@@ -262,6 +262,13 @@ def _setup_changes(first: _Outline, second: _Outline) -> Iterator[Pair]:
             if old.get(section) != new.get(section):
                 label = f"{section} of {agent}" if agent else section
                 yield Pair(label, old.get(section), new.get(section))
+
+
+def _comparable_calls(run: _Outline, other: _Outline) -> list[Call]:
+    """Omit the approvals that the other run did not need, because it is a fork that did not execute those calls."""
+    not_needed = {f"{call.position}/approval" for call in other.calls if call.source}
+    not_needed -= {call.position for call in other.calls}
+    return [call for call in run.calls if call.position not in not_needed]
 
 
 def _matched(left: Sequence[Call], right: Sequence[Call]) -> Iterator[tuple[Call | None, Call | None]]:

@@ -26,7 +26,7 @@ from agentbook.book import Book
 from agentbook.book.base import BookBase
 from agentbook.book.live.sub_agents import SubAgents
 from agentbook.book.live_facts import asks_of, at_work, facts, inputs_of
-from agentbook.book.outcome import newest_answer, resting
+from agentbook.book.outcome import newest_answer, resting, turns_of
 from agentbook.durable.journal.payloads import filled_to_show, references
 from agentbook.durable.journal.records import Record, decode
 from agentbook.durable.runs import storage
@@ -837,6 +837,11 @@ class LiveRuns:
                 more = tokens(record)
                 if more is not None:
                     total = (total or 0) + more
+        snapshot = self._runs.get(run)
+        if snapshot is not None and snapshot.driver == "cell" and "agent" in snapshot.labels:
+            turns = await turns_of(connection, snapshot)
+            if turns and self._runs.get(run) is snapshot:
+                self._update(run, turns=turns)
         self._counted[run] = _TokenCount(stored, last, total)
 
     def _family(self, run: str) -> list[str]:

@@ -42,6 +42,7 @@ def clerk(name, **more):
         (GOOGLE, Refusal(404, "models/x is not found"), "(404). Check the model name. Provider message: mod"),
         (CHAT, Refusal(400, "maximum context length is 9"), "context window (400). Trim the conversation"),
         (CHAT, Refusal(400, "request (9 tokens) exceeds the available context size"), "Agent.keep_recent"),
+        (CHAT, Refusal(500, "image input is not supported - hint: provide the mmproj"), "call.show"),
         (ANTHROPIC, Refusal(400, "temperature: range: 0..1"), "request was rejected (400): temperature: range: 0..1"),
     ],
 )

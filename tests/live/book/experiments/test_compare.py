@@ -210,3 +210,18 @@ def test_messages_and_approvals_are_not_counted_as_calls():
     pairs = [Pair(kind, "x", "x") for kind in ("input", "model", "question", "tool")]
     shown = SideBySide(("a", "b"), "", [], pairs, Pair("result", "1", "2"), ("", ""))
     assert "2 identical calls, 1 identical message, 1 identical question" in shown.text()
+
+
+def test_an_approval_that_a_fork_did_not_need_is_no_difference(book):
+    @tool(replay="unsafe", approve=True)
+    def mail() -> str:
+        return "sent"
+
+    run = book.start(Agent("mailer", model=ScriptedModel([ToolCall("mail", {}), "Done."]), tools=[mail]), "hi")
+    run.approve(run.pending(DEADLINE)[0].subject)
+    run.wait(DEADLINE)
+    for point, value in (("1.1", "bounced"), ("2.0", "Sorry.")):
+        fork = run.fork(at=point, value=value)
+        fork.wait(DEADLINE)
+        assert agentbook.compare(run, fork).diverges_at == point
+        assert agentbook.compare(fork, run).diverges_at == point
