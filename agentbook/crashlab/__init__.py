@@ -30,6 +30,17 @@ from agentbook.crashlab.processes import HolderProcess, TwoHolders, empty_book, 
 from agentbook.crashlab.trials import Exploration, Trial
 
 __all__ = [
-    "Exploration", "Fault", "HolderProcess", "Trial", "TwoHolders", "crash", "empty_book", "explore", "failpoints",
-    "holder", "parse_fault", "stall", "two_holders",
-]  # fmt: skip
+    "Exploration",
+    "Fault",
+    "HolderProcess",
+    "Trial",
+    "TwoHolders",
+    "crash",
+    "empty_book",
+    "explore",
+    "failpoints",
+    "holder",
+    "parse_fault",
+    "stall",
+    "two_holders",
+]

@@ -29,7 +29,8 @@ def main() -> None:
     system.end_with_stdin()
     config = json.loads(sys.stdin.readline())
     try:
-        with acting_for(config["origin"] and Origin(**config["origin"])):
+        origin = Origin(**config["origin"]) if config["origin"] else None
+        with acting_for(origin):
             _work(config)
     except Exception as error:
         Path(config["error_file"]).write_text(f"{type(error).__name__}: {error}", "utf-8", "backslashreplace")
@@ -43,7 +44,8 @@ def _work(config: dict[str, Any]) -> None:
     sys.path[:] = config["path"]
     served = [_load(reference) for reference in config["serves"]]
     settings = TypeAdapter(Settings).validate_python(config["settings"])
-    if record := pickle.loads(base64.b64decode(config["recording"])):  # noqa: S301 - from the parent's pipe
+    record = pickle.loads(base64.b64decode(config["recording"]))  # noqa: S301 - from the parent's pipe
+    if record:
         record()
     if config["fault"] is not None:
         install(Fault(**config["fault"]))

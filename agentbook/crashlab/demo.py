@@ -30,6 +30,7 @@ from agentbook.durable.journal.records import ModelResponse, Record, ToolIntent,
 from agentbook.models import ModelReply, ModelRequest, ScriptedModel, ToolMessage
 from agentbook.views.graph.formats import Graph
 from agentbook.views.timeline.run_timeline import Timeline
+from agentbook.views.words import plural
 
 EFFECTS_VARIABLE = "AGENTBOOK_DEMO_EFFECTS"
 """The environment variable that names the effects file."""
@@ -188,7 +189,9 @@ def _run_until_killed(book: Book, fault: Fault, settings: Settings, narrate: Rep
     with crashlab.holder(
         "agentbook.crashlab.demo:agent", settings=settings, fault=fault, start=RUN, input=REQUEST
     ) as child:
-        at = f"{fault.failpoint}{f' of {fault.tool}' if fault.tool else ''}"
+        at = fault.failpoint
+        if fault.tool:
+            at += f" of {fault.tool}"
         narrate(f"Process {child.pid} is executing run {RUN}; it will be killed (SIGKILL) at failpoint {at} …")
         code = _wait_for_exit(child, book, at)
     if code != system.KILLED:
@@ -211,7 +214,7 @@ def _check_guarantees(
     done: Sequence[Effect], report: CheckReport, at_crash: tuple[list[Effect], list[Record]] | None
 ) -> list[Guarantee]:
     refunds = sum(effect.name == "refund" for effect in done)
-    once = Guarantee("the refund was started once", refunds == 1, f"{refunds} start{'s'[: refunds != 1]}")
+    once = Guarantee("the refund was started once", refunds == 1, plural(refunds, "start"))
     audited = f"{report.records} records, {len(report.violations)} violations"
     sound = Guarantee("the journal satisfies all invariants", bool(report), audited)
     if at_crash is None:
@@ -219,7 +222,8 @@ def _check_guarantees(
     seen, records = at_crash
     ended = any(record.kind == "commit" and record.action == "complete" for record in records)
     killed = f"SIGKILL {_where(records)}, after {len(records)} records and {len(seen)} effects"
-    starts, finished = Counter((effect.kind, effect.name, effect.key) for effect in done), _finished(records)
+    starts = Counter((effect.kind, effect.name, effect.key) for effect in done)
+    finished = _finished(records)
     repeated = [key for key in finished if starts[key] != 1]
     again = f"again: {repeated}" if repeated else "0 ran again"
     return [
@@ -234,7 +238,9 @@ def _where(records: Sequence[Record]) -> str:
     if not records:
         return "before the first record"
     last = records[-1]
-    return f"{'after' if last.kind == 'commit' else 'inside'} turn {last.iteration + 1}"
+    if last.kind == "commit":
+        return f"after turn {last.iteration + 1}"
+    return f"inside turn {last.iteration + 1}"
 
 
 def _finished(records: Sequence[Record]) -> list[tuple[str, str, str]]:

@@ -45,9 +45,16 @@ _SKIPPED = ("after_append", "after_save", "after_timers")
 """``after_append`` repeats the named failpoints, and the others belong to the engine."""
 
 _STALLS = (
-    "after_claim", "after_intent", "inside_tool", "after_step_attempt", "inside_step", "after_step_value",
-    "after_timer_fired", "after_saga_failed", "after_compensated",
-)  # fmt: skip
+    "after_claim",
+    "after_intent",
+    "inside_tool",
+    "after_step_attempt",
+    "inside_step",
+    "after_step_value",
+    "after_timer_fired",
+    "after_saga_failed",
+    "after_compensated",
+)
 """Where a woken worker runs user code or has a late result. Elsewhere it is fenced first, so a stall equals a crash."""
 
 _EXPECTED = ("halt", "question", "approval")
@@ -106,20 +113,26 @@ def explore(
     _ = what.code  # fingerprint it here, where cell sources are available
     allowed = live if isinstance(live, bool) else frozenset(_names(live))
     job = Job(what, input, dict(stand_ins or {}), allowed, current_answering().set_up)
-    if both := [name for name in job.stand_ins if job.allows(name)]:
+    both = [name for name in job.stand_ins if job.allows(name)]
+    if both:
         raise ConfigError(f"{both[0]} has a stand-in and is also live. List in live= only what may run for real.")
     tools = {name for name, _ in _tools(what)}
     effects = [name for name, read_only in _tools(what) if not read_only]
-    if refused := [name for name in effects if name not in job.stand_ins and not job.allows(name)]:
+    refused = [name for name in effects if name not in job.stand_ins and not job.allows(name)]
+    if refused:
         raise _refusal(refused, [name for name in job.stand_ins if name.partition(".")[0] not in tools])
-    wanted, result, serialized = list(map(parse_fault, _names(at))), Exploration(what.name), pickled(job, what.name)
+    wanted = list(map(parse_fault, _names(at)))
+    result = Exploration(what.name)
+    serialized = pickled(job, what.name)
     settings = replace(where(None, None)[0], ack_wait=_ACK_WAIT_SECONDS, heartbeat=None)
     with progress(result, _notice(job)) as update, scratch_book(settings) as book:
         explorer = Explorer(book, serialized, check, reset, answer, timeout)
         result.trials.append(explorer.trial("trial-0", None))
         _check_sees_effects(check)
         _check_counts_known_names(result, job, tools)
-        faults = _faults(explorer.logged("trial-0", "reached"), wanted) if result else []
+        faults: list[Fault] = []
+        if not result.counterexamples:
+            faults = _faults(explorer.logged("trial-0", "reached"), wanted)
         for number, fault in enumerate(faults, 1):
             update(len(faults) + 1)
             result.trials.append(explorer.trial(f"trial-{number}", fault))
@@ -134,7 +147,9 @@ def _names(names: Iterable[str]) -> list[str]:
 
 def _tools(what: Runnable) -> Iterable[tuple[str, bool]]:
     """Yield each tool's name, and whether it is read-only. Steps are only known when they are called."""
-    for tool in what.tools if isinstance(what, BaseAgent) else ():
+    if not isinstance(what, BaseAgent):
+        return
+    for tool in what.tools:
         if isinstance(tool, SubAgent):
             yield from _tools(tool.agent)
         else:
@@ -142,8 +157,11 @@ def _tools(what: Runnable) -> Iterable[tuple[str, bool]]:
 
 
 def _refusal(names: list[str], unmatched: Iterable[str] = ()) -> UsageError:
-    typos = [(typo, near) for typo in unmatched for near in get_close_matches(typo, names, 1)]
-    hint = "".join(f" The stand-in {typo!r} matches no tool. Did you mean {near!r}?" for typo, near in typos)
+    hint = ""
+    for typo in unmatched:
+        near = get_close_matches(typo, names, 1)
+        if near:
+            hint += f" The stand-in {typo!r} matches no tool. Did you mean {near[0]!r}?"
     stand_ins = ", ".join(f"{name!r}: …" for name in names)
     return UsageError(
         f"Exploring crashes would call {', '.join(names)} dozens of times, with real effects. Replace each by a "
@@ -153,7 +171,11 @@ def _refusal(names: list[str], unmatched: Iterable[str] = ()) -> UsageError:
 
 
 def _notice(job: Job) -> str:
-    live = sorted(job.live) if isinstance(job.live, frozenset) else ["every tool and step"] if job.live else []
+    live: list[str] = []
+    if isinstance(job.live, frozenset):
+        live = sorted(job.live)
+    elif job.live:
+        live = ["every tool and step"]
     real = ", ".join([*live, "model requests", "read-only calls", "code outside steps"])
     replaced = f" Replaced by stand-ins: {', '.join(job.stand_ins)}." if job.stand_ins else ""
     return f"This runs {job.what.name} many times, once for each fault. Executed for real each time: {real}.{replaced}"
@@ -161,8 +183,10 @@ def _notice(job: Job) -> str:
 
 def _check_sees_effects(check: Callable[[Trial], object]) -> None:
     """Refuse a check that reads an empty collection of this process: "at most once" would hold for any code."""
-    variables = inspect.getclosurevars(check) if inspect.isfunction(check) else None
-    for name, value in {**variables.globals, **variables.nonlocals}.items() if variables else ():
+    if not inspect.isfunction(check):
+        return
+    variables = inspect.getclosurevars(check)
+    for name, value in {**variables.globals, **variables.nonlocals}.items():
         if isinstance(value, list | dict | set) and not value:
             raise UsageError(
                 f"The check reads `{name}`, which is still empty after a run. Tools run in child processes, and change "
@@ -188,7 +212,9 @@ def _faults(reached: list[list[Any]], wanted: list[Fault]) -> list[Fault]:
     for name, iteration, subject, nth in points:
         if not wanted or any(fault.matches(Reached(name, iteration, subject)) for fault in wanted):
             crash = Fault(name, "crash", iteration, subject, nth)
-            faults += [crash, replace(crash, kind="stall")] if name in _STALLS else [crash]
+            faults.append(crash)
+            if name in _STALLS:
+                faults.append(replace(crash, kind="stall"))
     if not faults:
         names = dict.fromkeys(f"{name}:{subject}" if subject else name for name, _, subject, _ in points)
         raise ConfigError(f"No point of the run matches at=. Its points are: {', '.join(names)}.")
@@ -209,14 +235,16 @@ class Explorer:
     def trial(self, run_id: str, fault: Fault | None) -> Trial:
         if self.reset is not None:
             self.reset()
-        run, reached = Run(self.book, run_id), fault is None
+        run = Run(self.book, run_id)
+        reached = fault is None
         with ExitStack() as children:
             worker = first = children.enter_context(self._worker(run_id, fault))
             problem = self._wait(run, first)
             if not problem:
                 self._finish(run, first)  # the last failpoints follow the end of the run
             if first.state in ("killed", "stalled"):
-                worker, reached = children.enter_context(self._worker(run_id, None, resume=True)), True
+                worker = children.enter_context(self._worker(run_id, None, resume=True))
+                reached = True
                 problem = self._wait(run, worker)
             if first.state == "stalled":
                 first.wake()
@@ -231,7 +259,9 @@ class Explorer:
 
     def logged(self, run_id: str, kind: str) -> list[list[Any]]:
         path = log_file(self.book.settings, run_id)
-        entries = map(json.loads, path.read_text("utf-8").splitlines() if path.exists() else ())
+        if not path.exists():
+            return []
+        entries = map(json.loads, path.read_text("utf-8").splitlines())
         return [entry[1:] for entry in entries if entry[0] == kind]
 
     def _worker(self, run_id: str, fault: Fault | None, *, resume: bool = False) -> HolderProcess:
@@ -240,7 +270,8 @@ class Explorer:
         environment = environment_variables() | {"AGENTBOOK_URL": "", "AGENTBOOK_DIR": str(settings.dir)}
         if fault is not None and fault.kind == "stall":
             settings = replace(settings, concurrency=1)  # as in `holder`
-        (output := settings.dir / f"{run_id}-{resume}.txt").touch()
+        output = settings.dir / f"{run_id}-{resume}.txt"
+        output.touch()
         process = fork(environment, "agentbook.crashlab.trial_worker")
         trial = pickled((settings, run_id, fault, resume), run_id)
         send_json(process, {"job": self.job, "trial": trial, "error_file": str(output)})
@@ -262,7 +293,8 @@ class Explorer:
             finally:
                 stopped.cancel()
             pending = run.pending(0)
-            if broken := [item for item in pending if item.kind not in _EXPECTED]:
+            broken = [item for item in pending if item.kind not in _EXPECTED]
+            if broken:
                 return f"the run halted: {gist(broken[0].cause, 400)}"
             asked = [item for item in pending if item.kind != "halt"]
             if not asked or self.answer is None:
@@ -281,7 +313,8 @@ class Explorer:
         self._check_exit(run, worker)
 
     def _check_exit(self, run: Run, worker: HolderProcess) -> None:
-        if refused := self.logged(run.id, "refused"):
+        refused = self.logged(run.id, "refused")
+        if refused:
             raise _refusal(refused[0])
         if worker.process.poll() and (worker.state == "ended" or worker.fault is None):
             reason = " ".join(worker.fatal_error.strip().splitlines()[-1:]) or f"exit code {worker.process.poll()}"
@@ -295,7 +328,9 @@ class Explorer:
         if inspect.iscoroutine(verdict):
             verdict.close()
             raise ConfigError("check must be a plain function, not an async one.")
-        return "" if verdict is None or verdict else f"the check returned {verdict!r}"
+        if verdict is None or verdict:
+            return ""
+        return f"the check returned {verdict!r}"
 
 
 async def _until_stopped(connection: Connection, run: str) -> None:

@@ -54,9 +54,14 @@ class Fault:
 
 def place(fault: Fault) -> str:
     """Describe a fault's location, such as ``after_intent of refund in turn 1``."""
-    tool = f" of {fault.tool}" if fault.tool else ""
-    turn = f" in turn {fault.iteration + 1}" if fault.iteration is not None else ""
-    return f"{fault.failpoint}{tool}{turn}" + (f" (occurrence {fault.nth})" if fault.nth > 1 else "")
+    text = fault.failpoint
+    if fault.tool:
+        text += f" of {fault.tool}"
+    if fault.iteration is not None:
+        text += f" in turn {fault.iteration + 1}"
+    if fault.nth > 1:
+        text += f" (occurrence {fault.nth})"
+    return text
 
 
 def parse_fault(text: str, kind: FaultKind = "crash") -> Fault:
@@ -75,7 +80,8 @@ def parse_fault(text: str, kind: FaultKind = "crash") -> Fault:
         raise ConfigError(
             f"Invalid fault {text!r}: expected FAILPOINT[@ITERATION][:TOOL], such as inside_tool@1:refund."
         )
-    return Fault(failpoint, kind, iteration=int(iteration) if iteration else None, tool=tool or None)
+    number = int(iteration) if iteration else None
+    return Fault(failpoint, kind, iteration=number, tool=tool or None)
 
 
 def failpoints() -> dict[str, str]:
@@ -141,9 +147,9 @@ def stall(failpoint: str, *, iteration: int | None = None, tool: str | None = No
 
 def _armed(text: str, kind: FaultKind, iteration: int | None, tool: str | None, nth: int) -> Generator[Fault]:
     parsed = parse_fault(text, kind)
-    fault = Fault(
-        parsed.failpoint, kind, parsed.iteration if iteration is None else iteration, tool or parsed.tool, nth
-    )
+    if iteration is None:
+        iteration = parsed.iteration
+    fault = Fault(parsed.failpoint, kind, iteration, tool or parsed.tool, nth)
     install(fault)
     try:
         yield fault

@@ -63,7 +63,8 @@ class Forked:
         if self.returncode is None:
             ready = select.poll()
             ready.register(self._status, select.POLLIN)
-            if ready.poll(None if timeout is None else timeout * 1000):
+            milliseconds = None if timeout is None else timeout * 1000
+            if ready.poll(milliseconds):
                 data = os.read(self._status, _NUMBER.size)
                 os.close(self._status)
                 # EOF means that the fork server was killed, so the exit code will never arrive.
@@ -137,7 +138,8 @@ def main() -> None:
     for module in ("agentbook.crashlab.child", *sys.argv[2:]):
         importlib.import_module(module)
     gc.freeze()  # otherwise each child's collections scan the imported objects, and so copy their memory pages
-    if child_module := _serve(socket.socket(fileno=int(sys.argv[1]))):
+    child_module = _serve(socket.socket(fileno=int(sys.argv[1])))
+    if child_module:
         importlib.import_module(child_module).main()
 
 

@@ -117,7 +117,9 @@ class HolderProcess:
     @property
     def fatal_error(self) -> str:
         """The error that terminated the process, or an empty string."""
-        return self.error_file.read_text("utf-8") if self.error_file is not None else ""
+        if self.error_file is not None:
+            return self.error_file.read_text("utf-8")
+        return ""
 
     def __enter__(self) -> Self:
         return self
@@ -148,8 +150,10 @@ class HolderProcess:
     def wait_changed(self, timeout: float = 30.0) -> ProcessState:
         """Wait up to `timeout` seconds for the process to leave the ``running`` state, and return its state."""
         end = time.monotonic() + timeout
-        while (state := self.state) == "running" and time.monotonic() < end:
+        state = self.state
+        while state == "running" and time.monotonic() < end:
             time.sleep(0.01)
+            state = self.state
         return state
 
     def kill(self) -> None:
@@ -217,11 +221,13 @@ def holder(
     """
     if not serves and (start is not None or not engine):
         raise ConfigError("holder() needs an agent, handler or workflow when start= is set or engine=False.")
-    fault = parse_fault(fault) if isinstance(fault, str) else fault
+    if isinstance(fault, str):
+        fault = parse_fault(fault)
     settings, url = where(settings, url)
     if fault is not None and fault.kind == "stall":
         # One task at a time, so that the suspended process has no open pull that could receive the takeover task.
         settings = replace(settings, concurrency=1)
+    origin = here()
     config = {
         "serves": [portable(runnable) for runnable in serves],
         "engine": engine,
@@ -230,11 +236,11 @@ def holder(
         "settings": {**asdict(settings), "dir": str(settings.dir.absolute())},
         "url": url,
         "fault": None if fault is None else asdict(fault),
-        "effects": effects and str(effects.absolute()),
+        "effects": None if effects is None else str(effects.absolute()),
         "start": start,
         "input": input,
         "conversation": conversation,
-        "origin": None if (origin := here()) is None else origin.model_dump(),
+        "origin": None if origin is None else origin.model_dump(),
     }
     process = fork({**environment_variables(), **(environment or {})})
     error_file = temporary_file(process)
@@ -269,15 +275,20 @@ def where(settings: Settings | None, url: str | None) -> tuple[Settings, str | N
 
 
 def joining(book: Book) -> tuple[Settings, str | None]:
-    return book.settings, None if book.core.embedded else _connection_string(book.core.target)
+    if book.core.embedded:
+        return book.settings, None
+    return book.settings, _connection_string(book.core.target)
 
 
 def _connection_string(target: Target) -> str:
     """Format a connection string with credentials. Pass it only through a pipe, never on a command line."""
-    login = quote(target.token, safe="") if target.token is not None else ""
     if target.user is not None:
         login = f"{quote(target.user, safe='')}:{quote(target.password or '', safe='')}"
-    return ",".join(server.replace("://", f"://{login}@", 1) if login else server for server in target.servers)
+    elif target.token:
+        login = quote(target.token, safe="")
+    else:
+        return ",".join(target.servers)
+    return ",".join(server.replace("://", f"://{login}@", 1) for server in target.servers)
 
 
 def portable(runnable: Runnable | ForeignAgent | str) -> dict[str, str]:
@@ -397,7 +408,8 @@ def two_holders(
     fault = parse_fault(at, "stall") if isinstance(at, str) else replace(at, kind="stall")
     runnable = check_startable(what)
     run_id = new_run_id() if run_id is None else check_run_id(run_id)
-    book = current() if book is None else book
+    if book is None:
+        book = current()
     book.unregister(runnable)
     settings, url = joining(book)
     first = holder(runnable, settings=settings, url=url, engine=False, fault=fault, start=run_id, input=input)

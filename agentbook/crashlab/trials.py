@@ -14,6 +14,7 @@ from agentbook.book.loop_thread import process_kind
 from agentbook.crashlab.faults import Fault, failpoints, place
 from agentbook.views import tables
 from agentbook.views.timeline.run_timeline import Timeline
+from agentbook.views.words import plural
 
 _COLUMNS = ("fault", "point", "run", "executed", "invariant")
 _FAULTS = {"crash": "killed", "stall": "stalled"}
@@ -79,43 +80,53 @@ class Exploration:
 
     def __repr__(self) -> str:
         """One line, because pytest truncates the values in a failed assertion."""
-        return f"<{self.name}: {self._headline()}" + "".join(f"; {first}" for first in self.counterexamples[:1]) + ">"
+        if self.counterexamples:
+            return f"<{self.name}: {self._headline()}; {self.counterexamples[0]}>"
+        return f"<{self.name}: {self._headline()}>"
 
     def __str__(self) -> str:
         parts = [f"{self.name} · {self._headline()}", tables.text(_COLUMNS, self._rows())]
-        for first in self.counterexamples[:1]:
+        if self.counterexamples:
+            first = self.counterexamples[0]
             parts += [_explanation(first), str(first.timeline)]
         return "\n\n".join(parts)
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
-        table, below = tables.table(_COLUMNS, self._rows()), ""
-        for first in self.counterexamples[:1]:
-            table = f'<div class="ab-cause" style="margin-bottom:8px">{escape(_explanation(first))}</div>{table}'
-            below = first.timeline.to_html()
-        shown = tables.framed(self.name, self._headline() if self else "", table, "" if self else self._headline())
-        return {"text/html": shown + below, "text/plain": str(self)}
+        table = tables.table(_COLUMNS, self._rows())
+        if self.counterexamples:
+            first = self.counterexamples[0]
+            cause = f'<div class="ab-cause" style="margin-bottom:8px">{escape(_explanation(first))}</div>'
+            shown = tables.framed(self.name, "", cause + table, self._headline()) + first.timeline.to_html()
+        else:
+            shown = tables.framed(self.name, self._headline(), table, "")
+        return {"text/html": shown, "text/plain": str(self)}
 
     def _headline(self) -> str:
         if self.trials and self.trials[0].problem:
             return "fails even without a crash"
         tried = sum(trial.reached for trial in self.trials[1:])
-        notes = f", {len(self.trials) - 1 - tried} not reached" if tried < len(self.trials) - 1 else ""
+        missed = len(self.trials) - 1 - tried
+        notes = f", {missed} not reached" if missed > 0 else ""
         if self.trials and self.trials[0].status != "completed":  # the invariant may hold only because little ran
             notes += f" (even without a fault, the run ends as {self.trials[0].status})"
         verdict = "the invariant holds after" if self else f"fails after {len(self.counterexamples)} of"
-        return f"{verdict} {tried} fault{'' if tried == 1 else 's'}{notes}"
+        return f"{verdict} {plural(tried, 'fault')}{notes}"
 
     def _rows(self) -> list[tuple[str, ...]]:
-        return [
-            (
-                _FAULTS[trial.fault.kind] if trial.fault else "none",
-                (place(trial.fault) if trial.fault else "") + ("" if trial.reached else " (not reached)"),
-                trial.status,
-                ", ".join(f"{name} ×{count}" for name, count in trial.executed.items()),
-                "✗ fails" if trial.problem else "holds",
-            )
-            for trial in self.trials
-        ]
+        return [_row(trial) for trial in self.trials]
+
+
+def _row(trial: Trial) -> tuple[str, ...]:
+    fault = "none"
+    point = ""
+    if trial.fault:
+        fault = _FAULTS[trial.fault.kind]
+        point = place(trial.fault)
+    if not trial.reached:
+        point += " (not reached)"
+    executed = ", ".join(f"{name} ×{count}" for name, count in trial.executed.items())
+    verdict = "✗ fails" if trial.problem else "holds"
+    return fault, point, trial.status, executed, verdict
 
 
 def _explanation(trial: Trial) -> str:
@@ -133,7 +144,8 @@ def progress(result: Exploration, notice: str) -> Generator[Callable[[int], obje
 
         def bundle(total: int) -> dict[str, str]:
             done = len(result.trials)
-            part = f'<i class="{"ab-new" if result else "ab-stopped"}" style="width:{done / total:.0%}"></i>'
+            tone = "ab-stopped" if result.counterexamples else "ab-new"
+            part = f'<i class="{tone}" style="width:{done / total:.0%}"></i>'
             values = f'aria-valuenow="{done}" aria-valuemax="{total}" aria-label="runs"'
             bar = f'<div class="ab-meter" role="progressbar" {values}>{part}</div>'
             shown = tables.framed(result.name, f"{done} of {total} runs", f"{bar}<div>{escape(notice)}</div>")

@@ -82,7 +82,9 @@ class BatchWidget(RunTableWidget):
             runs = sorted(runs)[:_GRAPHED_RUNS]  # their ids are digests
         timelines = filter(None, map(self._timeline_of, runs))
         graph = of_batch(timelines)
-        self._graph = graph.to_html() + (note and f'<div class="ab-bar">{note}</div>')
+        self._graph = graph.to_html()
+        if note:
+            self._graph += f'<div class="ab-bar">{note}</div>'
         return {**graph.to_message(), "note": note}
 
     def _timeline_of(self, run: str) -> Timeline | None:

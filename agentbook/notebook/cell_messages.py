@@ -103,8 +103,10 @@ def continue_here(run: Run, *, even_if_halted: bool = False) -> None:
     snapshot = book.core.snapshot_of(run.id)
     if snapshot is None or snapshot.shown.ended or snapshot.suspended or snapshot.driver != "worker":
         return
-    is_due = even_if_halted if snapshot.status == "halted" else run.id not in book.core.worker.known.runs
-    if not is_due:
+    if snapshot.status == "halted":
+        if not even_if_halted:
+            return
+    elif run.id in book.core.worker.known.runs:
         return
     book.core.definitions.renew(run.id, resumed=True, begin=True)
     if snapshot.status != "waiting":
@@ -132,7 +134,9 @@ def _answer_in(calls: list[Call]) -> object:
         if call.name == FINAL_ANSWER:
             return output
         if call.kind == "model":
-            return output.get("text") if isinstance(call.output, dict) else output
+            if isinstance(call.output, dict):
+                return output.get("text")
+            return output
     return None
 
 
@@ -141,7 +145,9 @@ def _calls_after(run: Run, message: str) -> list[Call]:
     if message == OPENING:
         return calls
     keys = [call.key for call in calls]
-    return calls[keys.index(message) + 1 :] if message in keys else []
+    if message in keys:
+        return calls[keys.index(message) + 1 :]
+    return []
 
 
 def _is_follow_up(call: Call) -> bool:

@@ -1,4 +1,4 @@
-"""Recognize a magic that has been executed before, and choose the run that it addresses (internals/notebook.md, Run All)."""
+"""Recognize a magic that has been executed before, and choose its run (internals/notebook.md, Run All)."""
 
 from __future__ import annotations
 
@@ -260,7 +260,9 @@ class CellRequest:
 
     def _load(self, run: str) -> list[Receipt]:
         data = self.book.core.service.call(self.book.core.connection.blobs.get, self._object_name(run))
-        return _Receipts.model_validate_json(data).receipts if data else []
+        if data:
+            return _Receipts.model_validate_json(data).receipts
+        return []
 
     def _object_name(self, run: str) -> str:
         if self.origin.cell:

@@ -39,14 +39,16 @@ T = TypeVar("T")
 
 
 def register_completer(shell: InteractiveShell) -> None:
-    if (completer := shell.Completer) is not None:
+    completer = shell.Completer
+    if completer is not None:
         matcher = _matcher(shell) if hasattr(ipython, "context_matcher") else _plain_matcher(shell)
         matcher.is_agentbook = True
         completer.custom_matchers.append(matcher)
 
 
 def unregister_completer(shell: InteractiveShell) -> None:
-    if (completer := shell.Completer) is not None:
+    completer = shell.Completer
+    if completer is not None:
         kept = [matcher for matcher in completer.custom_matchers if not getattr(matcher, "is_agentbook", False)]
         completer.custom_matchers[:] = kept
 
@@ -99,19 +101,18 @@ def completions(line: str, names: dict[str, Any], magics: dict[str, dict[str, Ca
 
 
 def _words(magic: str, usage: str, arguments: list[str], names: dict[str, Any]) -> list[str]:
+    if arguments:
+        return []
     if magic == "turn":
-        agents = {item.name for item in declared_in(names).values() if isinstance(item, BaseAgent)}
-        return sorted(agents) if not arguments else []
+        return sorted({item.name for item in declared_in(names).values() if isinstance(item, BaseAgent)})
     if magic == "agentbook":
-        return ["up", "down", "status", "connect", "record"] if not arguments else []
+        return ["up", "down", "status", "connect", "record"]
     if magic == "crash":
-        return [*failpoints(), "explore", "off", "wake"] if not arguments else []
+        return [*failpoints(), "explore", "off", "wake"]
     if "[RUN]" not in usage:
         return []
-    if not arguments:
-        handles = [name for name, item in names.items() if isinstance(item, Run) and not name.startswith("_")]
-        return [*_runs(), *handles]
-    return []
+    handles = [name for name, item in names.items() if isinstance(item, Run) and not name.startswith("_")]
+    return [*_runs(), *handles]
 
 
 def _positional(words: list[str]) -> list[str]:

@@ -59,10 +59,11 @@ def example_clerk(declaration: str = "unsafe", bank: Path | None = None, seconds
     """
     refund = partial(_refund, bank, declaration == "keyed", seconds)
     script = [ToolCall("find_order", {"customer": "ada"}), ToolCall("refund", {"order": 42, "cents": 5900}), _answer]
+    replay = "unsafe" if declaration == "unsafe" else "safe"
     return Agent(
         "example-clerk",
         model=ScriptedModel(script, delay=seconds),
-        tools=[find_order, tool(replay="unsafe" if declaration == "unsafe" else "safe", name="refund")(refund)],
+        tools=[find_order, tool(replay=replay, name="refund")(refund)],
         instructions="You are a billing clerk.",
     )
 
@@ -99,13 +100,17 @@ class Goals:
 
     def judge(self, experiment: ClerkExperiment) -> str:
         """Count the refunds of a finished experiment, advance if it meets the goal, and return the verdict."""
-        paid, fault = experiment.refunds, experiment.fault
+        paid = experiment.refunds
+        fault = experiment.fault
         sentences: list[str] = []
-        if experiment.prediction is not None:
-            right = experiment.prediction == paid
-            sentences.append("✓ Your prediction was right." if right else f"✗ You predicted {experiment.prediction}.")
-        if paid != 1:
-            sentences.append(_PAID_TWICE if paid else _NOT_PAID)
+        if experiment.prediction == paid:
+            sentences.append("✓ Your prediction was right.")
+        elif experiment.prediction is not None:
+            sentences.append(f"✗ You predicted {experiment.prediction}.")
+        if paid == 0:
+            sentences.append(_NOT_PAID)
+        elif paid > 1:
+            sentences.append(_PAID_TWICE)
         meets = (
             paid > 1,
             paid == 1 and fault == self._paid_twice,

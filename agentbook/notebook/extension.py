@@ -49,8 +49,10 @@ def unload(shell: InteractiveShell) -> None:
         shell.events.unregister("pre_run_cell", _before_cell)
         shell.events.unregister("post_run_cell", _after_cell)
         shell.events.unregister("post_run_cell", _define_book)
-    for kind, name in [(kind, name) for magics in MAGICS for kind, names in magics.magics.items() for name in names]:
-        shell.magics_manager.magics[kind].pop(name, None)
+    for magics in MAGICS:
+        for kind, names in magics.magics.items():
+            for name in names:
+                shell.magics_manager.magics[kind].pop(name, None)
     unregister_completer(shell)
     live_views.clear()
     release(shell)
@@ -74,7 +76,9 @@ def _define_book(_: object) -> None:
 
 def _after_cell(result: ExecutionResult | None) -> None:
     """If a `StepMismatch` ended the cell, show the run's card, which offers the overrides."""
-    refused = _refused_runs(result and result.error_in_exec)
+    if result is None:
+        return
+    refused = _refused_runs(result.error_in_exec)
     for open_book in book.open_books:
         for run_id in refused.intersection(open_book.core.cells.refused):
             RunCard(run.Run(open_book, run_id)).show()

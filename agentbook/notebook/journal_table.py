@@ -27,8 +27,11 @@ def shown_in_short(frame: Any) -> Any:
 
 def _bundle(frame: Any) -> dict[str, str]:
     records = list(frame.astype(object).where(frame.notna(), None).itertuples())
-    rows = [_cells(record) for record in records[:_ROWS_PER_END] + records[_ROWS_PER_END:][-_ROWS_PER_END:]]
-    if left_out := len(records) - len(rows):
+    first = records[:_ROWS_PER_END]
+    last = records[_ROWS_PER_END:][-_ROWS_PER_END:]
+    rows = [_cells(record) for record in first + last]
+    left_out = len(records) - len(rows)
+    if left_out:
         rows.insert(_ROWS_PER_END, [f"… {left_out:,} more …", *[""] * (len(_COLUMNS) - 1)])
     shown = tables.html(
         "journal", words.plural(len(records), "record"), _COLUMNS, rows, note="all columns: run.frame()"
@@ -52,4 +55,6 @@ def _cells(record: Any) -> list[str]:
 def _value(value: object) -> str:
     if isinstance(value, ErrorInfo):
         return words.in_short(value)
-    return "" if value is None else words.brief(to_jsonable_python(value))
+    if value is None:
+        return ""
+    return words.brief(to_jsonable_python(value))

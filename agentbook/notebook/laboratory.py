@@ -52,7 +52,8 @@ class Laboratory:
         previous_owner = _owner(book, run_id)
         child = holder(agent, engine=False, fault=fault, start=run_id, input=run_input, conversation=conversation)
         _await_owner(Run(book, run_id), child, previous_owner)
-        self._children[run_id], book.last_run = child, run_id
+        self._children[run_id] = child
+        book.last_run = run_id
         how = "will be killed (SIGKILL)" if fault.kind == "crash" else "will be stopped (SIGSTOP)"
         echo(f"Process {child.pid} is executing run {run_id}, and {how} at {place(fault)}.")
         return Run(book, run_id)
@@ -106,7 +107,8 @@ class Laboratory:
 
     def end(self, run_id: str) -> None:
         self._reported.discard(run_id)
-        if (child := self._children.pop(run_id, None)) is not None:
+        child = self._children.pop(run_id, None)
+        if child is not None:
             child.end()
 
 
@@ -127,7 +129,8 @@ async def _release(book: Book, run: str, agent: str) -> None:
 
 
 def _owner(book: Book, run: str) -> str | None:
-    return None if (snapshot := book.core.snapshot_of(run)) is None else snapshot.book
+    snapshot = book.core.snapshot_of(run)
+    return None if snapshot is None else snapshot.book
 
 
 def _describe_outcome(run: str, child: HolderProcess, fault: Fault) -> str:
@@ -151,7 +154,8 @@ def _describe_outcome(run: str, child: HolderProcess, fault: Fault) -> str:
 
 def _await_owner(run: Run, child: HolderProcess, previous_owner: str | None) -> None:
     """Wait until a child has taken a run, or raise `AgentbookError` with the child's last error."""
-    deadline, expired = time.monotonic() + _START_SECONDS, False
+    deadline = time.monotonic() + _START_SECONDS
+    expired = False
     while _owner(run.book, run.id) == previous_owner:
         if expired:
             child.end()
@@ -173,7 +177,9 @@ def _wake_until_fenced(run: Run, child: HolderProcess) -> str | None:
             return None
         time.sleep(_POLL_SECONDS)
     write = refusals.of(run.id)[before].what
-    return f"{write} was rejected by the fence" if write else "it found itself fenced"
+    if write:
+        return f"{write} was rejected by the fence"
+    return "it found itself fenced"
 
 
 class Experiment:
@@ -200,7 +206,8 @@ class Experiment:
         """Execute one of `actions`. Ignore any other, such as the second click on a button."""
         if action not in self.actions():
             return
-        self.is_struck, self._fault = True, None
+        self.is_struck = True
+        self._fault = None
         if action == "kill":
             self._processes[-1].end()
         elif action == "freeze":
@@ -218,11 +225,14 @@ class Experiment:
         wake = ["wake"] if self._frozen() else []
         if self.run.status in TERMINAL:
             return wake
-        return ["kill", "freeze", *wake] if self._processes[-1].state == "running" else ["take_over", *wake]
+        if self._processes[-1].state == "running":
+            return ["kill", "freeze", *wake]
+        return ["take_over", *wake]
 
     def describe(self) -> str:
         """Say what has happened to the processes, which the journal cannot know."""
-        process, fault = self._processes[-1], self._fault
+        process = self._processes[-1]
+        fault = self._fault
         at = f" at {place(fault)}: {failpoints()[fault.failpoint]}" if fault else ""
         if process.state == "stalled":
             return f"The process is frozen (SIGSTOP){at}. It still believes that it holds the run."

@@ -105,17 +105,21 @@ class LaboratoryWidget(CardWidget):
         text = "Refund my order." if agent is clerk else str(message.get("text") or "").strip()
         if not text:
             raise UsageError(f"Write a message for {agent.name} first.")
-        fault, of_clerk = _fault_in(message), None
+        fault = _fault_in(message)
+        of_clerk = None
         if agent is clerk:
             prediction = int(str(message["prediction"])) if message.get("prediction") else None
             of_clerk = ClerkExperiment(fault, str(message.get("declaration")), temporary_file(self), prediction)
-            pace = {} if fault else {"seconds": _SLOW_SECONDS}
-            agent = example_clerk(of_clerk.declaration, of_clerk.bank, **pace)
+            if fault:
+                agent = example_clerk(of_clerk.declaration, of_clerk.bank)
+            else:
+                agent = example_clerk(of_clerk.declaration, of_clerk.bank, _SLOW_SECONDS)
         if self._experiment is not None:
             await asyncio.to_thread(self._experiment.end)
         experiment = await asyncio.to_thread(Experiment, self._book, agent, text, fault)
         await self._switch_to(RunCard(experiment.run))
-        self._experiment, self._of_clerk = experiment, of_clerk
+        self._experiment = experiment
+        self._of_clerk = of_clerk
         await self._refresh()
         if self._polling is None or self._polling.done():
             self._polling = asyncio.create_task(self._poll(), name="crash laboratory")
@@ -138,9 +142,11 @@ class LaboratoryWidget(CardWidget):
 
     def _observe(self) -> _Bar:
         """Return the state of the experiment. If that is over, end its processes and judge it."""
-        experiment, of_clerk = self._experiment, self._of_clerk
+        experiment = self._experiment
+        of_clerk = self._of_clerk
         assert experiment is not None
-        actions, status = tuple(experiment.actions()), experiment.describe()
+        actions = tuple(experiment.actions())
+        status = experiment.describe()
         if not actions:
             experiment.end()  # or they would keep executing other runs
         if of_clerk is None:

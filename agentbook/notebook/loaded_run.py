@@ -40,7 +40,8 @@ class LoadedRunWidget(LiveWidget):
         if message.get("type") == "panel":
             calls = self._loaded.calls()
             call = calls.find(str(message.get("position")))
-            return chat_display.panel(Panel(call, [each for each in calls if each.run == call.run]), request)
+            of_same_run = [other for other in calls if other.run == call.run]
+            return chat_display.panel(Panel(call, of_same_run), request)
         wanted = TableRequest.model_validate(message)
         if wanted.record is None:
             return present(self._timeline, wanted.page)

@@ -55,7 +55,9 @@ class Arguments(argparse.ArgumentParser):
     def read(self, line: str) -> argparse.Namespace:
         """Parse a magic's line, or raise `UsageError`."""
         words = shlex.shlex(line, posix=True)
-        words.whitespace_split, words.commenters, words.escape = True, "", system.SHELL_ESCAPE
+        words.whitespace_split = True
+        words.commenters = ""
+        words.escape = system.SHELL_ESCAPE
         try:
             return self.parse_intermixed_args(list(words))
         except (ValueError, argparse.ArgumentError) as error:  # shlex raises ValueError for an open quote
@@ -63,7 +65,9 @@ class Arguments(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         usage = " ".join([self.magic, *self.format_usage().split()[2:]])
-        raise UsageError(f"{message}. Usage: {usage}{f'. {self.usage_hint}' if self.usage_hint else ''}")
+        if self.usage_hint:
+            usage += f". {self.usage_hint}"
+        raise UsageError(f"{message}. Usage: {usage}")
 
 
 def _variable_name(text: str) -> str:
@@ -131,7 +135,9 @@ def await_magics(lines: list[str]) -> list[str]:
     assert isinstance(cell, ast.Module)
     rewritten = list(lines)
     for statement in cell.body:
-        call = statement.value if isinstance(statement, ast.Expr | ast.Assign) else None
+        if not isinstance(statement, ast.Expr | ast.Assign):
+            continue
+        call = statement.value
         if isinstance(call, ast.Call) and _waits(call):
             line = rewritten[call.lineno - 1].encode()
             awaited = (line[: call.col_offset] + b"await " + line[call.col_offset :]).decode()

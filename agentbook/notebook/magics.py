@@ -83,9 +83,12 @@ def magic(
     def register(method: Method) -> Method:
         @functools.wraps(method)
         def call(self: Magics, line: str, *text: str) -> object:
-            name = f"{'%%' if text else '%'}{method.__name__}"
+            prefix = "%%" if text else "%"
             try:
-                return method(self, line if usage is None else Arguments(name, usage, hint=hint).read(line), *text)
+                if usage is None:
+                    return method(self, line, *text)
+                args = Arguments(prefix + method.__name__, usage, hint=hint).read(line)
+                return method(self, args, *text)
             except AgentbookError as error:
                 raise UsageError(str(error)) from None
 
@@ -125,9 +128,11 @@ class AgentbookMagics(Magics):
 
     def addressed(self, magic_name: str, text: str, word: str | None) -> tuple[CellRequest, Run]:
         """Return the request of a magic that writes, and its run, which `word` may name."""
-        named = None if word is None else self.handle(word)
-        book = agentbook.current() if named is None else named.book
-        request = CellRequest(book, magic_name, text, word)
+        if word is None:
+            request = CellRequest(agentbook.current(), magic_name, text)
+            return request, request.address(None)
+        named = self.handle(word)
+        request = CellRequest(named.book, magic_name, text, word)
         return request, request.address(named)
 
     def assign(self, value: T, name: str | None) -> T:
@@ -247,22 +252,24 @@ class TurnMagics(AgentbookMagics):
         origin = executing_cell().model_copy(update=noted)
         turn = TurnCell(agentbook.current(), agent, text, content, origin, laboratory.armed)
         laboratory.armed = None
-        card = turn.named_run(args.run, again=args.again) if args.run else turn.own_run(again=args.again)
-        self.assign(card.run, args.o)
-        new_run = None if args.run else lambda: self.assign(turn.new_run(self.agent_of(args.agent)), args.o)
-        turn.resume_forks()
+
+        def new_run() -> Run:
+            return self.assign(turn.new_run(self.agent_of(args.agent)), args.o)
 
         def fork(shown: Run) -> Run:
             return turn.fork(shown, self.agent_of(args.agent))
 
-        card = replace(
-            card,
-            tab="timeline" if args.timeline else "chat",
-            new_run=new_run,
-            fork=fork,
-            cell=turn.facts,
-        )
-        return shown_until_it_ends(card, waits=card.found is not None) if args.wait else _ShownRun(card)
+        if args.run:
+            card = turn.named_run(args.run, again=args.again)
+        else:
+            card = replace(turn.own_run(again=args.again), new_run=new_run)
+        self.assign(card.run, args.o)
+        turn.resume_forks()
+        tab = "timeline" if args.timeline else "chat"
+        card = replace(card, tab=tab, fork=fork, cell=turn.facts)
+        if args.wait:
+            return shown_until_it_ends(card, waits=card.found is not None)
+        return _ShownRun(card)
 
     @magic(expands=False)
     def steer(self, line: str) -> None:
@@ -384,7 +391,10 @@ class RunMagics(AgentbookMagics):
         was_here = run.id in run.book.core.worker.known.runs
         result = execute(run, operations.resume, dict(options), force=args.force)
         is_here = run.id in run.book.core.worker.known.runs
-        request.record(run.id, "" if is_here or _is_abandoned(run) else _LEFT_ELSEWHERE)
+        if is_here or _is_abandoned(run):
+            request.record(run.id)
+        else:
+            request.record(run.id, _LEFT_ELSEWHERE)
         # The live holder may be this kernel, which takes a queued task as soon as it has adopted the run.
         is_adopted = result.value == "viewing" and not was_here and _belongs_here(run)
         # The card shows these outcomes, and `_shown` reports a missing worker.
@@ -426,7 +436,8 @@ class RunMagics(AgentbookMagics):
         if args.again and args.id:
             raise UsageError("--again starts another fork, which needs another id. Omit --again or --id.")
         options = TypedFork.among(vars(args))
-        change = options.change(args.code and self._code_of(args.code))
+        code = self._code_of(args.code) if args.code else args.code
+        change = options.change(code)
         request, run = self.addressed("fork", f"{options.model_dump_json(exclude_defaults=True)} {args.code}", args.run)
         receipt = None if args.again else request.receipt(run.id)
         if receipt is not None and run.book.core.snapshot_of(receipt.result) is not None:
@@ -446,7 +457,9 @@ class RunMagics(AgentbookMagics):
         """Return the agent or workflow in this variable, or with this name."""
         if word in self.user_namespace:
             return self.user_namespace[word]
-        return word if word in agentbook.current().agents() else self.agent_of(word)
+        if word in agentbook.current().agents():
+            return word
+        return self.agent_of(word)
 
     @magic("[RUN] [--reason TEXT] [--again]", expands=False)
     def cancel(self, args: Namespace) -> None:
@@ -468,7 +481,9 @@ class RunMagics(AgentbookMagics):
         _report_missing_worker(run)
         _make_default(run)
         self.assign(run, args.o)
-        return shown_until_it_ends(RunCard(run)) if args.wait else run
+        if args.wait:
+            return shown_until_it_ends(RunCard(run))
+        return run
 
 
 def _belongs_here(run: Run) -> bool:
@@ -483,7 +498,8 @@ def _is_abandoned(run: Run) -> bool:
 
 
 def _report_missing_worker(run: Run) -> None:
-    book, snapshot = run.book, run._snapshot()  # pyright: ignore[reportPrivateUsage] - of one package
+    book = run.book
+    snapshot = run._snapshot()  # pyright: ignore[reportPrivateUsage] - of one package
     if snapshot.status != "running" or snapshot.driver != "worker" or run.id in book.core.worker.known.runs:
         return
     if book.core.service.call(ask_owner, book.core.connection, snapshot) != "gone":
@@ -510,63 +526,80 @@ class BookMagics(AgentbookMagics):
         (nothing)                                    agentbook.current()
         down                                         agentbook.current().close(), and stops the folder's server
         """
-        usage = "[--dir DIR] [--durability disk|process] [--recorded]"
-        arguments = Arguments("%agentbook", usage, hint="See %agentbook?")
-        arguments.add_argument("action", metavar="|".join(_ACTIONS), nargs="?")
-        arguments.add_argument("url", nargs="?", metavar="URL|FILE")
-        arguments.add_argument("--tools", type=lambda names: names.split(","), action="extend", default=[])
-        args = arguments.read(line)
-        if args.action not in (None, *_ACTIONS):
-            actions = ", ".join(_ACTIONS)
-            raise UsageError(
-                f"Unknown action {args.action!r}. `%agentbook` alone shows the dashboard. It also takes: {actions}."
-            )
-        for option, value in {"--dir": args.dir, "--durability": args.durability}.items():
-            if value is not None and args.action != "up":
-                raise UsageError(f"{option} applies only when a book is opened: %agentbook up {option} {value}")
-        if (args.recorded or args.tools) and args.action != "record":
-            raise UsageError("--recorded and --tools require a recording: %agentbook record FILE --recorded")
-        if args.action == "record":
-            if args.url is None:
-                raise UsageError("Specify the recording's file: %agentbook record answers.jsonl")
-            return agentbook.record(args.url, recorded=args.recorded, tools=args.tools)
-        if args.action == "connect":
-            if args.url is None:
-                raise UsageError("Specify the server's URL: %agentbook connect nats://127.0.0.1:4222")
-            return agentbook.open(args.url)
-        if args.url is not None:
-            raise UsageError(
-                f"%agentbook {args.action} takes no URL. For an external server, use %agentbook connect URL."
-            )
-        if args.action == "up":
-            discard_empty_book()  # otherwise it would be reused as the persistent book
-            if not open_books:
-                return agentbook.open(dir=args.dir, durability=args.durability)
-            book = agentbook.current()
-            if args.dir is not None and Path(args.dir).absolute() != book.settings.dir.absolute():
-                raise UsageError(f"A book is already open in {book.settings.dir}. Run `%agentbook down` first.")
-            if args.durability not in (None, book.settings.durability):
-                raise UsageError(
-                    f"The open book has durability {book.settings.durability}. Run `%agentbook down` first."
-                )
-            return book
-        if args.action == "down" and not open_books:
-            return echo("No book is open.")
-        book = agentbook.current()
-        if args.action is None:
-            return book
-        if args.action == "status":
-            for name, value in book.status().items():
-                echo(f"{name:<11} {value}")
-            if output := printed():
-                echo(f"Model output and warnings:\n{output}")
-            return None
-        laboratory.end_all()
-        book.close()
-        if book.core.embedded:
-            embedded.down(book.settings)
-        echo("down: the book is closed and its runs are kept. The next use opens the default book.")
+        args = _book_arguments(line)
+        match args.action:
+            case "record":
+                return agentbook.record(args.url, recorded=args.recorded, tools=args.tools)
+            case "connect":
+                return agentbook.open(args.url)
+            case "up":
+                return _open_book(args)
+            case "status":
+                _print_status()
+            case "down":
+                _close_book()
+            case _:
+                return agentbook.current()
         return None
+
+
+def _book_arguments(line: str) -> Namespace:
+    """Parse the line of ``%agentbook``, and check that its options fit its action."""
+    usage = "[--dir DIR] [--durability disk|process] [--recorded]"
+    arguments = Arguments("%agentbook", usage, hint="See %agentbook?")
+    arguments.add_argument("action", metavar="|".join(_ACTIONS), nargs="?")
+    arguments.add_argument("url", nargs="?", metavar="URL|FILE")
+    arguments.add_argument("--tools", type=lambda names: names.split(","), action="extend", default=[])
+    args = arguments.read(line)
+    if args.action not in (None, *_ACTIONS):
+        actions = ", ".join(_ACTIONS)
+        raise UsageError(
+            f"Unknown action {args.action!r}. `%agentbook` alone shows the dashboard. It also takes: {actions}."
+        )
+    for option, value in {"--dir": args.dir, "--durability": args.durability}.items():
+        if value is not None and args.action != "up":
+            raise UsageError(f"{option} applies only when a book is opened: %agentbook up {option} {value}")
+    if (args.recorded or args.tools) and args.action != "record":
+        raise UsageError("--recorded and --tools require a recording: %agentbook record FILE --recorded")
+    if args.action == "record" and args.url is None:
+        raise UsageError("Specify the recording's file: %agentbook record answers.jsonl")
+    if args.action == "connect" and args.url is None:
+        raise UsageError("Specify the server's URL: %agentbook connect nats://127.0.0.1:4222")
+    if args.action not in ("record", "connect") and args.url is not None:
+        raise UsageError(f"%agentbook {args.action} takes no URL. For an external server, use %agentbook connect URL.")
+    return args
+
+
+def _open_book(args: Namespace) -> Book:
+    discard_empty_book()  # otherwise it would be reused as the persistent book
+    if not open_books:
+        return agentbook.open(dir=args.dir, durability=args.durability)
+    book = agentbook.current()
+    if args.dir is not None and Path(args.dir).absolute() != book.settings.dir.absolute():
+        raise UsageError(f"A book is already open in {book.settings.dir}. Run `%agentbook down` first.")
+    if args.durability not in (None, book.settings.durability):
+        raise UsageError(f"The open book has durability {book.settings.durability}. Run `%agentbook down` first.")
+    return book
+
+
+def _print_status() -> None:
+    for name, value in agentbook.current().status().items():
+        echo(f"{name:<11} {value}")
+    output = printed()
+    if output:
+        echo(f"Model output and warnings:\n{output}")
+
+
+def _close_book() -> None:
+    if not open_books:
+        echo("No book is open.")
+        return
+    book = agentbook.current()
+    laboratory.end_all()
+    book.close()
+    if book.core.embedded:
+        embedded.down(book.settings)
+    echo("down: the book is closed and its runs are kept. The next use opens the default book.")
 
 
 @magics_class
@@ -677,34 +710,18 @@ class CrashMagics(AgentbookMagics):
             if args.stall or args.kernel:
                 arguments.error("the following arguments are required: FAILPOINT")
             first = self.agents() | {clerk.name: clerk}  # an agent of a later cell is offered, and not chosen
-            return LaboratoryWidget(agentbook.current(), lambda: first | self.agents()).show_empty()
-        if args.failpoint == "off":
+            LaboratoryWidget(agentbook.current(), lambda: first | self.agents()).show_empty()
+        elif args.failpoint == "off":
             laboratory.armed = None
             disarm()
-            return echo("The crash is disarmed.")
-        if args.failpoint == "wake":
-            woken = laboratory.wake()
-            for line in woken or ["No process is stalled. Stall one with %crash FAILPOINT --stall."]:
-                echo(line)
-            return None
-        _check_failpoint(args.failpoint)
-        fault = parse_fault(args.failpoint, "stall" if args.stall else "crash")
-        at = f"at {place(fault)}: {failpoints()[fault.failpoint]}"
-        if not args.kernel:
-            agentbook.current()
-            laboratory.armed = fault
-            how = "is stopped (SIGSTOP)" if args.stall else "is killed (SIGKILL)"
-            return echo(f"armed: the next %%turn runs in a child process, which {how} {at}")
-        if args.stall:
-            raise UsageError(
-                "--stall cannot be combined with --kernel: a stalled kernel cannot wake itself. Omit --kernel to stall "
-                "a child process."
-            )
-        install(fault)
-        echo(f"armed: this kernel is killed (SIGKILL) {at}.")
-        return echo(
-            "Then restart it and run the same cells: finished calls are not repeated. %crash off disarms the crash."
-        )
+            echo("The crash is disarmed.")
+        elif args.failpoint == "wake":
+            reports = laboratory.wake() or ["No process is stalled. Stall one with %crash FAILPOINT --stall."]
+            for report in reports:
+                echo(report)
+        else:
+            _arm(args)
+        return None
 
     crash.__doc__ = f"{(crash.__doc__ or '').rstrip()}\n\n{_FAILPOINTS}"
 
@@ -712,19 +729,50 @@ class CrashMagics(AgentbookMagics):
         usage = "AGENT [INPUT] [--reset FUNCTION] [--stand-ins DICT] [--answer FUNCTION] [--live NAMES] [--at FAULTS]"
         arguments = Arguments("%crash explore", f"{usage} [-o NAME]")
         arguments.add_argument("--check", metavar="FUNCTION", required=True)
-        args, variables = arguments.read(line), self.user_namespace
-        named = {option: name for option in ("check", "reset", "stand_ins", "answer") if (name := vars(args)[option])}
-        if missing := [name for name in named.values() if name not in variables]:
-            arguments.error(f"this notebook has no variable {missing[0]!r}")
-        declared = declared_in(variables)
-        what = ({what.name: what for what in declared.values()} | declared).get(args.agent) or self.agent_of(args.agent)
-        run_input = args.input if args.input is None or isinstance(what, BaseAgent) else json_or_text(args.input)
-        result = explore(
-            what, run_input, at=args.at.split(",") if args.at else (),
-            live=args.live == "*" or (args.live.split(",") if args.live else ()),
-            **{option: variables[name] for option, name in named.items()},
-        )  # fmt: skip
-        return self.assign(result, args.o)
+        args = arguments.read(line)
+        variables = self.user_namespace
+        options: dict[str, Any] = {}
+        for option in ("check", "reset", "stand_ins", "answer"):
+            name = getattr(args, option)
+            if not name:
+                continue
+            if name not in variables:
+                arguments.error(f"this notebook has no variable {name!r}")
+            options[option] = variables[name]
+        if args.at:
+            options["at"] = args.at.split(",")
+        if args.live == "*":
+            options["live"] = True
+        elif args.live:
+            options["live"] = args.live.split(",")
+
+        by_variable = declared_in(variables)
+        by_name = {definition.name: definition for definition in by_variable.values()}
+        what = by_variable.get(args.agent) or by_name.get(args.agent) or self.agent_of(args.agent)
+        run_input = args.input
+        if run_input is not None and not isinstance(what, BaseAgent):
+            run_input = json_or_text(run_input)
+        return self.assign(explore(what, run_input, **options), args.o)
+
+
+def _arm(args: Namespace) -> None:
+    _check_failpoint(args.failpoint)
+    fault = parse_fault(args.failpoint, "stall" if args.stall else "crash")
+    at = f"at {place(fault)}: {failpoints()[fault.failpoint]}"
+    if not args.kernel:
+        agentbook.current()
+        laboratory.armed = fault
+        how = "is stopped (SIGSTOP)" if args.stall else "is killed (SIGKILL)"
+        echo(f"armed: the next %%turn runs in a child process, which {how} {at}")
+        return
+    if args.stall:
+        raise UsageError(
+            "--stall cannot be combined with --kernel: a stalled kernel cannot wake itself. Omit --kernel to stall "
+            "a child process."
+        )
+    install(fault)
+    echo(f"armed: this kernel is killed (SIGKILL) {at}.")
+    echo("Then restart it and run the same cells: finished calls are not repeated. %crash off disarms the crash.")
 
 
 def _check_failpoint(text: str) -> None:

@@ -59,17 +59,23 @@ def printed() -> str:
 
 def _format(original: Any, value: object, *args: Any, **options: Any) -> object:
     """Divert an object that a call passes to ``display``. IPython publishes nothing for an empty bundle."""
-    if (output := CallOutput.current()) is None:
+    output = CallOutput.current()
+    if output is None:
         return original(value, *args, **options)
 
     def picture_or_text(value: object) -> object:
         bundle = original(value, include=["image/png", "image/jpeg", "text/markdown", "text/plain"])[0]
-        if picture := bundle.get("image/png") or bundle.get("image/jpeg"):
-            return Image(url=f"data:image/png;base64,{picture.strip()}") if isinstance(picture, str) else picture
+        picture = bundle.get("image/png") or bundle.get("image/jpeg")
+        if picture:
+            if isinstance(picture, str):
+                return Image(url=f"data:image/png;base64,{picture.strip()}")
+            return picture
         return bundle.get("text/markdown") or bundle.get("text/plain", "")
 
     output.add(value, picture_or_text)
-    return original(value, *args, **options) if output.in_cell else ({}, {})
+    if output.in_cell:
+        return original(value, *args, **options)
+    return ({}, {})
 
 
 class _FiguresByCall:
@@ -132,6 +138,8 @@ def _replace(name: str, old: object, new: Any) -> None:
     setattr(sys, name, new)
     # A logging handler keeps a reference to its original stream.
     for logger in (logging.root, *logging.root.manager.loggerDict.values()):
-        for handler in logger.handlers if isinstance(logger, logging.Logger) else ():
+        if not isinstance(logger, logging.Logger):
+            continue
+        for handler in logger.handlers:
             if isinstance(handler, logging.StreamHandler) and handler.stream is old:
                 handler.setStream(new)

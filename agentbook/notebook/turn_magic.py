@@ -98,11 +98,11 @@ class TurnCell:
                 continue
             if self.origin.cell is None and is_unattended() and run.origin and run.origin.trail in trail[:-1]:
                 continue  # the run of an earlier cell
-            has_text = run.origin and run.run.startswith(self._stem_for(run.type, run.origin))
+            has_text = run.origin is not None and run.run.startswith(self._stem_for(run.type, run.origin))
+            if not has_text:
+                continue
             may_call = run.shown.status == "running" and run.type != self.agent.name and not self.agent.read_only
-            if not (
-                has_text and (may_call or self.book.core.service.call(made_unsafe_call, self.book.core.connection, run))
-            ):
+            if not may_call and not self._made_unsafe_call(run):
                 continue
             if run.type != self.agent.name:
                 raise UsageError(
@@ -115,20 +115,32 @@ class TurnCell:
                 f"so that run may be this cell's. Pass `--run {run.run}` to resume it, or --again to start a new run."
             )
 
+    def _made_unsafe_call(self, run: RunSnapshot) -> bool:
+        return self.book.core.service.call(made_unsafe_call, self.book.core.connection, run)
+
     def _newest(self) -> RunSnapshot | None:
-        runs = [run for name in self._ids().values() if (run := self._load(name)) is not None]
-        newest = {"purged" if run.status == "purged" else whose(run.origin, self.origin): run for run in runs}
+        newest: dict[str, RunSnapshot] = {}
+        for name in self._ids().values():
+            run = self._load(name)
+            if run is None:
+                continue
+            if run.status == "purged":
+                newest["purged"] = run
+            else:
+                newest[whose(run.origin, self.origin)] = run
         return newest.get("own") or newest.get("gone") or newest.get("purged")
 
     def _give_up(self, name: str) -> None:
         """Cancel the run that a new one replaces. Only the user gives up a run that may still act, or already has."""
-        book, advice = self.book, f"To start a new run, first cancel this one, in its card or with %cancel {name}"
+        book = self.book
+        advice = f"To start a new run, first cancel this one, in its card or with %cancel {name}"
         current = book.core.service.call(storage.require, book.core.connection, name)
-        if self._is_over(run := current.snapshot):
+        run = current.snapshot
+        if self._is_over(run):
             return
         if run.status != "halted":
             raise _Unfinished(f"Run {name} has not finished. {advice}")
-        if book.core.service.call(made_unsafe_call, book.core.connection, run):
+        if self._made_unsafe_call(run):
             unsafe = counted(visible(call.name) for call in Run(book, name).calls() if call.replay == "unsafe")
             raise _Unfinished(
                 f"Run {name} has already called {unsafe or 'another run'}, and a new run may do that again. {advice}"
@@ -141,12 +153,14 @@ class TurnCell:
         Raises:
             UsageError: The cell's run is in flight, or is halted after an unsafe call.
         """
-        if (run := self._newest()) is not None:
+        run = self._newest()
+        if run is not None:
             self._give_up(run.run)
         self.agent = agent or self.agent
         number = max(self._ids(), default=0) + 1
+        name = self._stem if number == 1 else f"{self._stem}-{number}"
         try:
-            return self._start(self._stem if number == 1 else f"{self._stem}-{number}", self.content)
+            return self._start(name, self.content)
         except OperationRejected as error:
             if error.reason != "run_conflict" or number not in self._ids():
                 raise
@@ -158,10 +172,13 @@ class TurnCell:
         calls = shown.calls()
         point = _last_answer(calls)
         outdated = _outdated(agent, self._changed_parts(shown), calls)
-        request = f"{agent.code} {provenance_of(agent).stored} {point and point.key}"
+        point_key = point.key if point else None
+        request = f"{agent.code} {provenance_of(agent).stored} {point_key}"
         name = fork_id(shown.id, request)
-        while (existing := self._load(name)) and existing.ended and not existing.finished:
+        existing = self._load(name)
+        while existing and existing.ended and not existing.finished:
             name = fork_id(name, request)
+            existing = self._load(name)
         with acting_for(self.origin):
             return self.book.fork(shown, name, at=point, code=agent, outdated=outdated)
 
@@ -231,7 +248,8 @@ class TurnCell:
 
     def _check_own(self, run: RunSnapshot) -> None:
         idempotent_start.refuse_purged(run)
-        origin, name = run.origin, run.run
+        origin = run.origin
+        name = run.run
         if origin is not None and whose(origin, self.origin) == "other":
             raise OperationRejected(
                 f"Run {name} belongs to {name_now(origin, self.origin)}. {_omit_run_hint(name)} View it: %chat {name}",
@@ -256,10 +274,12 @@ class TurnCell:
             for number, run in enumerate(runs, 1)
             if run.run != shown.id and not run.shown.ended
         )
-        number = tries.index(shown.id) + 1 if shown.id in tries else 0
         called = [call.name for call in shown.calls() if call.replay == "unsafe"]  # including steps inside tools
         unsafe = counted(map(visible, dict.fromkeys([*called, *_unsafe_tools(self.agent)])))
-        return CellFacts(tries if number else (), number, unfinished, self._changes(shown), unsafe)
+        changes = self._changes(shown)
+        if shown.id not in tries:
+            return CellFacts((), 0, unfinished, changes, unsafe)
+        return CellFacts(tries, tries.index(shown.id) + 1, unfinished, changes, unsafe)
 
     def _shown_tries(self) -> list[RunSnapshot]:
         """Return the runs between which the card switches. For a named run, those are the run and its forks."""
@@ -303,7 +323,8 @@ class TurnCell:
         parts = self._changed_parts(shown)
         if not parts:
             return ()
-        agent, recorded = self.agent, next(filter(None, (call.request for call in shown.calls())), None)
+        agent = self.agent
+        recorded = next(filter(None, (call.request for call in shown.calls())), None)
         if recorded is None or not isinstance(agent, Agent):  # another library builds its request only as it runs
             return changes_between(parts, {}, {})
         settings = without_credentials(getattr(agent.model, "settings", None) or {})
@@ -325,19 +346,23 @@ class TurnCell:
         self, name: str, run_input: object, existing: RunSnapshot | None = None, *, inject_fault: bool = True
     ) -> Run:
         conversation = existing is None or existing.conversation
-        origin = self.origin if existing is None else self.origin.model_copy(update={"turn": "named"})
+        origin = self.origin
+        if existing is not None:
+            origin = origin.model_copy(update={"turn": "named"})
         with acting_for(origin):
             if inject_fault and self.fault is not None:
-                fault, self.fault = self.fault, None
+                fault = self.fault
+                self.fault = None
                 if origin.starter:
                     self.book.core.run_of_cell[origin.starter] = name
                 return laboratory.start(self.book, self.agent, run_input, name, fault, conversation=conversation)
             laboratory.settle(Run(self.book, name))
             # An inserted table or image would make a poor title.
             has_variables = origin.turn == "unnamed" and self.content != self.text
-            title = (
-                clipped(" ".join(self.book.core.redactor.text(self.text).split()), _TITLE) if has_variables else None
-            )
+            title = None
+            if has_variables:
+                redacted = self.book.core.redactor.text(self.text)
+                title = clipped(" ".join(redacted.split()), _TITLE)
             return self.book.start(self.agent, run_input, run_id=name, conversation=conversation, title=title)
 
     @property
@@ -350,19 +375,24 @@ class TurnCell:
 
     def _ids(self) -> dict[int, str]:
         pattern = re.compile(rf"{self._stem}(?:-(\d+))?")
-        found = filter(
-            None, map(pattern.fullmatch, self.book.core.service.call(storage.ids, self.book.core.connection))
-        )
-        return dict(sorted((int(match[1] or 1), match[0]) for match in found))
+        numbered: list[tuple[int, str]] = []
+        for name in self.book.core.service.call(storage.ids, self.book.core.connection):
+            match = pattern.fullmatch(name)
+            if match:
+                numbered.append((int(match[1] or 1), name))
+        return dict(sorted(numbered))
 
     def _load(self, name: str) -> RunSnapshot | None:
-        if (run := self.book.core.snapshot_of(name)) is not None:
+        run = self.book.core.snapshot_of(name)
+        if run is not None:
             self._made_by.setdefault(name, run.made_by)
         return run
 
     def _first_text(self, run: RunSnapshot) -> object:
         run_input = self.book.core.service.call(storage.input_of, self.book.core.connection, run)
-        return self.book.core.redactor.value(run_input) if isinstance(run_input, str) else run_input
+        if isinstance(run_input, str):
+            return self.book.core.redactor.value(run_input)
+        return run_input
 
     def _is_over(self, run: RunSnapshot) -> bool:
         return Run(self.book, run.run).info.ended is not None

@@ -88,8 +88,10 @@ class LiveWidget(anywidget.AnyWidget):
         shown_id = handle.core.id if isinstance(handle, Book) else handle.id
         super().__init__(_esm=module(f"{name}.js"), _css=css, run=shown_id, key=key, model_id=key)
         self._handle = handle
-        if not isinstance(handle, LoadedRun):
-            self._service = handle.core.service if isinstance(handle, Book) else handle.book.core.service
+        if isinstance(handle, Book):
+            self._service = handle.core.service
+        elif not isinstance(handle, LoadedRun):
+            self._service = handle.book.core.service
         self._cell = copy_context()
         self._saved: dict[str, object] = {}
         self._copies: dict[object, object] = {}
@@ -98,8 +100,9 @@ class LiveWidget(anywidget.AnyWidget):
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, object]:
         shown = super()._repr_mimebundle_()
-        widget = dict(shown[0] if isinstance(shown, tuple) else shown or {})
-        return {**widget, "text/plain": repr(self)}
+        if isinstance(shown, tuple):
+            shown = shown[0]
+        return {**(shown or {}), "text/plain": repr(self)}
 
     def __repr__(self) -> str:
         return repr(self._handle)
@@ -131,7 +134,10 @@ class LiveWidget(anywidget.AnyWidget):
 
     def _on_message(self, _: object, message: dict[str, object], __: object) -> None:
         # The kernel may call this on any thread.
-        future = self._service.submit(self._send_saved() if message.get("type") == "saved" else self._answer(message))
+        if message.get("type") == "saved":
+            future = self._service.submit(self._send_saved())
+        else:
+            future = self._service.submit(self._answer(message))
         future.add_done_callback(lambda done: self._failed(message, done))
 
     async def _send_saved(self) -> None:
@@ -142,9 +148,15 @@ class LiveWidget(anywidget.AnyWidget):
         await self._presenter.answer(message)
 
     def _failed(self, message: dict[str, object], done) -> None:
-        if not done.cancelled() and (error := done.exception()) is not None:
-            part = {"part": message["part"]} if "part" in message else {}
-            self.send({**messages.error(str(message.get("id")), f"{type(error).__name__}: {error}"), **part})
+        if done.cancelled():
+            return
+        error = done.exception()
+        if error is None:
+            return
+        reply = messages.error(str(message.get("id")), f"{type(error).__name__}: {error}")
+        if "part" in message:
+            reply["part"] = message["part"]
+        self.send(reply)
 
 
 class CardWidget(LiveWidget):
@@ -219,7 +231,9 @@ class CardWidget(LiveWidget):
         if self._saves_only_chat:
             return {"text/html": chat_display.render_html(chat, {}), "text/plain": str(chat)}
         timeline = self._views.timeline.timeline
-        text = f"{chat}\n\n{timeline}" if chat.frame.tab == "timeline" or chat.frame.eventful else str(chat)
+        text = str(chat)
+        if chat.frame.tab == "timeline" or chat.frame.eventful:
+            text += f"\n\n{timeline}"
         drawing = self._graph.get(_state_of(timeline), _NOT_DRAWN)
         tabs = {"timeline": timeline.to_html(head=False), "graph": drawing}
         return {"text/html": chat_display.render_html(chat, tabs), "text/plain": text}
@@ -235,11 +249,14 @@ class CardWidget(LiveWidget):
 
     def _present(self, card: RunCard, facts: CellFacts) -> None:
         run = card.run
-        self._card, self._facts, self._views = card, facts, _views_of(run)
+        self._card = card
+        self._facts = facts
+        self._views = _views_of(run)
         self._presenter = CardPresenter(self.send, self._views, self._frame, card.message)
 
     async def _answer(self, message: dict[str, object]) -> None:
-        kind, request = message.get("type"), str(message.get("id"))
+        kind = message.get("type")
+        request = str(message.get("id"))
         # Without this acknowledgement, the front end reports that the kernel is busy.
         self.send({"type": "heard", "id": request})
         if "part" in message:
@@ -270,10 +287,7 @@ class CardWidget(LiveWidget):
             if "run" in reply:
                 await self._switch_to(self._card.showing(str(reply["run"])))
         elif kind == "show_original":
-            if (original := self._frame().original) is not None:
-                run = Run(self._card.run.book, original)
-                await asyncio.to_thread(lambda: run.status)  # raises if the original was purged
-                await self._switch_to(self._card.showing(original))
+            await self._show_original()
         elif not await act(self._card.run, message):
             await self._presenter.answer(message)
             return
@@ -290,9 +304,18 @@ class CardWidget(LiveWidget):
             )
 
     def _try(self, message: Mapping[str, object]) -> Run:
-        if (run := str(message.get("run"))) not in self._facts.tries:
+        run = str(message.get("run"))
+        if run not in self._facts.tries:
             raise UsageError(f"Run {run!r:.80} is not a try of this cell.")
         return Run(self._card.run.book, run)
+
+    async def _show_original(self) -> None:
+        original = self._frame().original
+        if original is None:
+            return
+        run = Run(self._card.run.book, original)
+        await asyncio.to_thread(lambda: run.status)  # raises if the original was purged
+        await self._switch_to(self._card.showing(original))
 
     async def _start_new_run(self) -> None:
         card = self._card
@@ -406,7 +429,9 @@ class RunCard:
 def settle(run: Run) -> Future[None]:
     """Return a future that completes once the run has stopped and the static copies of its widgets are up to date."""
     shown = _views.get(run.book, {}).get(run.id)
-    return _submit(run, asyncio.sleep(0) if shown is None else _until_drawn(run, shown.live.over()))
+    if shown is None:
+        return _submit(run, asyncio.sleep(0))
+    return _submit(run, _until_drawn(run, shown.live.over()))
 
 
 async def _until_drawn(run: Run, idle: Coroutine[Any, Any, None]) -> None:
@@ -427,7 +452,9 @@ def _outdated_tools_of(run: Run) -> list[str]:
         agent = next(reversed(variables.values()), None)
     else:
         agent = variables.get(started.variable or "", started.what)
-    return list(outdated_tools(agent)) if isinstance(agent, BaseAgent) else []
+    if isinstance(agent, BaseAgent):
+        return list(outdated_tools(agent))
+    return []
 
 
 def _state_of(timeline: Timeline) -> object:
@@ -476,9 +503,13 @@ class DashboardWidget(RunTableWidget):
         request = str(message.get("id"))
         if message.get("type") == "open":
             await self._open(message)
-        elif reply := await act_on_book(self._book, message):
+            return
+        reply = await act_on_book(self._book, message)
+        if reply:
             self.send(reply)
-        elif await act(run := Run(self._book, str(message.get("run"))), message):
+            return
+        run = Run(self._book, str(message.get("run")))
+        if await act(run, message):
             self._live.settled(run.id)
             self.send(chat_display.done(request))
         else:

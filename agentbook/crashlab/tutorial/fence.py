@@ -56,10 +56,14 @@ class Grade:
         name = f"Level {self.level} ({level.title})"
         if self.flaw is None:
             return f"{name} PASSED all {self.schedules:,} schedules.", f"In the literature: {level.known_as}."
-        return f"{name} FAILED: {printable(self.flaw.message)}.", "The shortest schedule:" if self.steps else ""
+        detail = "The shortest schedule:" if self.steps else ""
+        return f"{name} FAILED: {printable(self.flaw.message)}.", detail
 
     def __repr__(self) -> str:
-        return "\n".join([*self._summary(), as_text(self.steps) if self.steps else ""]).rstrip()
+        lines = list(self._summary())
+        if self.steps:
+            lines.append(as_text(self.steps))
+        return "\n".join(lines).rstrip()
 
     def svg(self) -> str:
         """Return the shortest failing schedule as an SVG document."""
@@ -115,19 +119,23 @@ def _search(number: int, work: Callable[..., object], crashes: int) -> Grade:
                 return Grade(number, flaw, (*paths[index], step))
             if flaw and false_answer is None:
                 false_answer = Grade(number, flaw, (*paths[index], step))
-            edges[index].append(target := index_of.setdefault(after, len(worlds)))
+            target = index_of.setdefault(after, len(worlds))
+            edges[index].append(target)
             if target == len(worlds):
                 worlds.append(after)
                 paths.append((*paths[index], step))
         if len(worlds) > MAX_STATES:
-            too_large = Flaw("error", "your code has too many schedules to check. Make fewer calls")
-            return Grade(number, too_large) if false_answer is None else false_answer
+            break
+    if false_answer is not None:
+        return false_answer
+    if len(worlds) > MAX_STATES:
+        return Grade(number, Flaw("error", "your code has too many schedules to check. Make fewer calls"))
 
     @cache
     def schedules_from(index: int) -> int:
         return sum(map(schedules_from, edges[index])) or 1
 
-    return Grade(number, None, schedules=schedules_from(0)) if false_answer is None else false_answer
+    return Grade(number, None, schedules=schedules_from(0))
 
 
 def grade(path: str | Path) -> list[Grade]:
@@ -148,13 +156,20 @@ def grade(path: str | Path) -> list[Grade]:
         cells = enumerate(json.loads(sources[path.name])["cells"], 1)
         sources = {f"cell {number}": "".join(cell["source"]) for number, cell in cells if cell["cell_type"] == "code"}
     namespace: dict[str, Any] = {"__name__": "__main__"}
-    errors = {place: problem for place, source in sources.items() if (problem := _define(source, namespace))}
+    errors: dict[str, str] = {}
+    for place, source in sources.items():
+        problem = _define(source, namespace)
+        if problem:
+            errors[place] = problem
     grades: list[Grade] = []
     for level in LEVELS:
         name = f"level{level}"
+        if name in namespace:
+            grades.append(check(level, namespace[name]))
+            continue
         causes = (f"{place} {problem}" for place, problem in errors.items() if name in sources[place])
-        missing = Grade(level, Flaw("error", next(causes, f"{name} is not defined")))
-        grades.append(check(level, namespace[name]) if name in namespace else missing)
+        cause = next(causes, f"{name} is not defined")
+        grades.append(Grade(level, Flaw("error", cause)))
     return grades
 
 

@@ -13,7 +13,11 @@ from agentbook.crashlab.tutorial.fence_workers import REJECTED
 
 _ENDS = {"crash": "CRASHES", "step down": "steps down", "error": "FAILS"}
 _RED = "#e5484d"  # readable on light and dark backgrounds
-_MARGIN, _CHARACTER, _ROW, _SERVICE = 70, 7.3, 28, 64  # pixels
+# In pixels.
+_MARGIN = 70
+_CHARACTER = 7.3
+_ROW = 28
+_SERVICE = 64
 _STYLE = (
     "svg { font: 12px monospace; color: #1f2328; background: #fff } "
     "@media (prefers-color-scheme: dark) { svg { color: #f0f6fc; background: #111 } }"
@@ -38,9 +42,12 @@ def _arrows(schedule: Sequence[ScheduledMove]) -> list[_Arrow]:
         if move.service:
             shown = repr(reply)
             if move.name == "read":
-                shown = f"[{', '.join(f'{name}' if value is None else f'{name}={value!r}' for name, value in reply)}]"
-            times = f", {count} times" if (count := len(list(repeats))) > 1 else ""
-            label = printable(f"{move} = {shown}{times}")
+                records = [f"{name}" if value is None else f"{name}={value!r}" for name, value in reply]
+                shown = f"[{', '.join(records)}]"
+            count = len(list(repeats))
+            if count > 1:
+                shown += f", {count} times"
+            label = printable(f"{move} = {shown}")
             arrows.append(_Arrow(worker, label, move.service, move.line, reply is REJECTED))
         elif move.name == "answer":
             arrows.append(_Arrow(worker, f"answers {move.arguments[0]!r}"))
@@ -55,25 +62,37 @@ def as_text(schedule: Sequence[ScheduledMove]) -> str:
     width = max([12, *(len(arrow.label) + 5 for arrow in arrows if arrow.worker == 0)])
     rows = [f"{'worker A':{width}} {'':5}   worker B"]
     for worker, label, service, line, _ in arrows:
-        if service:
-            left, right = ("", f"<-- {label}") if worker else (f"{label + ' ':-<{width - 1}}>", "")
+        left = right = ""
+        if worker and service:
+            right = f"<-- {label}"
+        elif worker:
+            right = f"  * {label}"
+        elif service:
+            left = f"{label} ".ljust(width - 1, "-") + ">"
         else:
-            left, right = ("", f"  * {label}") if worker else (f"* {label}", "")
-        rows.append(f"{left:{width}} {service or ':':^5} {right}".rstrip() + (f"   (line {line})" if line else ""))
+            left = f"* {label}"
+        row = f"{left:{width}} {service or ':':^5} {right}".rstrip()
+        if line:
+            row += f"   (line {line})"
+        rows.append(row)
     return "\n".join(rows)
+
+
+def _label_width(arrows: Sequence[_Arrow], worker: int) -> int:
+    widths = [round(_CHARACTER * len(arrow.label)) + 24 for arrow in arrows if arrow.worker == worker]
+    return max([150, *widths])
 
 
 def as_svg(schedule: Sequence[ScheduledMove]) -> str:
     """Draw the diagram on an opaque background, so that it is legible in any theme."""
     arrows = _arrows(schedule)
     services = [name for name in ("log", "model", "bank") if any(arrow.service == name for arrow in arrows)]
-    left, right = (
-        max([150, *(round(_CHARACTER * len(arrow.label)) + 24 for arrow in arrows if arrow.worker == worker)])
-        for worker in (0, 1)
-    )
+    left = _label_width(arrows, 0)
+    right = _label_width(arrows, 1)
     lifelines = {name: _MARGIN + left + _SERVICE * index for index, name in enumerate(services)}
     lifelines |= {"worker A": _MARGIN, "worker B": max(lifelines.values(), default=_MARGIN + left) + right}
-    width, height = lifelines["worker B"] + _MARGIN, 40 + _ROW * len(arrows)
+    width = lifelines["worker B"] + _MARGIN
+    height = 40 + _ROW * len(arrows)
     parts = [f"<style>{_STYLE}</style>"]
 
     def write(x: int, y: int, text: str, anchor: str, color: str = "currentColor") -> None:
@@ -83,10 +102,18 @@ def as_svg(schedule: Sequence[ScheduledMove]) -> str:
         write(x, 16, name, "middle")
         parts.append(f'<path d="M{x} 24V{height}" stroke="currentColor" opacity=".3"/>')
     for index, (worker, label, service, line, alarming) in enumerate(arrows):
-        x, y = lifelines["worker B" if worker else "worker A"], 52 + _ROW * index
-        direction, inward, outward = (-1, "end", "start") if worker else (1, "start", "end")
+        y = 52 + _ROW * index
+        if worker:
+            x = lifelines["worker B"]
+            direction = -1
+            inward, outward = "end", "start"
+        else:
+            x = lifelines["worker A"]
+            direction = 1
+            inward, outward = "start", "end"
         color = _RED if alarming or index == len(arrows) - 1 else "currentColor"
-        write(x + 10 * direction, y - 6 if service else y + 4, label, inward, color)
+        baseline = y - 6 if service else y + 4
+        write(x + 10 * direction, baseline, label, inward, color)
         if service:
             path = f"M{x} {y}H{lifelines[service]}m{-7 * direction} -4l{7 * direction} 4l{-7 * direction} 4"
             parts.append(f'<path d="{path}" fill="none" stroke="{color}"/>')

@@ -78,7 +78,8 @@ class Flaw(NamedTuple):
 
 
 def first_world(level: Level) -> World:
-    return World((LiveProcess(), LiveProcess() if level.concurrent else None))
+    second = LiveProcess() if level.concurrent else None
+    return World((LiveProcess(), second))
 
 
 def successors(
@@ -88,8 +89,11 @@ def successors(
     for worker, process in enumerate(world.workers):
         if process is None:
             continue
-        other, move = world.workers[1 - worker], next_move(process.replies)
-        note = "" if process.replies else "gets the finished job again" if world.redelivered else "starts"
+        other = world.workers[1 - worker]
+        move = next_move(process.replies)
+        note = ""
+        if not process.replies:
+            note = "gets the finished job again" if world.redelivered else "starts"
         if move.service:
             raced = other._replace(raced=True) if other and other.replies else other
             for reply, after in _serve(world, move):
@@ -110,7 +114,9 @@ def successors(
 
 
 def _with(world: World, worker: int, process: LiveProcess | None, other: LiveProcess | None) -> World:
-    return world._replace(workers=(other, process) if worker else (process, other))
+    if worker == 0:
+        return world._replace(workers=(process, other))
+    return world._replace(workers=(other, process))
 
 
 def _receipt(index: int) -> Opaque:
@@ -125,21 +131,37 @@ def _serve(world: World, move: Move) -> list[tuple[object, World]]:
     if move.name == "append":
         if options.get("after", len(world.log)) != len(world.log):
             return [(REJECTED, world)]
-        return [(len(world.log) + 1, world._replace(log=(*world.log, (*move.arguments, None)[:2])))]
+        record = (*move.arguments, None)[:2]  # the value is optional
+        log = (*world.log, record)
+        return [(len(log), world._replace(log=log))]
     if move.name == "ask":
         return [(share, world._replace(shares=world.shares | {share})) for share in SHARES]
     if "fence" in options:
         if world.highest_token is not None and options["fence"] < world.highest_token:
             return [(REJECTED, world)]
         world = world._replace(highest_token=options["fence"])
-    who, key = move.arguments[0], options.get("key")
-    for index, payment in enumerate(world.payments):
-        if payment.who == who if move.name == "find" else key is not None and payment.key == key:
-            return [(_receipt(index), world)]
+    who = move.arguments[0]
+    key = options.get("key")
     if move.name == "find":
+        for index, payment in enumerate(world.payments):
+            if payment.who == who:
+                return [(_receipt(index), world)]
         return [(None, world)]
+    for index, payment in enumerate(world.payments):
+        if key is not None and payment.key == key:
+            return [(_receipt(index), world)]
     payments = (*world.payments, Payment(who, move.arguments[1], key))
     return [(_receipt(len(world.payments)), world._replace(payments=payments))]
+
+
+def _is_owed(level: Level, world: World, who: str, amount: int) -> bool:
+    if who not in level.owed:
+        return False
+    if level.owed[who]:
+        return amount == level.owed[who]
+    if who == "ada":
+        return amount in world.shares
+    return TOTAL - amount in world.shares
 
 
 def _check_payment(level: Level, world: World) -> Flaw | None:
@@ -149,8 +171,7 @@ def _check_payment(level: Level, world: World) -> Flaw | None:
         return Flaw("doubled", f"{who} is paid twice")
     if total > TOTAL:
         return Flaw("doubled", f"{total} is paid out, but only {TOTAL} was owed")
-    shares = world.shares if who == "ada" else {TOTAL - share for share in world.shares}
-    if who not in level.owed or amount not in ({level.owed[who]} if level.owed[who] else shares):
+    if not _is_owed(level, world, who, amount):
         return Flaw("lost", f"{who} gets {amount}, which is not the amount owed")
     if len(world.payments) == len(level.owed) and total < TOTAL:
         return Flaw("lost", f"only {total} of {TOTAL} is paid out")
@@ -159,8 +180,10 @@ def _check_payment(level: Level, world: World) -> Flaw | None:
 
 def _end_process(level: Level, world: World, worker: int, process: LiveProcess, end: Move) -> tuple[World, Flaw | None]:
     """Remove a process that has ended. After the last one, the job is delivered once more, and then it is over."""
-    other, flaw = world.workers[1 - worker], _check_end(level, world, process, end)
-    world = world._replace(answer=world.answer or (end.arguments if end.name == "answer" else ()))
+    other = world.workers[1 - worker]
+    flaw = _check_end(level, world, process, end)
+    if end.name == "answer" and not world.answer:
+        world = world._replace(answer=end.arguments)
     if other is None and not world.redelivered:
         return _with(world._replace(redelivered=True), worker, None, LiveProcess()), flaw
     unpaid = [who for who in level.owed if all(payment.who != who for payment in world.payments)]
@@ -174,7 +197,9 @@ def _check_end(level: Level, world: World, process: LiveProcess, end: Move) -> F
     if end.name == "error":
         return Flaw("error", f"your code {end.arguments[0]}")
     if end.name == "step down":
-        return None if process.raced else Flaw("answer", "a worker steps down, although no other worker was active")
+        if process.raced:
+            return None
+        return Flaw("answer", "a worker steps down, although no other worker was active")
     (answer,) = end.arguments
     if answer == UNKNOWN:
         own_records = sum(move.name == "append" and reply is not REJECTED for move, reply in process.replies)

@@ -73,7 +73,9 @@ class _Log:
         return list(self._call("log", "read"))
 
     def append(self, name: object, value: object = None, *, after: int | None = None) -> int:
-        return self._call("log", "append", name, *(() if value is None else (value,)), after=after)
+        if value is None:
+            return self._call("log", "append", name, after=after)
+        return self._call("log", "append", name, value, after=after)
 
 
 @dataclass(frozen=True)
@@ -117,7 +119,8 @@ class Watchdog:
 
     def run(self, function: Callable[[], object]) -> Move:
         """Call `function`, and return how it ended or where it was stopped."""
-        previous, self._running = sys.gettrace(), True
+        previous = sys.gettrace()
+        self._running = True
         sys.settrace(self._trace)
         try:
             end = Move("", "answer", (_frozen(function()),))
@@ -145,7 +148,8 @@ class Watchdog:
         # Python 3.11 reports no line for an instruction that jumps to itself, as in `while True: pass`.
         frame.f_trace_opcodes = sys.version_info < (3, 12)
         if event == "line" or (event == "opcode" and _jumps_to_itself(frame)):
-            self._lines, self._line = self._lines + 1, frame.f_lineno
+            self._lines = self._lines + 1
+            self._line = frame.f_lineno
             if self._lines > MAX_LINES and not self._stopped_at:
                 self._stopped_at = error(f"is in an endless loop around line {self._line}")
             if self._stopped_at:
@@ -165,7 +169,8 @@ def _jumps_to_itself(frame: FrameType) -> bool:
 
 def next_move(work: Caller, features: Sequence[str], replies: Replies) -> Move:
     """Replay `work` with `replies`, and return its next move. `features` are the calls and options it may use."""
-    watchdog, remaining = Watchdog(work.__globals__), deque(replies)
+    watchdog = Watchdog(work.__globals__)
+    remaining = deque(replies)
     diverged = error("is not deterministic: it uses random numbers, a clock or global state")
 
     def call(service: str, name: str, *arguments: object, **options: object) -> object:
@@ -177,12 +182,18 @@ def next_move(work: Caller, features: Sequence[str], replies: Replies) -> Move:
                 raise TypeError(f"`{feature}` must be an integer, not {passed[feature]!r}")
         line = sys._getframe(2).f_lineno  # pyright: ignore[reportPrivateUsage] - documented
         move = Move(service, name, tuple(map(_frozen, arguments)), tuple(passed.items()), line)
-        if not remaining or remaining[0][0] != move:
-            watchdog.stop(diverged if remaining else move)
-        if (reply := remaining.popleft()[1]) is REJECTED:
+        if not remaining:
+            watchdog.stop(move)
+        recorded, reply = remaining[0]
+        if recorded != move:
+            watchdog.stop(diverged)
+        remaining.popleft()
+        if reply is REJECTED:
             raise Rejected(str(move))
         return reply
 
-    services = [_Log(call), _Bank(call), *([_Model(call)] if "ask" in features else [])]
+    services: list[object] = [_Log(call), _Bank(call)]
+    if "ask" in features:
+        services.append(_Model(call))
     end = watchdog.run(lambda: work(*services))
     return diverged if remaining else end

@@ -48,9 +48,11 @@ def quiz(topic: str, answer: str = "") -> Quiz:
         >>> print(quiz("replay").feedback)
         Put a letter (a, b, c) between the quotes of answer="", and run the cell again.
     """
-    if topic not in (known := questions()):
+    known = questions()
+    if topic not in known:
         raise ConfigError(f"Unknown question {topic!r}. The questions are: {', '.join(known)}")
-    entry, answer = known[topic], str(answer).strip().lower()
+    entry = known[topic]
+    answer = str(answer).strip().lower()
     options: dict[str, list[str]] = entry["choices"]
     choices = tuple(f"({letter}) {text}" for letter, (text, _) in options.items())
     if answer not in options:
