@@ -75,7 +75,7 @@ def _format(original: Any, value: object, *args: Any, **options: Any) -> object:
     output.add(value, picture_or_text)
     if output.in_cell:
         return original(value, *args, **options)
-    return ({}, {})
+    return {}, {}
 
 
 class _FiguresByCall:

@@ -155,7 +155,7 @@ class LiveWidget(anywidget.AnyWidget):
             return
         reply = messages.error(str(message.get("id")), f"{type(error).__name__}: {error}")
         if "part" in message:
-            reply["part"] = message["part"]
+            reply = {**reply, "part": message["part"]}
         self.send(reply)
 
 

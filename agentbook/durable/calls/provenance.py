@@ -231,7 +231,7 @@ class _Walk:
         if kind is FunctionType:
             function = cast("FunctionType", value)
             is_near = reader is None or function.__globals__ is reader.__globals__
-            if is_near or not function.__code__.co_filename.startswith(_LIBRARIES):
+            if is_near or not _file_of(function).startswith(_LIBRARIES):
                 self.add(part, function)
         elif kind is ModuleType or kind is type:
             if reader is not None and _is_users(value):
@@ -294,6 +294,13 @@ def _contents(value: object) -> list[object]:
     if _is_users(type(owner)):
         functions += [member for member in vars(type(owner)).values() if type(member) is FunctionType]
     return functions
+
+
+def _file_of(function: FunctionType) -> str:
+    file = function.__code__.co_filename
+    if file == "<dynamic-code>":  # cloudpickle has copied it to a child process, as it does with IPython's `open`
+        return str(function.__globals__.get("__file__"))
+    return file
 
 
 def _names_in(code: CodeType) -> list[str]:
