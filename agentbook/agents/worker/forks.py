@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from contextvars import Context
 from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import Any, cast
@@ -97,6 +98,15 @@ def running_fork() -> tuple[str, Fork] | None:
     if scope is None or scope.fork is None:
         return None
     return scope.run, scope.fork
+
+
+def detached_context() -> Context:
+    """Return a context for code that runs outside its run's tasks. Runs that it starts in a fork are still forks."""
+    context = Context()
+    running = running_fork()
+    if running is not None:
+        context.run(RunScope(*running).enter)
+    return context
 
 
 def fork_prefix(run: str) -> str:

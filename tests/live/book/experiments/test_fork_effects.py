@@ -179,6 +179,14 @@ async def starts_a_run_from_a_thread(run, book):
     await asyncio.to_thread(book.start, paying, run_id=f"{run.id}-pays")
 
 
+@program("pay()")
+async def starts_a_run_from_a_function_agent(run, book):
+    def helper(_):
+        return book.start(paying, run_id="payment").id
+
+    await run.agent("helper", agentbook.FunctionAgent(helper), "go")
+
+
 @program("Cannot run unjournaled as a fork")
 async def starts_a_handler(run, book):
     await book.astart(unjournaled)
