@@ -701,7 +701,7 @@ def _without_login(url: str) -> str:
     if "@" not in url:
         return url
     scheme, separator, rest = url.partition("://")
-    if not separator:
+    if not (separator and scheme.isalpha()):
         return url.rpartition("@")[2]
     address = rest.rpartition("@")[2]
     return f"{scheme}://{address}"

@@ -58,7 +58,7 @@ def test_invalid_url_raises_a_one_line_error(written, says):
 
 @pytest.mark.parametrize("password", ["hush/hush", "hush#hush", "hush?hush", "hush,hush", "hush:hush@x:y", "hush hush"])
 def test_password_is_never_shown_even_where_it_breaks_the_url(password):
-    for written in (f"nats://bob:{password}@h:port", f"bob:{password}@h:port"):
+    for written in (f"nats://bob:{password}@h:port", f"bob:{password}@h:port", f"bob:{password}@a,nats://b:port"):
         with pytest.raises(ConfigError) as refused:
             parse(written)
         assert "hush" not in str(refused.value)
