@@ -110,7 +110,9 @@ class _FiguresByCall:
 
 
 def _separate_figures(helpers: Any) -> None:
-    helpers.Gcf.figs = _FiguresByCall(helpers.Gcf.figs)
+    registry = vars(helpers.Gcf)["figs"]
+    if not isinstance(registry, _FiguresByCall):  # each reload of the extension adds an import hook
+        helpers.Gcf.figs = _FiguresByCall(registry)
 
 
 def capture(shell: Any) -> None:
