@@ -12,8 +12,8 @@ Example:
     Run it with ``agentbook.open().start(agent, "Where is order 42?", run_id="order-42").wait()``.
 
 The public API is what ``dir(agentbook)`` lists, and the modules `agentbook.adapters`, `agentbook.crashlab`,
-`agentbook.gateway`, `agentbook.hooks` and `agentbook.testing`. All other modules are internal, and may change in any
-release.
+`agentbook.gateway` and `agentbook.testing`, and ``from agentbook import hooks``. All other modules are internal, and
+may change in any release.
 
 Names are loaded on first use, so ``import agentbook`` takes a few milliseconds.
 """

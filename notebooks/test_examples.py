@@ -14,8 +14,8 @@ import pytest
 from deadlines import DEADLINE, NEVER
 from tiers import EXHAUSTIVE
 
-from agentbook.jetstream.server import embedded
 from agentbook.base.settings import Settings
+from agentbook.jetstream.server import embedded
 
 HERE = Path(__file__).parent
 NBVAL = [

@@ -1,4 +1,4 @@
-"""Identify the notebook and cell that this process is executing, and which notebook owns a run (internals/notebook.md)."""
+"""Identify the notebook and cell that this process executes, and which notebook owns a run (internals/notebook.md)."""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ def test_every_chat_shows_the_content_of_large_messages(book):
     for chat in (run.chat, run._loaded().chat, live.chat):
         said = [entry.text[:43] for entry in chat.entries]
         assert said == [
-            '["What is it?","(image)"]',
+            "What is it? (image)",
             "A cat. " * 6 + "A",
             '{"photo":"(image)","question":"How old?"}',
             "Three.",

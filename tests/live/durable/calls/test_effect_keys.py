@@ -136,7 +136,9 @@ def test_the_key_follows_an_edited_approval_and_a_duplicate_needs_none(book):
     bank = Bank(approve=True)
     run = book.start(bank.agent(41), "Pay.")
     run.approve(run.pending(DEADLINE)[0].subject, arguments={"order": 42})
-    assert run.wait() == (second := book.start(bank.agent(), "Pay.")).wait() == "receipt 1"
+    assert run.wait().endswith('{"order": 42}\nreceipt 1')
+    second = book.start(bank.agent(), "Pay.")
+    assert second.wait() == "receipt 1"
     assert "already done in" in str(second.calls())
 
 
