@@ -19,9 +19,9 @@ from agentbook.base.clock import SystemClock
 from agentbook.base.errors import NotFound, OperationRejected
 from agentbook.base.ids import root_of
 from agentbook.base.notices import notify
-from agentbook.book.base import Core
 from agentbook.book.loop_thread import process_kind, refuse_on_our_loops
 from agentbook.book.notebook_origin import here, name_now, whose
+from agentbook.book.runtime import Runtime
 from agentbook.durable.calls.provenance import ChangeWarnings, provenance_of
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.records import timestamp
@@ -40,8 +40,8 @@ class Definitions:
         named: The registered objects, by name.
     """
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
         self.started = WeakKeyDictionary[Runnable, str | None]()
         self.named: dict[str, Runnable] = {}
         self.changes = ChangeWarnings()
@@ -51,7 +51,7 @@ class Definitions:
         self._replacements = WeakKeyDictionary[Runnable, set[str]]()
 
     async def by_names(self) -> dict[str, Runnable]:
-        remote = await storage.remote_agents(self._core.connection)
+        remote = await storage.remote_agents(self._runtime.connection)
         return {name: RemoteAgent(name) for name in remote} | self.named
 
     async def by_name(self, name: str) -> Runnable:
@@ -65,7 +65,7 @@ class Definitions:
 
     def known_code(self, name: str) -> list[object]:
         """Return the definitions that this book has started or registered, and those of this name in variables."""
-        executing = {started.what for started in list(self._core.worker.known.runs.values())}
+        executing = {started.what for started in list(self._runtime.worker.known.runs.values())}
         return [*self.started, *executing, *self.named.values(), *variables_named(name).values()]
 
     def renew(
@@ -84,11 +84,11 @@ class Definitions:
                 Or it is of another kind, such as a workflow for an agent's run.
         """
         refuse_on_our_loops("This method of Book or Run")
-        self._core.check_open()
-        run = self._core.snapshot_of(root_of(run_id))
+        self._runtime.check_open()
+        run = self._runtime.snapshot_of(root_of(run_id))
         if run is None or run.ended or run.driver != "worker":
             return
-        started = self._core.worker.known.runs.get(run.run)
+        started = self._runtime.worker.known.runs.get(run.run)
         what = self._candidate(run, started, resumed=resumed, begin=begin)
         if bulk and not run.by_name and (started is None or what is not started.what):
             what = self._without_guessing(run, what)
@@ -97,7 +97,7 @@ class Definitions:
             unpin = False
             if started is None and what is not None and not may_continue(what, run):
                 what = None
-        new = self._core.worker.known.registered.get(run.type) if unpin else what
+        new = self._runtime.worker.known.registered.get(run.type) if unpin else what
         if new is not None and kind_of(new) != run.what:
             raise OperationRejected(
                 f"Cannot resume run {run.run}: `{run.type}` has changed from {run.what} to {kind_of(new)}, and would "
@@ -105,16 +105,16 @@ class Definitions:
                 "run_conflict",
             )
         if bulk and unpin:
-            self._core.worker.known.release(run.run)  # or the next object started under that name would take the run
+            self._runtime.worker.known.release(run.run)  # or the next object started under that name would take the run
         else:
-            self._core.name_run(run.run)
+            self._runtime.name_run(run.run)
         if what is not None:
             self.adopt(run.run, what, force=force)
-            if run.run in self._core.worker.known.runs and (started is None or what is not started.what):
+            if run.run in self._runtime.worker.known.runs and (started is None or what is not started.what):
                 self._allow_limits_of(what, run.run)
         elif unpin:
-            self._core.service.call(
-                storage.change, self._core.connection, run.run, lambda now: now.with_code(now.digest)
+            self._runtime.service.call(
+                storage.change, self._runtime.connection, run.run, lambda now: now.with_code(now.digest)
             )
 
     def _candidate(self, run: RunSnapshot, started: Started | None, *, resumed: bool, begin: bool) -> Runnable | None:
@@ -132,7 +132,7 @@ class Definitions:
 
         Any other object may have been built for one customer. None means that this process has no definition at all.
         """
-        known = self._core.worker.known
+        known = self._runtime.worker.known
         if candidate is not None and _is_identical(candidate, run):
             return candidate
         if run.type in known.registered:
@@ -152,10 +152,10 @@ class Definitions:
             OperationRejected: (``run_conflict``) The agent is now of another library.
             ConfigError: The new agent's API key or dependency is missing.
         """
-        run = self._core.snapshot_of(run_id)
+        run = self._runtime.snapshot_of(run_id)
         if run is None or run.ended or run.what != "agent" or run.driver != "worker" or run.by_name:
             return
-        started = self._core.worker.known.runs.get(run_id)
+        started = self._runtime.worker.known.runs.get(run_id)
         if started is None:
             self._adopt_conversation(run)
             return
@@ -163,7 +163,9 @@ class Definitions:
             return  # an experiment finishes with the code that it tests
         agent = variables_named(run.type).get(started.variable or "", started.what)
         if agent is started.what:
-            self._core.service.call(self._core.worker.known.schedule, run, started, mode)  # in case an edit was undone
+            self._runtime.service.call(
+                self._runtime.worker.known.schedule, run, started, mode
+            )  # in case an edit was undone
             warn_of_outdated_tools(agent)
             return
         if not self._is_edit(agent, started, run):
@@ -175,20 +177,20 @@ class Definitions:
                 "Restore the old agent, or start a new run.",
                 "run_conflict",
             )
-        prepare(agent, self._core.redactor)
+        prepare(agent, self._runtime.redactor)
         warn_of_outdated_tools(agent)
         renewed = replace(started, what=agent)
         if run.awaits_message:
-            self._core.service.call(self.take_over, run_id, renewed)
+            self._runtime.service.call(self.take_over, run_id, renewed)
         else:
-            self._core.service.call(self._core.worker.known.schedule, run, renewed, mode)
+            self._runtime.service.call(self._runtime.worker.known.schedule, run, renewed, mode)
         self._allow_limits_of(agent, run_id)
 
     def _adopt_conversation(self, run: RunSnapshot) -> None:
         """Adopt this notebook's conversation from an earlier kernel, if it is between two answers."""
         if not run.awaits_message or run.origin is None or whose(run.origin, here()) != "own":
             return
-        if self._core.service.call(ask_owner, self._core.connection, run) != "gone":
+        if self._runtime.service.call(ask_owner, self._runtime.connection, run) != "gone":
             return
         agent = self._defined(run, begin=True)
         if not isinstance(agent, BaseAgent):
@@ -224,13 +226,13 @@ class Definitions:
         )
 
     def _allow_limits_of(self, what: Runnable, run_id: str) -> None:
-        first = first_snapshot(what, run_id, None, book=self._core.id)
-        self._core.service.call(control.allow_as, self._core.connection, first)
+        first = first_snapshot(what, run_id, None, book=self._runtime.id)
+        self._runtime.service.call(control.allow_as, self._runtime.connection, first)
 
     def _replacement(self, started: Started, resumed: bool) -> Runnable | None:
         """Return a newer definition to replace the one that started a run, or None. Never one built for another run."""
         old = started.what
-        registered = self._core.worker.known.registered
+        registered = self._runtime.worker.known.registered
         for new in (variables_named(old.name).get(started.variable or ""), registered.get(old.name)):
             if new is None or new is old or new is started.beside:
                 continue
@@ -241,14 +243,14 @@ class Definitions:
     def _after_cell(self, _: object) -> None:
         self.changes.reset()
         self._outlived_cell.update(declared_in(vars(sys.modules["__main__"])).values())
-        if self._core.service.closing:
+        if self._runtime.service.closing:
             sys.modules["IPython"].get_ipython().events.unregister("post_run_cell", self._after_cell)
-        elif not self._core.connection.trouble:
+        elif not self._runtime.connection.trouble:
             self.warn_of_replaced()
 
     def warn_of_replaced(self) -> None:
         by_start = dict[Started, set[str]]()
-        for run, started in list(self._core.worker.known.runs.items()):
+        for run, started in list(self._runtime.worker.known.runs.items()):
             by_start.setdefault(replace(started, origin=None), set()).add(run)
         for started, runs in by_start.items():
             new = self._replacement(started, resumed=True)
@@ -262,8 +264,10 @@ class Definitions:
             changes = _changes_between(started.what, new)
             if not changes:
                 continue
-            snapshots = list(filter(None, map(self._core.snapshot_of, unchecked)))
-            if self._core.worker.known.notebook is not None:  # there, the next message chooses a conversation's agent
+            snapshots = list(filter(None, map(self._runtime.snapshot_of, unchecked)))
+            if (
+                self._runtime.worker.known.notebook is not None
+            ):  # there, the next message chooses a conversation's agent
                 snapshots = [found for found in snapshots if not found.awaits_message]
             waiting = [found.run for found in snapshots if found.shown.status in ("running", "waiting")]
             if waiting:
@@ -276,7 +280,7 @@ class Definitions:
 
     def _defined(self, run: RunSnapshot, begin: bool) -> Runnable | None:
         """Return this process's definition for another process's run, if there is exactly one candidate."""
-        worker = self._core.worker
+        worker = self._runtime.worker
         only = worker.known.only(run.type)
         # An object that already has a run may have been built for that run.
         registered = worker.known.registered.get(run.type)
@@ -292,61 +296,61 @@ class Definitions:
         return None
 
     def adopt(self, run: str, what: Runnable, *, force: bool = False) -> None:
-        self._core.check_open()
-        prepare(what, self._core.redactor)
-        self._core.service.call(self.take_over, run, self.as_started(what), force)
+        self._runtime.check_open()
+        prepare(what, self._runtime.redactor)
+        self._runtime.service.call(self.take_over, run, self.as_started(what), force)
 
     async def take_over(self, run: str, started: Started, force: bool = False) -> None:
         what = started.what
-        current = await storage.load(self._core.connection, run)
+        current = await storage.load(self._runtime.connection, run)
         if current is not None:
             await self.adopt_children(current.snapshot)
         if current is None or current.snapshot.ended:
-            self._core.worker.known.release(run)
+            self._runtime.worker.known.release(run)
             return
         now = current.snapshot
         if not has_version(what, now):
-            if self._core.worker.known.own(now) is None:
-                self._core.worker.known.release(run)
+            if self._runtime.worker.known.own(now) is None:
+                self._runtime.worker.known.release(run)
             notify(log, f"Run {run} is pinned to version {now.version} of `{now.type}`, so it keeps that code.")
             return
-        foreign = whose(now.origin, started.origin) == "other" and now.book != self._core.id
-        if foreign and not force and (now.finished or await ask_owner(self._core.connection, now) != "gone"):
-            self._core.worker.known.release(run)
+        foreign = whose(now.origin, started.origin) == "other" and now.book != self._runtime.id
+        if foreign and not force and (now.finished or await ask_owner(self._runtime.connection, now) != "gone"):
+            self._runtime.worker.known.release(run)
             return
-        self._core.worker.known.bind(run, started)
+        self._runtime.worker.known.bind(run, started)
         await self.work_on(what)
         changed = what.code != now.digest
         stopped = now.status == "halted" or (now.status == "waiting" and changed)
-        if force or stopped or now.book == self._core.id or await ask_owner(self._core.connection, now) == "gone":
-            if changed or now.book != self._core.id:
-                self._core.worker.known.report_change(what, now)
-            noted = {"book": self._core.id, "exported": started.exported, **_ownership_update(now, started)}
+        if force or stopped or now.book == self._runtime.id or await ask_owner(self._runtime.connection, now) == "gone":
+            if changed or now.book != self._runtime.id:
+                self._runtime.worker.known.report_change(what, now)
+            noted = {"book": self._runtime.id, "exported": started.exported, **_ownership_update(now, started)}
             await storage.change(
-                self._core.connection, run, lambda there: there.with_code(what.pin).model_copy(update=noted)
+                self._runtime.connection, run, lambda there: there.with_code(what.pin).model_copy(update=noted)
             )
 
     async def adopt_children(self, parent: RunSnapshot) -> None:
         """Resume the unfinished descendants of a run, because replaying the parent does not start them again."""
-        self._core.check_open()
-        for child in await open_descendants(self._core.connection, parent):
-            self._core.name_run(child.run)
+        self._runtime.check_open()
+        for child in await open_descendants(self._runtime.connection, parent):
+            self._runtime.name_run(child.run)
             for what in variables_named(child.type).values():
                 if what.pin == child.pin:
-                    prepare(what, self._core.redactor)
+                    prepare(what, self._runtime.redactor)
                     await self.work_on(what)
             if child.status == "running":
-                await control.resume(self._core.connection, child.run)
+                await control.resume(self._runtime.connection, child.run)
 
     async def work_on(self, what: Runnable) -> None:
-        self._core.worker.known.note(what)
-        await self._core.worker.pull(what.name)
+        self._runtime.worker.known.note(what)
+        await self._runtime.worker.pull(what.name)
 
     def as_started(self, what: Runnable) -> Started:
         if what not in self.started:
             names = (name for name, value in variables_named(what.name).items() if value is what)
             self.started[what] = next(names, None)
-        known = self._core.worker.known
+        known = self._runtime.worker.known
         variable = self.started[what]
         origin = self.origin()
         return Started(what, variable, known.registered.get(what.name), origin, known.export_of(what, variable))
@@ -354,7 +358,7 @@ class Definitions:
     def origin(self) -> Origin | None:
         origin = here()
         if origin is not None:
-            self._core.worker.known.notebook = origin.notebook
+            self._runtime.worker.known.notebook = origin.notebook
             if process_kind() == "kernel":
                 sys.modules["IPython"].get_ipython().events.register("post_run_cell", self._after_cell)
         return origin
