@@ -359,7 +359,7 @@ class ToolSpec:
 
 
 class ModelRequest(_Message):
-    """One request to a model. A custom model receives this object (docs/how-to/custom-model.md).
+    """One request to a model. A custom model receives this object (docs/how-to/models.md).
 
     Values in the messages are plain JSON: a date is ``2030-05-01``, a dataclass is a dict, and a table is a list of
     rows. `Image` objects are preserved. Later requests share these values, so do not change them.

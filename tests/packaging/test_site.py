@@ -82,14 +82,14 @@ def test_llms_txt_links_to_every_guide(site):
     ("term", "page"),
     [
         ("deterministic", "concepts/replay"),
-        ("idempotency key", "how-to/idempotency-keys"),
+        ("idempotency key", "how-to/effect-keys"),
         ("fencing token", "concepts/fencing"),
         ("human in the loop", "how-to/human-in-the-loop"),
         ("retry", "how-to/retries"),
-        ("timeout", "how-to/timeouts"),
+        ("timeout", "how-to/retries"),
         ("compensation", "how-to/sagas"),
         ("deploy", "operations/deploy"),
-        ("streaming", "how-to/streaming"),
+        ("streaming", "how-to/web-server"),
     ],
 )
 def test_the_search_ranks_the_page_for_a_term_first(site, term, page):

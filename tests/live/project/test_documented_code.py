@@ -36,7 +36,7 @@ PAGES = ["README.md", *sorted(path.relative_to(ROOT).as_posix() for path in (ROO
 USER_PAGES = [page for page in PAGES if not page.startswith(("docs/contributing/", "docs/internals/"))]
 QUICKSTART = "docs/tutorial/quickstart.md"  # needs clicks and a restart, so tests/e2e runs it
 PYDANTIC_AI = "docs/how-to/pydantic-ai.md"
-NOT_INSTALLED = [f"docs/how-to/{name}.md" for name in ("langchain", "langgraph", "openai-agents-sdk")]
+NOT_INSTALLED = ["docs/how-to/frameworks.md"]
 """`make soak NAME=libraries` installs their libraries, and runs these pages."""
 CONVERSATION = (Answer(calls=(Call("refund", {"order": 42}),)), Answer("Order 42 is refunded."))
 

@@ -1,4 +1,4 @@
-"""docs/how-to/limit-model-requests.md: who takes a slot, who frees it, and what the wait does not count toward."""
+"""docs/how-to/budgets.md: who takes a slot, who frees it, and what the wait does not count toward."""
 
 import asyncio
 import threading

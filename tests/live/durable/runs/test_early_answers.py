@@ -1,4 +1,4 @@
-"""docs/how-to/early-answers.md: an answer that precedes its question is kept, validated and consumed once."""
+"""docs/how-to/triggers.md: an answer that precedes its question is kept, validated and consumed once."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
