@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from contextlib import nullcontext
-from datetime import datetime, timedelta
+from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -17,7 +17,6 @@ from rich.progress import track
 import agentbook
 from agentbook.base import codec
 from agentbook.base.errors import (
-    ConfigError,
     Failure,
     FormatVersion,
     JournalError,
@@ -28,6 +27,7 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.notices import one_message, printable
+from agentbook.base.times import parse_duration
 from agentbook.book import Book, Input, Run, RunInfo, operations
 from agentbook.book.export import load
 from agentbook.book.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
@@ -52,7 +52,7 @@ from agentbook.views.graph.formats import Direction, Format
 from agentbook.views.history import calls as history
 from agentbook.views.timeline.text import legend
 from agentbook.views.untrusted_text import prose, visible, whole
-from agentbook.views.words import FOR_CALLER, LEFT_TO_CALLER, still_waits
+from agentbook.views.words import FOR_CALLER, LEFT_TO_CALLER, plural, still_waits
 
 Force = Annotated[bool, typer.Option("--force", help="Take the run over from a live holder, and fence it.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
@@ -77,8 +77,6 @@ journal = typer.Typer(name="journal", help="Read and audit the journal of a run.
 dead = typer.Typer(
     name="dead", help="List and requeue dead letters: messages that no engine could process.", no_args_is_help=True
 )
-
-_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 
 
 def runs(
@@ -568,25 +566,17 @@ def prune(
     yes: Yes = False,
 ) -> None:
     """Permanently delete every run that ended more than a given time ago."""
-    old = book.prune(duration(older_than), dry_run=True)
+    old = book.prune(parse_duration(older_than), dry_run=True)
     if not old:
         say(f"no run ended more than {older_than} ago")
     elif dry_run:
         say_lines("\n".join(old))
-        say(f"{len(old)} runs would be removed", "dim")
-    elif yes or typer.confirm(f"Remove {len(old)} runs permanently?", abort=True):
+        say(f"{plural(len(old), 'run')} would be removed", "dim")
+    elif yes or typer.confirm(f"Remove {plural(len(old), 'run')} permanently?", abort=True):
         left: dict[str, JournalError] = {}
         for run in track(old, "removing", console=console):
             with storage.unless_unreadable(run, left):
                 book.purge(run)
-        say(f"{len(old) - len(left)} runs removed")
+        say(f"{plural(len(old) - len(left), 'run')} removed")
         if left:
             raise bad_news("\n".join(f"run {run} is not removed: {error}" for run, error in left.items()))
-
-
-def duration(text: str) -> timedelta:
-    """Parse a duration such as ``30d``, or raise `ConfigError`."""
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([smhdw])", text.strip())
-    if found is None:
-        raise ConfigError(f"Invalid duration {text!r}: expected a number and one of s, m, h, d, w, such as 30d.")
-    return timedelta(seconds=float(found[1]) * _UNITS[found[2]])

@@ -21,14 +21,14 @@ the `lines` that have changed.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import chain, compress
 
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
-from agentbook.durable.runs.snapshots import BATCH_LABEL, CODE_LABEL, JUDGE_TITLE, TERMINAL, RunSnapshot
+from agentbook.durable.runs.snapshots import JUDGE_TITLE, TERMINAL, RunSnapshot
 from agentbook.views import tables, words
 from agentbook.views.chat.types import Ask
 from agentbook.views.messages import Message
@@ -271,7 +271,7 @@ def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
         detail=detail,
         status_text=status_text,
         asked=in_one_line(run.input),
-        batch=batch_of(run.labels),
+        batch=run.batch,
     )
 
 
@@ -291,13 +291,6 @@ def _detail(run: RunSnapshot, status_text: str) -> str:
     if final and final.reason:
         return final.reason
     return left_to_check(run) or ""
-
-
-def batch_of(labels: Mapping[str, str]) -> str:
-    """Return the name of a run's batch, or an empty string. A user's own label ``batch`` does not make one."""
-    if CODE_LABEL not in labels:
-        return ""
-    return labels.get(BATCH_LABEL, "")
 
 
 def is_judge(run: str, title: str | None) -> bool:

@@ -53,6 +53,13 @@ WhatKind = Literal["agent", "workflow", "handler"]
 Purpose = Literal["wait", "retry", "delay", "timeout", "duration"]
 
 
+def batch_of(labels: Mapping[str, str]) -> str:
+    """Return the name of a run's batch, or an empty string. A user's own label ``batch`` does not make one."""
+    if CODE_LABEL not in labels:
+        return ""
+    return labels.get(BATCH_LABEL, "")
+
+
 class _SnapshotPart(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", ser_json_inf_nan="strings", defer_build=codec.DEFER_BUILD)
 
@@ -330,6 +337,11 @@ class RunSnapshot(_SnapshotPart):
     @property
     def ended(self) -> bool:
         return self.status in TERMINAL
+
+    @property
+    def batch(self) -> str:
+        """The name of the batch of which the run is a row, or an empty string."""
+        return batch_of(self.labels)
 
     @property
     def in_batch(self) -> bool:

@@ -1,0 +1,107 @@
+"""The filters with which a user selects runs, in Python, the CLI and the gateway."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Protocol, get_args
+
+from agentbook.base.errors import UsageError
+from agentbook.base.times import When, parse_time
+from agentbook.durable.journal.records import timestamp
+from agentbook.durable.runs.snapshots import RunSnapshot, Status
+
+STATUSES: tuple[str, ...] = get_args(Status)
+
+
+class Named(Protocol):
+    """An agent, workflow or handler."""
+
+    @property
+    def name(self) -> str: ...
+
+
+@dataclass(frozen=True, slots=True)
+class RunFilter:
+    """Conditions that a run must all meet. None means any value. A sub-agent never matches.
+
+    Attributes:
+        status: the status as it is shown. A purged run matches only ``purged``.
+        label: ``name`` or ``name=value``.
+        since: the earliest start, inclusive (RFC 3339 UTC).
+        until: the latest start, exclusive.
+        after: the `place_of` the last run on the previous page.
+    """
+
+    status: str | None = None
+    label: str | None = None
+    agent: str | None = None
+    batch: str | None = None
+    since: str | None = None
+    until: str | None = None
+    after: tuple[str, str] | None = None
+
+    @classmethod
+    def of(
+        cls,
+        now: datetime,
+        *,
+        status: str | None = None,
+        label: str | None = None,
+        agent: str | Named | None = None,
+        batch: str | None = None,
+        since: When | None = None,
+        until: When | None = None,
+    ) -> RunFilter:
+        """Build a filter from a user's arguments, or raise `UsageError`."""
+        if status is not None and status not in STATUSES:
+            raise UsageError(f"Invalid status {status!r}: expected one of {', '.join(STATUSES)}.")
+        start = _timestamp(since, "since", now)
+        end = _timestamp(until, "until", now)
+        if start and end and start >= end:
+            raise UsageError(f"The period from {start} to {end} is empty: `since` must be earlier than `until`.")
+        agent_name = _name(getattr(agent, "name", agent), "agent")
+        return cls(status, _name(label, "label"), agent_name, _name(batch, "batch"), start, end)
+
+    def matches(self, run: RunSnapshot) -> bool:
+        if run.parent is not None or not self._has_label(run):
+            return False
+        if self.after is not None and place_of(run) >= self.after:
+            return False
+        return self.overlaps(run.created, run.created) and self.accepts(run.shown.status, run.shown_type, run.batch)
+
+    def accepts(self, status: str, agent: str, batch: str) -> bool:
+        """Return whether a run with these properties can match."""
+        if status == "purged" and self.status is None:
+            return False
+        return self.status in (None, status) and self.agent in (None, agent) and self.batch in (None, batch)
+
+    def overlaps(self, oldest: str, newest: str) -> bool:
+        """Return whether a run that started between these times can match."""
+        too_old = self.since is not None and newest < self.since
+        too_new = self.until is not None and oldest >= self.until
+        on_earlier_page = self.after is not None and oldest > self.after[0]
+        return not (too_old or too_new or on_earlier_page)
+
+    def _has_label(self, run: RunSnapshot) -> bool:
+        if self.label is None:
+            return True
+        name, has_value, value = self.label.partition("=")
+        return name in run.labels and (not has_value or run.labels[name] == value)
+
+
+def place_of(run: RunSnapshot) -> tuple[str, str]:
+    """Return the key by which listings sort their runs."""
+    return run.created, run.run
+
+
+def _timestamp(value: When | None, parameter: str, now: datetime) -> str | None:
+    if value is None:
+        return None
+    return timestamp(parse_time(value, parameter, now))
+
+
+def _name(value: object, parameter: str) -> str | None:
+    if value is None or isinstance(value, str):
+        return value
+    raise UsageError(f"Invalid {parameter} of type {type(value).__name__}: expected its name, as a string.")
