@@ -22,9 +22,12 @@ def handle_code(run: str) -> str:
     return f"book.get({root!r})"
 
 
-def how_to_resume(run: str) -> str:
+def how_to_resume(run: str, *, in_notebook: bool) -> str:
     """Say how an ordinary run gets its fixed code, as an imperative clause."""
-    return f"call {handle_code(run)}.resume(), or rerun its script with the same run_id"
+    resume = f"call {handle_code(run)}.resume()"
+    if in_notebook:
+        return f"{resume} in a cell"
+    return f"{resume}, or rerun its script with the same run_id"
 
 
 def halt_message(run: str, cause: str) -> str:

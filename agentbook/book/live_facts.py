@@ -216,8 +216,10 @@ async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> As
             return ask(f"{name} is suspended until you resume it.", cause)
         case "error":
             title = prose(waiting.error) or f"{name} cannot continue with its current code."
-            # The stored advice is for a script; here there is a button.
-            cause = waiting.cause.replace(how_to_resume(waiting.run), "resume the run")
+            # The stored advice is code; here there is a button.
+            cause = waiting.cause
+            for in_notebook in (False, True):
+                cause = cause.replace(how_to_resume(waiting.run, in_notebook=in_notebook), "resume the run")
             return ask(title, prose(cause, 2_000), since=waiting.since)
 
 

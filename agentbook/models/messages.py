@@ -8,7 +8,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeVar, cast
 
 from pydantic import (
     BaseModel,
@@ -25,6 +25,7 @@ from pydantic_core import from_json
 
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError, ModelError
+from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.records import ErrorInfo, Interruption
 
 T = TypeVar("T")
@@ -76,6 +77,14 @@ class ToolRequest(_Message):
     id: str
     name: str
     input: JsonValue = {}
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_tool_call(cls, value: object) -> object:
+        """Accept the public `ToolCall`. `as_reply` fills in a missing id, which depends on the conversation."""
+        if isinstance(value, ToolCall):
+            return {"id": value.id or "", "name": value.name, "input": well_formed(value.input)}
+        return value
 
 
 def arguments_of(arguments: str | dict[str, Any] | None) -> JsonValue:
@@ -296,7 +305,8 @@ class ModelReply(_AssistantContent):
 
     Attributes:
         text: The reply's text, or None.
-        tool_calls: The requested tool calls. If there are none, this is the final reply.
+        tool_calls: The requested tool calls, which you can pass as `ToolCall` objects. If there are none, this is
+            the final reply.
         usage: Token counts as the provider reports them, plus `cost` in US dollars if known.
         provider: Provider-specific data to send back in later requests.
         finish: The reason why the reply is incomplete: ``length`` (the token limit), ``content_filter``, or your own
@@ -309,6 +319,18 @@ class ModelReply(_AssistantContent):
 
     usage: dict[str, JsonValue] | None = None
     finish: str | None = None
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            text: str | None = None,
+            tool_calls: Sequence[ToolRequest | ToolCall] = (),
+            provider: ProviderData | None = None,
+            usage: dict[str, JsonValue] | None = None,
+            finish: str | None = None,
+        ) -> None: ...
 
     @property
     def final(self) -> bool:

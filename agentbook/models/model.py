@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, TypeVar, cast
 from agentbook.base.errors import ConfigError
 from agentbook.durable.calls.tool_call_types import ToolCall, function_name, is_async, without_partial
 from agentbook.durable.journal.redaction import Redactor
-from agentbook.models.messages import ModelReply, ModelRequest, ToolRequest, reject_truncated, well_formed
+from agentbook.models.messages import ModelReply, ModelRequest, reject_truncated, well_formed
 from agentbook.models.plain_values import as_read
 from agentbook.models.provider import ProviderModel, is_provided
 
@@ -124,19 +124,23 @@ def as_reply(answer: object, index: int, model_name: str) -> ModelReply:
 
     Tool calls without an id get a deterministic one, derived from `index`, the number of earlier replies.
     """
-    if isinstance(answer, ModelReply):
-        return answer.model_copy(update={"text": well_formed(answer.text)})
     if isinstance(answer, str):
         return ModelReply(text=well_formed(answer))
-    calls = list(cast(Sequence[object], answer)) if isinstance(answer, list | tuple) else [answer]
-    requests = [
-        ToolRequest(id=call.id or f"call_{index}_{number}", name=call.name, input=well_formed(call.input))
-        for number, call in enumerate(calls)
-        if isinstance(call, ToolCall)
-    ]
-    if not requests or len(requests) != len(calls):
+    if not isinstance(answer, ModelReply):
+        answer = ModelReply(tool_calls=_tool_calls(answer, model_name))
+    requests = list(answer.tool_calls)
+    for number, request in enumerate(requests):
+        if not request.id:
+            requests[number] = request.model_copy(update={"id": f"call_{index}_{number}"})
+    return answer.model_copy(update={"text": well_formed(answer.text), "tool_calls": requests})
+
+
+def _tool_calls(answer: object, model_name: str) -> list[ToolCall]:
+    items = list(cast(Sequence[object], answer)) if isinstance(answer, list | tuple) else [answer]
+    calls = [item for item in items if isinstance(item, ToolCall)]
+    if not calls or len(calls) != len(items):
         raise ConfigError(f"Model {model_name} returned an invalid answer: {answer!r}. {_ACCEPTED}")
-    return ModelReply(tool_calls=requests)
+    return calls
 
 
 async def collect_reply(

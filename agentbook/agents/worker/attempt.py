@@ -148,8 +148,11 @@ def how_to_restart(root: RunSnapshot, ordinary: str = "") -> str:
     if CODE_LABEL in root.labels:
         method = "map" if root.fork is None else "evaluate"
         return f"call book.{method}() again with name={root.labels[BATCH_LABEL]!r} and keep_old=True"
+    in_notebook = root.origin is not None
+    if root.driver == "cell" and in_notebook:
+        return ordinary or "run its cell again"
     if root.fork is None or root.driver == "cell":
-        return ordinary or how_to_resume(root.run)
+        return ordinary or how_to_resume(root.run, in_notebook=in_notebook)
     if root.fork.of is None:  # a fork has started it, and no other process may change its code (`Definitions.renew`)
         return (
             f"book.register() the new code and call {handle_code(root.run)}.resume() in its own process, or cancel it"

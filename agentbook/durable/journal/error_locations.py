@@ -7,7 +7,7 @@ import functools
 import re
 import sys
 import warnings
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from pathlib import Path, PureWindowsPath
 
 from agentbook.base.notices import AgentbookWarning
@@ -47,6 +47,12 @@ def remember_user_line() -> None:
         if file == asyncio.events.__file__:
             return  # the outer frames only run the event loop
         frame = frame.f_back
+
+
+def inherit_user_line(caller: Context) -> None:
+    """Take the line that was remembered in another thread, whose context this one does not inherit."""
+    if _user_line in caller:
+        _user_line.set(caller[_user_line])
 
 
 def with_cell_numbers(trace: str) -> str:

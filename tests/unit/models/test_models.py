@@ -22,6 +22,7 @@ from agentbook.models import (
     as_model,
 )
 from agentbook.models.messages import restored, stored
+from agentbook.models.model import as_reply
 from agentbook.models.plain_values import Sent
 
 messages = TypeAdapter(Message)
@@ -82,6 +83,12 @@ def test_conversation_without_provider_data_round_trips():
 def test_messages_are_frozen():
     with pytest.raises(ValidationError, match="frozen"):
         UserMessage(content="x").content = "y"
+
+
+def test_reply_takes_tool_calls_beside_its_text():
+    reply = ModelReply(text="Looking.", tool_calls=[ToolCall("f", {"a": 1}), ToolCall("g", id="mine")])
+    expected = [ToolRequest(id="call_3_0", name="f", input={"a": 1}), ToolRequest(id="mine", name="g")]
+    assert as_reply(reply, 3, "custom") == ModelReply(text="Looking.", tool_calls=expected)
 
 
 def test_reply_without_tool_calls_is_final():
