@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import tempfile
+import textwrap
+from collections import Counter
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -12,13 +14,13 @@ import typer
 
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.base.settings import Settings
-from agentbook.cli.output import BAD_NEWS, console, say_lines
+from agentbook.cli.output import BAD_NEWS, say_lines
 from agentbook.crashlab import failpoints, parse_fault
-from agentbook.crashlab.demo import Effect, Outcome, play
+from agentbook.crashlab.demo import Outcome, play
 from agentbook.jetstream.server.embedded import down
-from agentbook.views.timeline.text import legend
 
 _DEFAULT_FAULT = "inside_tool:refund"
+_WIDTH = 80
 
 
 def demo(
@@ -48,37 +50,48 @@ def demo(
     with place as folder:
         settings = replace(Settings.from_environment(), server_grace=2.0, ack_wait=3.0)
         try:
-            outcome = play(Path(folder), fault, settings, say_lines)
+            outcome = play(Path(folder), fault, settings, _say)
         finally:
             if keep is None:
                 with suppress(UsageError):  # if the server is still leased, it exits after its grace period
                     down(replace(settings, dir=Path(folder) / "store"), force=True)
     _print_outcome(outcome)
     if keep is not None:
-        say_lines(f"\nInspect the run: agentbook show order-42 --dir {keep / 'store'}")
+        say_lines(f"Inspect the run: agentbook show order-42 --dir {keep / 'store'}")
     if not outcome.held:
         raise typer.Exit(BAD_NEWS)
 
 
-def _line(effect: Effect) -> str:
-    return f"process {effect.pid}  {effect.kind:<5}  {effect.name:<13}  {effect.key}"
+def _say(text: str, style: str = "") -> None:
+    say_lines(textwrap.fill(text, _WIDTH, subsequent_indent="  "), style)
 
 
 def _print_outcome(outcome: Outcome) -> None:
-    say_lines("\nThe timeline", "bold")
-    say_lines(str(outcome.timeline))
-    say_lines(legend(str(outcome.timeline)), "dim")
-    say_lines("\nCalls that actually started, counted in a file outside the journal", "bold")
-    for effect in outcome.effects:
-        say_lines(f"  {_line(effect)}")
-    # Mermaid source is only useful to a program.
-    if not console.is_terminal:
-        say_lines("\nThe call graph (Mermaid)", "bold")
-        say_lines(outcome.graph.to_mermaid())
-    say_lines("\nGuarantees", "bold")
+    say_lines("")
+    _print_calls(outcome)
+    _say("The starts are counted in a file, independently of the journal.", "dim")
+    say_lines("")
+    _say(f"Answer: {outcome.answer}")
+    say_lines("")
     for guarantee in outcome.guarantees:
         text = f"{guarantee.text}: {guarantee.figures}"
         if guarantee.held:
-            say_lines(f"  ✓ {text}", "green")
+            _say(f"✓ {text}", "green")
         else:
-            say_lines(f"  ✗ {text}", "bold red")
+            _say(f"✗ {text}", "bold red")
+
+
+def _print_calls(outcome: Outcome) -> None:
+    """Print what each process did with each call. The full timeline would not fit the screen."""
+    rows = [row for row in outcome.timeline.rows() if row.position]
+    processes = sorted({process for row in rows for process in row.cells})
+    starts = Counter(effect.position for effect in outcome.effects)
+    headings = "".join(f"process {process:<14}" for process in processes)
+    say_lines(f"{'call':<24}{headings}starts", "bold")
+    for row in rows:
+        call = f"{row.position}  {row.label.partition('(')[0]}"
+        if row.unsafe:
+            call += " [unsafe]"
+        marks = {process: mark.text for process, mark in row.cells.items()}
+        cells = "".join(marks.get(process, "").ljust(22) for process in processes)
+        say_lines(f"{call:<24}{cells}{starts[row.position]}", "yellow" if row.unsafe else "")

@@ -28,7 +28,6 @@ from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.check import CheckReport
 from agentbook.durable.journal.records import ModelResponse, Record, ToolIntent, ToolResult
 from agentbook.models import ModelReply, ModelRequest, ScriptedModel, ToolMessage
-from agentbook.views.graph.formats import Graph
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.words import plural
 
@@ -49,18 +48,24 @@ class Effect:
 
     Attributes:
         key: The tool call's key, or for a model request the number of earlier replies.
-        pid: The process that made the call.
     """
 
     kind: Literal["model", "tool"]
     name: str
     key: str
-    pid: int
+
+    @property
+    def position(self) -> str:
+        """The call's position in the timeline, such as ``2.1``."""
+        if self.kind == "model":
+            return f"{int(self.key) + 1}.0"
+        *_, iteration, index = self.key.split(".")
+        return f"{int(iteration) + 1}.{index}"
 
 
 def note(kind: Literal["model", "tool"], name: str, key: str) -> None:
     """Append an entry to the effects file and fsync it."""
-    line = json.dumps({"kind": kind, "name": name, "key": key, "pid": os.getpid()})
+    line = json.dumps({"kind": kind, "name": name, "key": key})
     with Path(os.environ[EFFECTS_VARIABLE]).open("a", encoding="utf-8") as file:
         file.write(line + "\n")
         file.flush()
@@ -147,8 +152,6 @@ class Outcome:
 
     answer: object
     timeline: Timeline
-    graph: Graph
-    report: CheckReport
     effects: list[Effect]
     guarantees: list[Guarantee]
 
@@ -169,20 +172,19 @@ def play(folder: Path, fault: Fault | None, settings: Settings, narrate: Report)
     ledger = folder / "effects.jsonl"
     os.environ[EFFECTS_VARIABLE] = str(ledger)
     settings = replace(settings, dir=folder / "store")
-    narrate("Starting nats-server, with an fsync before each acknowledgement …")
+    narrate(f'A scripted agent is asked: "{REQUEST}"')
     with open_book(settings=settings) as book:
         at_crash = None
         if fault is not None:
             _run_until_killed(book, fault, settings, narrate)
-            at_crash = list(effects(ledger)), book.get(RUN).journal()
-            narrate(f"This process ({os.getpid()}) is resuming the run …")
+            at_crash = book.get(RUN).journal()
+            narrate("That process is dead. Another one resumes the run from its journal …")
         run = book.start(agent, REQUEST, run_id=RUN)
         answer = run.wait(timeout=_ANSWER_SECONDS)
-        narrate(f"The run has finished: {answer}")
         report = run.check()
         done = list(effects(ledger))
         guarantees = _check_guarantees(done, report, at_crash)
-        return Outcome(answer, run.timeline, run.graph(), report, done, guarantees)
+        return Outcome(answer, run.timeline, done, guarantees)
 
 
 def _run_until_killed(book: Book, fault: Fault, settings: Settings, narrate: Report) -> None:
@@ -192,11 +194,10 @@ def _run_until_killed(book: Book, fault: Fault, settings: Settings, narrate: Rep
         at = fault.failpoint
         if fault.tool:
             at += f" of {fault.tool}"
-        narrate(f"Process {child.pid} is executing run {RUN}; it will be killed (SIGKILL) at failpoint {at} …")
+        narrate(f"Its process ({child.pid}) will be killed at the failpoint {at} …")
         code = _wait_for_exit(child, book, at)
     if code != system.KILLED:
         raise AgentbookError(f"The demo failed: the first process exited with code {code} instead of being killed.")
-    narrate(f"Process {child.pid} is dead.")
 
 
 def _wait_for_exit(child: HolderProcess, book: Book, at: str) -> int:
@@ -210,20 +211,17 @@ def _wait_for_exit(child: HolderProcess, book: Book, at: str) -> int:
     raise AgentbookError(f"The demo failed: the run never reached failpoint {at}, so no process was killed.")
 
 
-def _check_guarantees(
-    done: Sequence[Effect], report: CheckReport, at_crash: tuple[list[Effect], list[Record]] | None
-) -> list[Guarantee]:
+def _check_guarantees(done: Sequence[Effect], report: CheckReport, at_crash: list[Record] | None) -> list[Guarantee]:
     refunds = sum(effect.name == "refund" for effect in done)
     once = Guarantee("the refund was started once", refunds == 1, plural(refunds, "start"))
     audited = f"{report.records} records, {len(report.violations)} violations"
     sound = Guarantee("the journal satisfies all invariants", bool(report), audited)
     if at_crash is None:
         return [once, sound]
-    seen, records = at_crash
-    ended = any(record.kind == "commit" and record.action == "complete" for record in records)
-    killed = f"SIGKILL {_where(records)}, after {len(records)} records and {len(seen)} effects"
+    ended = any(record.kind == "commit" and record.action == "complete" for record in at_crash)
+    killed = f"{_where(at_crash)}, with {plural(len(at_crash), 'record')} written"
     starts = Counter((effect.kind, effect.name, effect.key) for effect in done)
-    finished = _finished(records)
+    finished = _finished(at_crash)
     repeated = [key for key in finished if starts[key] != 1]
     again = f"again: {repeated}" if repeated else "0 ran again"
     return [

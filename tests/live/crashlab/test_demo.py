@@ -52,13 +52,21 @@ def nothing_left(tmp_path):
     assert list((tmp_path / "tmp").iterdir()) == []
 
 
+def assert_fits_one_screen(output):
+    lines = output.splitlines()
+    assert len(lines) < 24  # the next prompt needs a line
+    assert max(map(len, lines)) <= 80
+
+
 def test_demo_holds_its_guarantees_and_leaves_nothing_behind(tmp_path):
     code, said = demo(tmp_path)
     assert code == 0, said
-    assert "SIGKILL inside turn 2" in said
+    assert "killed in mid-run: inside turn 2" in said
     assert "the refund was started once: 1 start" in said
     assert "✗" not in said
-    assert "flowchart" in said
+    assert re.search(r"2\.0  model +● ran +↺ from the journal +1\n", said)
+    assert re.search(r"2\.1  refund \[unsafe] +✕ interrupted +\? outcome unknown +1\n", said)
+    assert_fits_one_screen(said)
     nothing_left(tmp_path)
 
 
@@ -72,16 +80,14 @@ def test_guarantees_hold_wherever_the_process_is_killed(tmp_path, failpoint):
     code, said = demo(tmp_path, "--crash", failpoint)
     assert code == 0, said
     assert "✓ the process was killed in mid-run" in said
-    pids = set(re.findall(r"^  process (\d+)  (?:model|tool) ", said, re.MULTILINE))
-    # The first process has no effects only if it is killed before its first call.
-    assert len(pids) == (1 if failpoint in ("before_claim", "after_claim", "after_save") else 2)
+    assert_fits_one_screen(said)
 
 
 @pytest.mark.slow
 def test_failpoint_accepts_an_iteration_and_a_tool(tmp_path):
     code, said = demo(tmp_path, "--crash", "after_result@2:notify")
     assert code == 0, said
-    assert "SIGKILL inside turn 3" in said
+    assert "killed in mid-run: inside turn 3" in said
 
 
 def test_without_a_crash_the_refund_is_certain(tmp_path):
