@@ -11,7 +11,7 @@ import typer
 from typer.core import TyperGroup
 
 import agentbook
-from agentbook.cli import backups, check_deploy, demo, proofs, runs, serve, server, worker
+from agentbook.cli import backups, calls, check_deploy, demo, proofs, runs, serve, server, worker
 from agentbook.cli.output import NOT_DONE, TakesValues, error_text, fail, say, say_lines, set_up_process, with_book
 
 _Command = Callable[..., None]
@@ -29,7 +29,7 @@ _COMMON: dict[_Command, str] = {
 """The commands that ``agentbook --help`` describes."""
 
 _BY_TOPIC: dict[str, list[_Command | typer.Typer]] = {
-    "Inspect": [runs.calls, runs.graph, runs.inputs, runs.effects, runs.attach],
+    "Inspect": [calls.calls, runs.graph, runs.inputs, runs.effects, runs.attach],
     "Respond": [runs.answer, runs.approve, runs.deny, runs.resolve, runs.steer, runs.followup, runs.withdraw],
     "Control": [runs.retry, runs.override, runs.stop, runs.fail, runs.cancel, runs.purge, runs.prune, runs.release],
     "Experiment": [runs.fork, runs.compare],

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
-from pydantic_core import to_json
 from rich.cells import cell_len, set_cell_size
 from rich.progress import track
 
@@ -49,7 +48,6 @@ from agentbook.cli.worker import one_definition
 from agentbook.durable.journal.records import Commit, Pause, Record
 from agentbook.durable.runs import storage
 from agentbook.views.graph.formats import Direction, Format
-from agentbook.views.history import calls as history
 from agentbook.views.timeline.text import legend
 from agentbook.views.untrusted_text import prose, visible, whole
 from agentbook.views.words import FOR_CALLER, LEFT_TO_CALLER, plural, still_waits
@@ -123,42 +121,6 @@ def show(
         say_lines(legend(shown), "dim")
         if "…" in shown and not full:
             say(f"… marks truncated text: see `agentbook show {run.id} --full`", "dim")
-
-
-def calls(
-    run: Run,
-    call: Annotated[str | None, typer.Argument(help="A call's position, key or name.", show_default=False)] = None,
-    json: AsJson = False,
-) -> None:
-    """List a run's calls, or show one in full. A model call shows the request that was sent."""
-    found = run.calls()
-    if call is not None:
-        _print_call(found.find(TypedText(call).call), json)
-    elif json:
-        as_json([_call_fields(listed) for listed in found])
-    else:
-        say_lines(repr(found))
-
-
-def _print_call(call: history.Call, json: bool) -> None:
-    if json:
-        as_json({**_call_fields(call), "request": call.request})
-        return
-    say(f"call {visible(call.position)}: {call.kind} {visible(call.name)}, {call.status}, {call.origin}", "bold")
-    if call.kind == "model":
-        say_lines(call.request or "The code that called the model did not report its request.")
-    fields = _call_fields(call)
-    for name in ("input", "output", "error"):
-        if fields[name] is not None:
-            say(f"{name}:\n{to_json(fields[name], indent=2).decode()}")
-
-
-def _call_fields(call: history.Call) -> dict[str, object]:
-    names = ("position", "run", "kind", "name", "key", "replay", "origin", "status")
-    names += ("input", "output", "usage", "at", "ms")
-    fields: dict[str, object] = {name: getattr(call, name) for name in names}
-    fields["error"] = call.error.model_dump() if call.error else None
-    return fields
 
 
 def _traceback(run: Run) -> str | None:

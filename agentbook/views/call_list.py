@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, overload
 
-from agentbook.base.errors import MissingExtra, UsageError
-from agentbook.base.usage import read_usage
-from agentbook.views import html, words
+from agentbook.base.errors import UsageError
+from agentbook.views import call_rows, html, words
 from agentbook.views.history.calls import Call
 from agentbook.views.timeline import html as timeline_html
 from agentbook.views.timeline import text as timeline_text
@@ -16,20 +15,6 @@ from agentbook.views.untrusted_text import visible
 
 if TYPE_CHECKING:
     import pandas as pd
-
-
-_ATTRIBUTES = (
-    "position", "run", "turn", "attempt", "kind", "name", "key", "replay", "status", "input", "output", "at", "ms",
-    "origin", "child", "source",
-)  # fmt: skip
-_COLUMN_TYPES = {
-    "turn": "int64",
-    "attempt": "int64",
-    "tokens": "Float64",
-    "cost": "float64",
-    "ms": "float64",
-    "at": "datetime64[ms, UTC]",
-}
 
 
 class CallList(Sequence[Call]):
@@ -99,23 +84,12 @@ class CallList(Sequence[Call]):
         """Return a DataFrame with one row for each call, indexed by `position`.
 
         The columns are the attributes of `Call`, with `error` as a string and `parent` as a position, and the `tokens`
-        and `cost` that a model reported.
+        and `cost` that a model reported. `tool` is the name of a tool or step, without the number of a repetition.
 
         Raises:
             MissingExtra: pandas is not installed.
         """
-        try:
-            import pandas as pd
-        except ImportError:
-            raise MissingExtra("calls.to_frame()", "notebook") from None
-        columns = [*_ATTRIBUTES, "parent", "error", "tokens", "cost"]
-        table = pd.DataFrame([_frame_row(call) for call in self], columns=columns, dtype=object)
-        return table.astype(_COLUMN_TYPES).set_index("position", drop=False).rename_axis(None)
-
-
-def _frame_row(call: Call) -> list[object]:
-    usage = read_usage(call.usage)
-    error = f"{call.error.type}: {call.error.message}" if call.error else None
-    parent = call.parent.position if call.parent else None
-    attributes = [getattr(call, name) for name in _ATTRIBUTES]
-    return [*attributes, parent, error, usage.tokens, usage.cost]
+        call_rows.require_pandas("calls.to_frame()")
+        rows = [call_rows.row_of(call, values=True) for call in self]
+        table = call_rows.frame_of(rows, call_rows.columns(values=True))
+        return table.set_index("position", drop=False).rename_axis(None)

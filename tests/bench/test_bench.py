@@ -8,7 +8,7 @@ import pytest
 
 import bench.__main__ as command
 from bench import compare
-from bench.workloads import Figures, timeline, w1, w3, w5_new, w7, w8, w9, w10, w12, w14
+from bench.workloads import Figures, batch, calls, timeline, w1, w3, w5_new, w7, w8, w9, w10, w12, w14
 
 
 def test_a_conversation_stores_each_result_once(tmp_path) -> None:
@@ -29,6 +29,8 @@ def test_a_resumed_run_repeats_nothing(tmp_path) -> None:
         (w9, {"runs": 3, "trials": 2, "seconds": 0.1}),
         (w10, {"records": 40, "rounds": 1}),
         (timeline, {"calls": 20, "records": 40, "rounds": 1}),
+        (calls, {"runs": 300, "rounds": 1}),
+        (batch, {"small": 10, "large": 20, "rounds": 1}),
         (w14, {"rounds": 1}),
     ],
 )

@@ -9,11 +9,13 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 from statistics import mean, median
 
 from bench.front_end import cell_latencies, lags, timeline_latencies
 from bench.processes import Bench, Peer
+from bench.volume import batch_seconds, calls_seconds
 
 ROOT = Path(__file__).parents[2]
 
@@ -294,6 +296,31 @@ def fork(folder: Path, calls: int, rounds: int) -> dict[str, Figures]:
     return {f"fork_at_{calls}": Figures("s to a new request", [answer["s"] for answer in answers])}
 
 
+def calls(folder: Path, runs: int, rounds: int) -> dict[str, Figures]:
+    """The rate of `book.calls()`, over that of two loops over the runs."""
+    seconds = calls_seconds(folder, runs, rounds)
+    rates = {name: [runs / answer["cpu"] for answer in answers] for name, answers in seconds.items()}
+    ours = rates.pop("book")
+    found: dict[str, Figures] = {}
+    for name, looped in rates.items():
+        found[f"calls_over_{name}"] = Figures("runs a CPU second", ours, median(ours) / median(looped), "loop")
+    return found
+
+
+def batch(folder: Path, small: int, large: int, rounds: int) -> dict[str, Figures]:
+    """The rate of a large batch over that of a small one, each in a new book, with and without its card."""
+    found: dict[str, Figures] = {}
+    for name, card in (("card", True), ("quiet", False)):
+        answers: dict[int, list[dict]] = {small: [], large: []}
+        for turn, rows in product(range(rounds), answers):
+            answers[rows].append(batch_seconds(folder / f"{name}-{rows}-{turn}", rows, card=card))
+        for key, unit in (("wall", "runs a second"), ("cpu", "runs a CPU second")):
+            baseline = median(small / answer[key] for answer in answers[small])
+            rates = [large / answer[key] for answer in answers[large]]
+            found[f"batch_{name}_{key}"] = Figures(unit, rates, median(rates) / baseline, f"{small} rows")
+    return found
+
+
 def _memory(pid: int) -> float:
     """Resident KiB of a process."""
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
@@ -313,7 +340,7 @@ def _bytes(folder: Path) -> int:
 
 WORKLOADS = {
     each.__name__: each
-    for each in (w1, w2, w3, w4, w5, w5_new, w6, w7, w8, w9, w10, w11, w12, w13, w14, fork, timeline)
+    for each in (w1, w2, w3, w4, w5, w5_new, w6, w7, w8, w9, w10, w11, w12, w13, w14, fork, timeline, calls, batch)
 }
 
 QUICK: dict[str, dict] = {
@@ -331,6 +358,7 @@ QUICK: dict[str, dict] = {
     "w11": {"rounds": 3},
     "w12": {"turns": 150, "rounds": 1},
     "w14": {"rounds": 1},
+    "calls": {"runs": 1000, "rounds": 1},
     "fork": {"calls": 200, "rounds": 1},
     "timeline": {"calls": 2000, "records": 1000, "rounds": 1},
 }
@@ -351,6 +379,8 @@ FULL: dict[str, dict] = {
     "w12": {"turns": 500, "rounds": 3},
     "w13": {"runs": 2000, "rounds": 3},
     "w14": {"rounds": 5},
+    "calls": {"runs": 5000, "rounds": 3},
+    "batch": {"small": 200, "large": 2000, "rounds": 3},
     "fork": {"calls": 200, "rounds": 5},
     "timeline": {"calls": 10_000, "records": 1000, "rounds": 3},
 }

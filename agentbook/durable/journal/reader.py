@@ -188,14 +188,18 @@ async def read_journal(
 
     With `matching`, only the records whose JSON contains that pattern are decoded and returned.
     """
-    subject = connection.names.journal(run, step)
-    tail = await connection.last(JOURNAL, subject)
-    if tail is None or tail.seq < start:
-        return []
-    stored = await _read(connection, subject, tail, start, limit)
+    stored = await read_stored(connection, connection.names.journal(run, step), start, limit)
     if matching is not None:
         stored = [message for message in stored if matching.search(message.data)]
     return await _decoded(stored)
+
+
+async def read_stored(connection: Connection, subject: str, start: int = 1, limit: int | None = None) -> list[Stored]:
+    """Like `read_journal`, but without decoding the records."""
+    tail = await connection.last(JOURNAL, subject)
+    if tail is None or tail.seq < start:
+        return []
+    return await _read(connection, subject, tail, start, limit)
 
 
 async def _decoded(stored: list[Stored]) -> list[Record]:

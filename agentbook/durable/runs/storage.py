@@ -160,20 +160,23 @@ async def every(
 
 
 async def newest(connection: Connection, after: int = 0) -> list[Stored]:
+    found = {stored.subject: stored async for stored in saves(connection, after)}
+    return list(found.values())
+
+
+async def saves(connection: Connection, after: int = 0) -> AsyncIterator[Stored]:
+    """Yield the stored snapshots without collecting them. A run that is saved during the read appears again."""
     subject = connection.names.run("*")
     last = await connection.last(RUNS, subject)
-    found: dict[str, Stored] = {}
     reached = after
     for pause in _REPLICA_DELAYS:
         async for stored in connection.read(RUNS, subject, start=reached + 1):
-            # A run that is saved during the read appears again.
-            found[stored.subject] = stored
+            yield stored
             reached = stored.seq
         if last is None or reached >= last.seq:
             break
         # Any replica can serve a read. Wait for a lagging one, so that a run started just now is included.
         await asyncio.sleep(pause)
-    return list(found.values())
 
 
 async def ids(connection: Connection) -> list[str]:

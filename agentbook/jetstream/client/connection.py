@@ -372,6 +372,10 @@ class Connection:
         """
         return reading.pages(self.api, self.names.stream(stream), subject, start, upto, size)
 
+    async def page(self, stream: str, start: int) -> list[Stored]:
+        """Read the next messages of all subjects, from sequence `start`. The replica that answers may lag."""
+        return await reading.one_page(self.api, self.names.stream(stream), start)
+
     @property
     def blobs(self) -> Blobs:
         return Blobs(self)

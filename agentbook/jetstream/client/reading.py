@@ -137,6 +137,12 @@ async def pages(
         await asyncio.sleep(0.01 * 2**short)
 
 
+async def one_page(api: Api, stream: str, start: int) -> list[Stored]:
+    ask = partial(_page, api.requests, stream, ">", start, _BATCH_BYTES)
+    batch, _ = await api.decided(ask, f"a read of {stream}")
+    return batch
+
+
 async def _page(
     requests: Requests, stream: str, subject: str, start: int, size: int, _: float
 ) -> tuple[list[Stored], bool]:

@@ -527,3 +527,12 @@ def test_the_tools_of_a_child_run_keep_their_keys(book, host):
         return [await run.agent("boss", boss, "Pay."), await run.agent("clerk", clerk, "Pay.")]
 
     assert (book.start(order).wait(), shop.paid) == (["Paid.", "done"], [1])
+
+
+def test_the_table_of_all_calls_has_the_calls_of_the_run(book, host):
+    shop = Shop([1, 2], errors={2: LookupError("no such order")})
+    run = book.start(shop.agent(host), "pay")
+    run.wait()
+    expected = run.calls().to_frame().reset_index(drop=True)
+    assert book.calls(values=True)[expected.columns].equals(expected)
+    assert list(book.calls(tool="pay", status="failed")["position"]) == ["1.2"]
