@@ -2,7 +2,7 @@
 
 Example:
     >>> from agentbook import Agent, ScriptedModel, ToolCall, tool
-    >>> @tool(replay="safe")
+    >>> @tool(read_only=True)
     ... def search(query: str) -> list[str]:
     ...     '''Search the orders.'''
     ...     return ["Order 42 was delivered."]

@@ -44,7 +44,7 @@ class Settings:
         concurrency: The maximum number of tasks that a book executes at once.
         replicas: The number of replicas of new streams (1 to 5). By default, 3 if the servers can hold them, else 1.
         model_concurrency: The maximum number of concurrent requests in this process, by model name. The name ``*``
-            applies to each other model. In the environment: ``openai:gpt-5=8,*=16``.
+            applies to each other model. In the environment: ``openai:gpt-6.1-terra=8,*=16``.
         unknown_errors: Qualified names of exception classes that mean a call's outcome is unknown.
         secrets: Names of environment variables whose values are redacted from records.
         metrics: Report the book's metrics to OpenTelemetry's meter provider.

@@ -35,9 +35,10 @@ ModelLike: TypeAlias = "Model | ModelFunction | str | PydanticAIModel"
 """The values accepted by ``Agent(model=…)``."""
 
 _ACCEPTED = (
-    "A model is one of: a provider's model name, like 'openai:gpt-5'; a function `async def model(request)` that "
-    "returns a string, a ToolCall, a list of ToolCalls or a ModelReply; an async generator that yields strings, "
-    "optionally followed by one such value; or an object with a `name` and `async def respond(self, request)`."
+    "A model is one of: a provider's model name, like 'openai:gpt-6.1-terra'; "
+    "a function `async def model(request)` that returns a string, a ToolCall, a list of ToolCalls or a ModelReply; "
+    "an async generator that yields strings, optionally followed by one such value; "
+    "or an object with a `name` and `async def respond(self, request)`."
 )
 
 RECORDED = " (recorded)"

@@ -22,9 +22,9 @@ DEFAULT_RETRY = RetryPolicy(max_attempts=6, delay=1.0, max_delay=60.0, jitter=0.
 class ProviderModel:
     """A provider's model, with retries and fallbacks.
 
-    ``Agent(model="openai:gpt-5")`` creates one with the defaults. Replies are streamed to live viewers and journaled
-    once complete. Transient failures (rate limits, server errors, lost connections) are retried with backoff, and then
-    the fallbacks are tried. The timeline shows every attempt.
+    ``Agent(model="openai:gpt-6.1-terra")`` creates one with the defaults. Replies are streamed to live viewers and
+    journaled once complete. Transient failures (rate limits, server errors, lost connections) are retried with backoff,
+    and then the fallbacks are tried. The timeline shows every attempt.
 
     Args:
         model: ``provider:name``, or any Pydantic AI model. The API key is read from the provider's usual environment
@@ -156,6 +156,6 @@ def name_of(model: object) -> str:
     provider, _, name = model.partition(":")
     if not provider or not name:
         raise ConfigError(
-            f"Invalid model {model!r}: expected 'provider:name', such as 'openai:gpt-5' or 'ollama:llama3.2'."
+            f"Invalid model {model!r}: expected 'provider:name', such as 'openai:gpt-6.1-terra' or 'ollama:llama3.2'."
         )
     return model

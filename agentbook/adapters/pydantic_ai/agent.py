@@ -186,7 +186,7 @@ class PydanticAgent(SessionAgent):
     @property
     def lacks(self) -> str | None:
         if self._model is None:
-            return 'has no model. Start agentbook.PydanticAgent(agent, model="openai:gpt-5")'
+            return 'has no model. Start agentbook.PydanticAgent(agent, model="openai:gpt-6.1-terra")'
         own = Durable.from_agent(self.agent)
         if own is not None and own.run_id is not None:
             return "has a Durable capability with an id. Remove the id, and call book.start(agent, …, run_id=…)"

@@ -176,7 +176,7 @@ class Agent(BaseAgent):
 
     Args:
         name: One word that identifies the agent in every process.
-        model: A provider's model name such as ``openai:gpt-5``, a `Model`, or an async function of the request.
+        model: A provider's model name such as ``openai:gpt-6.1-terra``, a `Model`, or an async function of the request.
         tools: The functions that the model may call, each declared with `tool`.
         instructions: The system prompt.
         output: The type of the final answer: any type that pydantic supports, such as a model, a dataclass or

@@ -42,7 +42,8 @@ R = TypeVar("R", covariant=True)
 _CHOOSE = (
     'Choose what happens to {name} after a crash: @tool(replay="safe") or @tool(replay="unsafe").\n'
     "safe: a call without a recorded result runs again (reads and idempotent writes). "
-    "unsafe: a call is never repeated automatically (payments, emails)."
+    "unsafe: a call is never repeated automatically (payments, emails).\n"
+    "For a lookup, write @tool(read_only=True): it is safe, and also runs in forks and evaluations."
 )
 
 Approval = bool | Callable[..., object]

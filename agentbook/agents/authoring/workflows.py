@@ -169,7 +169,7 @@ def workflow(
     Example:
         >>> @workflow()
         ... async def order(run, number):
-        ...     invoice = await run.step("invoice", fetch, number, replay="safe")
+        ...     invoice = await run.step("invoice", fetch, number, read_only=True)
         ...     await run.sleep("cool off", 3600)
         ...     return await run.step("charge", charge, invoice)
         >>> order.name

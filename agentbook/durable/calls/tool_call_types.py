@@ -156,7 +156,7 @@ class ToolCall:
 
         Example:
             >>> from agentbook import ToolCall, tool
-            >>> @tool(replay="safe")
+            >>> @tool(read_only=True)
             ... def find_orders(customer: str, *, call: ToolCall) -> str:
             ...     call.show([{"order": 41, "cents": 590}, {"order": 42, "cents": 1200}])
             ...     return "The user sees two orders."

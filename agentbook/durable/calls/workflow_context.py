@@ -305,7 +305,7 @@ class WorkflowContext:
 
         Example:
             >>> async def bill(run, shop):
-            ...     invoice = await run.step("fetch", shop.fetch_invoice, 42, replay="safe")
+            ...     invoice = await run.step("fetch", shop.fetch_invoice, 42, read_only=True)
             ...     await run.step("send", shop.send, invoice)
         """
         options = StepOptions(
@@ -391,7 +391,7 @@ class WorkflowContext:
 
         Example:
             >>> async def screen(run, checks, customer):
-            ...     return await run.parallel(*(Task(c.__name__, c, customer, replay="safe") for c in checks))
+            ...     return await run.parallel(*(Task(c.__name__, c, customer, read_only=True) for c in checks))
         """
         calls = self._calls(tasks)
         caller = self._caller()
