@@ -18,7 +18,15 @@ root_doc = "docs/index"
 include_patterns = ["docs/**", "notebooks/*.ipynb", "tests/*/README.md", "C*.md"]
 exclude_patterns = [".*", "**/.*", "**/node_modules", "build", "venv"]
 
-extensions = ["myst_nb", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton", "generated", "pages"]
+extensions = [
+    "myst_nb",
+    "sphinx.ext.autodoc",
+    "sphinx.ext.napoleon",
+    "sphinx_copybutton",
+    "generated",
+    "outputs",
+    "pages",
+]
 
 smartquotes = False  # it would turn --all into a dash
 myst_heading_anchors = 4

@@ -21,7 +21,7 @@ from types import ModuleType
 import pytest
 import typer
 from kernels import Kernel
-from processes import environment
+from processes import environment, naming, wait_until
 from providers.script import Answer, Call
 
 import agentbook
@@ -29,6 +29,7 @@ from agentbook import crashlab
 from agentbook.adapters import base as adapter_api
 from agentbook.book.run_blocks import CellRun
 from agentbook.cli.app import app as command_line
+from agentbook.jetstream.server import embedded
 from agentbook.notebook.magics import MAGICS
 
 ROOT = Path(__file__).parents[3]
@@ -56,6 +57,11 @@ def text(page: str) -> str:
 
 def blocks(page: str, language: str) -> list[Block]:
     return [block for block in map(Block._make, BLOCK.findall(text(page))) if block.language == language]
+
+
+def has_untested_cells(page: str) -> bool:
+    runs_in_the_site_build = "<!-- show -->" in text(page)
+    return bool(blocks(page, "ipython")) and page != QUICKSTART and not runs_in_the_site_build
 
 
 def execute(page: str, module: ModuleType, capsys: pytest.CaptureFixture[str]) -> None:
@@ -86,6 +92,9 @@ def main(new_book, settings, provider, tmp_path, monkeypatch):
     with ExitStack() as books:
         monkeypatch.setattr(agentbook, "open", lambda **options: books.enter_context(open_book(**options)))
         yield module
+    # A page that passes its own `Settings` ignores the variables, and starts a server in its folder.
+    embedded.down(agentbook.Settings(dir=tmp_path / ".agentbook"), force=True)
+    wait_until(lambda: naming(tmp_path / ".agentbook") == [])
 
 
 @pytest.mark.rule("documented-code-runs")
@@ -147,7 +156,7 @@ def test_the_documented_agent_loop_resumes_after_a_kill_and_reads_a_follow_up(bo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "ipython") and page != QUICKSTART])
+@pytest.mark.parametrize("page", [page for page in PAGES if has_untested_cells(page)])
 def test_the_cells_of_a_page_run_in_a_kernel(page, settings, tmp_path):
     kernel = Kernel(tmp_path, AGENTBOOK_DIR=str(settings.dir), AGENTBOOK_NAMESPACE=settings.namespace).start()
     try:
