@@ -162,7 +162,8 @@ class HookRunner:
         while not self._stopping.is_set():
             try:
                 consumer = Consumer(connection, source, connection.settings.ack_wait, self._process, self._stopping)
-                await consumer.serve(lambda: None)
+                # In its own task, for the same reason as in `Engine.run`.
+                await asyncio.create_task(consumer.serve(lambda: None))
             except Exception as error:  # noqa: BLE001 - without this loop, no further notification would be sent
                 notify(log, f"Hook {self._name} cannot read the runs, and will retry: {error!r}")
                 await nap(self._stopping, _POLL_SECONDS)

@@ -312,7 +312,10 @@ async def _replicas(connection: Connection) -> Check:
                 compressed.append(stream)
             stuck = await _leaderless(connection, stream)
             if stuck:
-                advice = f"start every server; if one is lost for good, run `nats consumer rm {stream} {stuck[0]}`"
+                advice = (
+                    "a process that uses it recreates it within about 30 seconds. "
+                    f"If none does, start every server, or run `nats consumer rm {stream} {stuck[0]}`"
+                )
                 return Check("replicas", "fail", f"consumer {stuck[0]} has no leader, so runs can stall", advice)
             peers = cast("list[Json]", info["cluster"].get("replicas", []))
             offline |= {str(peer["name"]) for peer in peers if peer.get("offline")}
@@ -331,7 +334,7 @@ async def _replicas(connection: Connection) -> Check:
 
 
 async def _leaderless(connection: Connection, stream: str) -> list[str]:
-    """List durable consumers without a leader. If a crash interrupted its creation, one needs every server's vote."""
+    """List durable consumers without a leader (internals/storage.md, Durable consumers)."""
     answer = await connection.api.once(f"CONSUMER.LIST.{stream}", timeout=10.0)
     return [name for name in cast("list[str]", answer.get("missing", [])) if not name.startswith("follow-")]
 

@@ -21,7 +21,7 @@ from agentbook.base.errors import JournalError, LimitReached, RunFailed, RunHalt
 from agentbook.base.settings import Settings
 from agentbook.durable.calls.gate import Halt, Use
 from agentbook.durable.runs.storage import note_remote_agent
-from agentbook.jetstream.client.streams import JOURNAL
+from agentbook.jetstream.client.streams import JOURNAL, TASKS
 from agentbook.testing import audit
 
 ASK = {"request": {"messages": [{"role": "user", "content": "refund order 42"}]}}
@@ -154,6 +154,19 @@ def test_an_agent_can_be_started_from_its_first_poll_on(gateway, alone):
     task = alone.take()
     assert {name: task[name] for name in told} == told
     assert alone.poll("0s").status_code == 204
+
+
+def test_a_poll_whose_consumer_is_deleted_ends_empty_and_the_next_recreates_it(gateway, alone):
+    service = gateway.book.core.service
+    connection = gateway.book.core.connection
+    durable = f"w-{alone.agent}"
+    consumer = f"{connection.names.stream(TASKS)}.{connection.names.stream(durable)}"
+    with ThreadPoolExecutor() as threads:
+        poll = threads.submit(alone.poll, "50s")
+        wait_until(lambda: service.call(connection.fetching, TASKS, durable))
+        service.call(connection.api.call, f"CONSUMER.DELETE.{consumer}")
+        assert poll.result().status_code == 204
+    assert alone.start()["run"] == alone.run.id
 
 
 def test_a_poll_whose_caller_has_hung_up_keeps_no_task(alone):

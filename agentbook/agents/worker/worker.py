@@ -323,7 +323,7 @@ async def _cancel_all(pulling: Iterable[asyncio.Task[None]]) -> None:
 async def ensure_queue(connection: Connection, kind: str, ack_wait: float) -> float:
     """Create the consumer shared by all workers of a type, if needed. Return its ack wait in seconds."""
     tasks = connection.names.task(kind, "*", "*", "*")
-    return await connection.ensure_consumer(TASKS, f"w-{kind}", filters=[tasks], ack_wait=ack_wait)
+    return await connection.ensure_consumer(TASKS, f"w-{kind}", subject=tasks, ack_wait=ack_wait)
 
 
 class PullLoop:

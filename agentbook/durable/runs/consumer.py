@@ -91,7 +91,7 @@ class Consumer:
     async def _pull(self, group: asyncio.TaskGroup, fetched: Callable[[], None]) -> None:
         source = self.source
         self._ack_wait = await self._connection.ensure_consumer(
-            source.stream, source.durable, filters=[source.subject], ack_wait=self._ack_wait
+            source.stream, source.durable, subject=source.subject, ack_wait=self._ack_wait
         )
         puller = await self._connection.pull(source.stream, source.durable)
         self.serving = True

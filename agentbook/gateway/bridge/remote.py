@@ -61,6 +61,7 @@ from agentbook.gateway.bridge.remote_turn import (
     plain_state,
 )
 from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.refusals import ConsumerGone
 from agentbook.jetstream.client.streams import TASKS
 
 log = logging.getLogger(__name__)
@@ -321,6 +322,8 @@ class RemoteTasks:
                     return answer.result()
                 if now() > end + 1:
                     break  # the remaining tasks are for other workers
+        except ConsumerGone as gone:
+            log.info("Ending a poll, so that the next one recreates its consumer: %s", gone)
         finally:
             await asyncio.shield(puller.close())
         return None

@@ -31,11 +31,11 @@ from agentbook.base.clock import TICK, Clock
 from agentbook.base.errors import ConfigError, JournalUnavailable, ServerError
 from agentbook.base.settings import Settings
 from agentbook.jetstream.client import reading
+from agentbook.jetstream.client.consumers import DurableConsumer, has_leader
 from agentbook.jetstream.client.messages import Message, Target
 from agentbook.jetstream.client.outages import Outages, is_patient
 from agentbook.jetstream.client.reading import Delivery, Puller
 from agentbook.jetstream.client.refusals import (
-    CONSUMER_NOT_FOUND,
     NO_MESSAGE,
     NOT_ENABLED,
     SERVER_ADVICE,
@@ -101,6 +101,7 @@ class Connection:
         self.server_clock = api.outages.clock
         self.clock: Clock = api.outages.clock
         self._book_id = ""
+        self._durables: dict[tuple[str, str], DurableConsumer] = {}
         self.effect_salt = b""
 
     async def book_id(self) -> str:
@@ -145,8 +146,7 @@ class Connection:
 
     async def _ask_leaders(self) -> None:
         for stream in map(self.names.stream, layout(self.names)):
-            info = await self.api.once(f"STREAM.INFO.{stream}")  # without a leader, any replica answers
-            if not cast("Json", info.get("cluster", {})).get("leader"):
+            if not await has_leader(self.api, stream):
                 raise Undecided(f"stream {stream} has no leader")
 
     @property
@@ -387,33 +387,33 @@ class Connection:
         """
         return reading.follow(self.api, self.names.stream(stream), subject, start)
 
-    async def ensure_consumer(self, stream: str, durable: str, *, filters: list[str], ack_wait: float) -> float:
-        """Create a durable pull consumer if it is missing or corrupt, and return its ack wait in seconds.
+    async def ensure_consumer(self, stream: str, durable: str, *, subject: str, ack_wait: float) -> float:
+        """Create a durable pull consumer if it is missing or unusable, and return its ack wait in seconds.
 
         An existing consumer keeps its own ack wait.
         """
-        return await reading.ensure_consumer(
-            self.api, self.names.stream(stream), self.names.stream(durable), filters, ack_wait
-        )
+        return await self._durable(stream, durable).ensure(subject, ack_wait)
 
     async def pull(self, stream: str, durable: str) -> Puller:
-        return await Puller(self.api, self.names.stream(stream), self.names.stream(durable)).open()
+        return await Puller(self._transport, self._durable(stream, durable)).open()
+
+    def _durable(self, stream: str, durable: str) -> DurableConsumer:
+        key = (stream, durable)
+        if key not in self._durables:
+            self._durables[key] = DurableConsumer(self.api, self.names.stream(stream), self.names.stream(durable))
+        return self._durables[key]
 
     async def fetching(self, stream: str, durable: str) -> int:
         """Return the number of pull requests waiting on a durable consumer, or 0 if the consumer does not exist."""
-        info = await self._consumer(stream, durable)
+        info = await self._durable(stream, durable).info()
         return 0 if info is None else cast("int", info["num_waiting"])
 
     async def ack_floor(self, stream: str, durable: str) -> int:
         """Return the sequence up to which a durable consumer has acked everything, or 0 if the consumer is missing."""
-        info = await self._consumer(stream, durable)
+        info = await self._durable(stream, durable).info()
         if info is None:
             return 0
         return cast("dict[str, int]", info["ack_floor"])["stream_seq"]
-
-    async def _consumer(self, stream: str, durable: str) -> Json | None:
-        operation = f"CONSUMER.INFO.{self.names.stream(stream)}.{self.names.stream(durable)}"
-        return await self.api.find(operation, missing=CONSUMER_NOT_FOUND)
 
     async def purge(self, stream: str, subject: str, *, keep: int = 0) -> int:
         """Remove all but the newest `keep` messages of a subject, and return the number removed."""

@@ -73,6 +73,8 @@ class Outages:
         self._denied_at = -math.inf
         self._stalled = -math.inf  # when a request last failed for a reason that a failover does not explain
         self._failure = ""
+        self._leaderless = ""
+        self._leaderless_at = -math.inf
         self.denied: deque[str] = deque(maxlen=_MAX_DENIALS)
         self.seen = False
         self.clock = ServerClock()
@@ -116,6 +118,9 @@ class Outages:
             return unreachable
         if self._is_denied:
             return f"this user may not {self.denied[-1]}: {GRANT}"
+        leaderless = self._why_undelivered()
+        if leaderless:
+            return leaderless
         if now < self._failed + _RETRY_SECONDS:
             return self._failure
         return ""
@@ -140,7 +145,8 @@ class Outages:
         if not isinstance(error, Undecided | None) or self._transport.closed:
             return str(error)  # A rejection already includes both.
         if self.clustered:
-            return self._why_unreachable() or f"the cluster cannot process requests ({error}): {ELECTION_ADVICE}"
+            known_cause = self._why_unreachable() or self._why_undelivered()
+            return known_cause or f"the cluster cannot process requests ({error}): {ELECTION_ADVICE}"
         advice = "run `agentbook doctor` to find the cause" if self._transport.target.embedded else SERVER_ADVICE
         return self._why_unreachable() or f"the server cannot process requests ({error}): {advice}"
 
@@ -155,6 +161,16 @@ class Outages:
         if transport.login_refused:
             return f"the server at {target.url} now rejects this user: restore the user with the same password"
         return f"the server at {target.url} is not responding; retrying. Check the server and the network"
+
+    def _why_undelivered(self) -> str:
+        if time.monotonic() > self._leaderless_at + _RETRY_SECONDS:
+            return ""
+        return f"consumer {self._leaderless} has no leader, so its work waits. It is recreated within about 30 seconds"
+
+    def mark_leaderless(self, consumer: str) -> None:
+        """Record that a consumer has no leader, although a majority of the servers is running."""
+        self._leaderless = consumer
+        self._leaderless_at = time.monotonic()
 
     def deny(self, operation: str) -> None:
         """Record a permission violation, and warn unless a problem is already being reported."""

@@ -21,21 +21,16 @@ from typing import NamedTuple, cast
 
 from pydantic_core import to_json
 
-from agentbook.base.errors import ServerError
+from agentbook.jetstream.client.consumers import DurableConsumer, delete_consumer
 from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.refusals import (
-    CONSUMER_EXISTS,
-    CONSUMER_NOT_FOUND,
     NO_MESSAGE,
-    STREAM_NOT_FOUND,
     ApiError,
-    ConsumerGone,
     Json,
     NotConnected,
     PermissionDenied,
     ShortRead,
     Stored,
-    TooLarge,
     Undecided,
 )
 from agentbook.jetstream.client.requests import Api, Requests
@@ -207,7 +202,7 @@ async def follow(api: Api, stream: str, subject: str, start: int) -> AsyncGenera
             await asyncio.sleep(0.1)
         finally:
             await inbox.close()
-            await _delete(api, stream, name)
+            await delete_consumer(api, stream, name)
 
 
 async def _create(api: Api, stream: str, name: str, subject: str, start: int, inbox: str) -> None:
@@ -255,49 +250,6 @@ async def _deliveries(transport: Transport, inbox: Inbox) -> AsyncGenerator[Stor
                 return
         else:
             return
-
-
-async def _delete(api: Api, stream: str, name: str) -> None:
-    # On failure, the consumer expires after its inactivity threshold.
-    with suppress(ApiError, Undecided):
-        await api.once(f"CONSUMER.DELETE.{stream}.{name}", timeout=1.0)
-
-
-async def ensure_consumer(api: Api, stream: str, durable: str, filters: list[str], ack_wait: float) -> float:
-    """Create a durable pull consumer if it is missing or corrupt, and return its ack wait in seconds."""
-    config: Json = {
-        "durable_name": durable,
-        "ack_policy": "explicit",
-        "deliver_policy": "all",
-        "ack_wait": round(ack_wait * 1e9),
-        "max_deliver": -1,
-        # With the default, delivery stops while 1,000 messages are unacknowledged.
-        "max_ack_pending": -1,
-    }
-    if len(filters) == 1:
-        config["filter_subject"] = filters[0]
-    else:
-        config["filter_subjects"] = filters
-    body: Json = {"stream_name": stream, "config": config, "action": "create"}
-    try:
-        answer = await api.call(f"CONSUMER.CREATE.{stream}.{durable}", body)
-    except ApiError as error:
-        if "creating store" in str(error) or "unsupported" in str(error):
-            raise ServerError(
-                f"The server cannot load consumer {durable} ({error}). If its disk is writable, stop the server, "
-                f"delete streams/{stream}/obs/{durable} in its store, and restart it. No runs will be lost.",
-                "store_unavailable",
-            ) from None
-        if error.code not in CONSUMER_EXISTS:
-            raise
-        answer = await api.call(f"CONSUMER.INFO.{stream}.{durable}")
-        found = cast("Json", answer["config"])
-        if found.get("filter_subject") != config.get("filter_subject"):  # The server does not checksum this file.
-            log.warning("Consumer %s has the wrong subject filter; recreating it", durable)
-            await _delete(api, stream, durable)
-            answer = await api.call(f"CONSUMER.CREATE.{stream}.{durable}", body)
-    actual = cast("Json", answer["config"])
-    return cast("int", actual["ack_wait"]) / 1e9
 
 
 @dataclass(frozen=True, slots=True)
@@ -359,12 +311,11 @@ class Delivery:
 class Puller:
     """Fetches from a durable consumer. No pull request stays open on the server between fetches."""
 
-    def __init__(self, api: Api, stream: str, durable: str) -> None:
-        self._transport = api.transport
-        self._api = api
-        self._stream = stream
-        self._durable = durable
-        self._inbox = Inbox(api.transport)
+    def __init__(self, transport: Transport, consumer: DurableConsumer) -> None:
+        self._transport = transport
+        self._consumer = consumer
+        self._subject = f"$JS.API.CONSUMER.MSG.NEXT.{consumer.stream}.{consumer.name}"
+        self._inbox = Inbox(transport)
         self._requests = 0
         self._closed = False
 
@@ -376,7 +327,7 @@ class Puller:
         """Return up to `n` pending deliveries. If there are none, wait up to `wait` seconds for the first.
 
         Raises:
-            ConsumerGone: The consumer or its stream was deleted.
+            ConsumerGone: The consumer or its stream was deleted. A fetch deletes a consumer that stays leaderless.
             NotConnected: The connection was closed.
         """
         loop = asyncio.get_running_loop()
@@ -387,12 +338,14 @@ class Puller:
                 break
             try:
                 found = await self._request(n, left)
+                self._consumer.mark_responsive()
                 if found:
                     return found
             except Undecided as undecided:
                 if self._transport.closed:
                     raise
-                await self._check(undecided)
+                if not isinstance(undecided, NotConnected):
+                    await self._consumer.check()
             # The request ended early: another worker got the message, or the server is down.
             left = end - loop.time()
             if left > _MIN_FETCH_SECONDS:
@@ -414,7 +367,7 @@ class Puller:
         self._requests += 1
         inbox = f"{self._inbox.subject}.{self._requests}"
         body = {"batch": n, "no_wait": True, "expires": round(expires * 1e9)}
-        await self._transport.publish(f"$JS.API.CONSUMER.MSG.NEXT.{self._stream}.{self._durable}", to_json(body), inbox)
+        await self._transport.publish(self._subject, to_json(body), inbox)
         found: list[Delivery] = []
         try:
             async with asyncio.timeout(expires + 1.0):
@@ -435,17 +388,6 @@ class Puller:
                 await delivery.nak()
             raise
         return found
-
-    async def _check(self, undecided: Undecided) -> None:
-        if isinstance(undecided, NotConnected):
-            return
-        try:
-            await self._api.once(f"CONSUMER.INFO.{self._stream}.{self._durable}")
-        except ApiError as error:
-            if error.code in (CONSUMER_NOT_FOUND, STREAM_NOT_FOUND):
-                raise ConsumerGone(f"consumer {self._durable} of {self._stream} no longer exists", error.code) from None
-        except (Undecided, TooLarge):
-            pass
 
     def _delivery(self, message: Message) -> Delivery:
         assert message.reply is not None

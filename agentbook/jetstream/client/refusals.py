@@ -29,6 +29,7 @@ MORE_SERVERS = "too few servers of the cluster are running with free storage. St
 
 # Error codes from nats-server's errors.json. Callers compare these with `ApiError.code`.
 CONSUMER_NOT_FOUND = 10014
+NO_LEADER = 10008
 NO_MESSAGE = 10037
 NO_PEERS = 10005
 NOT_ENABLED = (10076, 10039)

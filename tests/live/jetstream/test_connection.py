@@ -262,7 +262,7 @@ async def test_unanswered_read_is_journal_unavailable_at_the_deadline(own_server
 async def test_close_fails_in_flight_requests_and_leaves_no_task(own_server):
     before = asyncio.all_tasks()
     connection = await connect(own_server.target, own_server.settings, provision=True)
-    await connection.ensure_consumer(TASKS, "w", filters=[connection.names.subject("task", ">")], ack_wait=1)
+    await connection.ensure_consumer(TASKS, "w", subject=connection.names.subject("task", ">"), ack_wait=1)
     puller = await connection.pull(TASKS, "w")
 
     async def following():

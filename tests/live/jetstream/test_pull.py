@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.anyio]
 
 async def durable(connection, ack_wait=NEVER):
     return await connection.ensure_consumer(
-        TASKS, "w-k", filters=[connection.names.task("k", "*", "*", "*")], ack_wait=ack_wait
+        TASKS, "w-k", subject=connection.names.task("k", "*", "*", "*"), ack_wait=ack_wait
     )
 
 
