@@ -361,7 +361,9 @@ class Process:
         delivery = SimpleNamespace(
             data=dispatch.encode(), delivered=self.world.deliveries + 1, ack=nothing, nak=nothing, in_progress=nothing
         )
-        await _Execution(self.loops, SETTINGS, "worker", KnownCode("book"), delivery).execute(_TIME_LIMIT)
+        await _Execution(self.loops, SETTINGS, "worker", KnownCode("book"), delivery, lambda *_: True).execute(
+            _TIME_LIMIT
+        )
         await asyncio.sleep(0.01)
 
     async def _advance(self, run_id, happened):

@@ -38,8 +38,8 @@ TURN_FAILPOINTS: dict[str, str] = {
     "after_result": "the tool's result is stored",
     "after_spill": "a large value is in the object store, its record is not stored",
     "after_commit": "the commit is stored, its event is not published",
+    "after_save": "the run's new state is saved, no other process was told",
     "after_event": "the commit's event is published, the task is not acknowledged",
-    "after_save": "the engine saved the run, its dispatch is not published",
 }
 """The failpoints of an agent's turn, each with a description of the durable state at that point."""
 

@@ -227,7 +227,6 @@ class ForkInterceptor:
         self._used = Counter(self._sources.values())
         self._used.update(islice(fold.sources.values(), len(fold.sources) - len(answered)))
         self._permitted: set[str] = set()
-        self._has_copied = self._has_new_call = False
         self.stop = original.stops.get(f"{self._journal}{place.iteration}")
         # The point, or the call whose sub-agent leads to it, until this journal has reached that call.
         self._ahead = next(filter(self._is_own, original.path), None)
@@ -242,9 +241,7 @@ class ForkInterceptor:
         # What happens inside a tool or a step belongs to that call, which is running for real.
         decision = None if call.within else self._from_original(call)
         if isinstance(decision, Use):
-            self._has_copied = True
             return decision
-        self._has_new_call = True
         if self.stop is not None:
             decision = refuse_new_call(call)
         if decision is not None:
@@ -261,11 +258,6 @@ class ForkInterceptor:
         if call.read_only or (call.kind == "model" and call.replay == "safe"):
             return None
         return AskApproval(FOR_REAL)
-
-    @property
-    def only_copies(self) -> bool:
-        """True if this turn has made calls, and the original has answered all of them."""
-        return self._has_copied and not self._has_new_call
 
     def inputs(self, where: str, *, diverged: bool) -> list[dict[str, Any]]:
         """Return the messages that the original read at a place: before the point, or until a model is asked again."""

@@ -2,6 +2,8 @@
 
 When heartbeats stop, the server redelivers the task to another worker. An `Execution` sends them from the service loop,
 while the turn runs on the user loop. User code that blocks its loop therefore delays no heartbeat.
+
+One delivery executes turn after turn, until the run needs an engine (internals/runs.md, The holder continues).
 """
 
 from __future__ import annotations
@@ -10,10 +12,11 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from enum import Enum, auto
+from functools import partial
 
 from agentbook.agents.authoring import BaseAgent, Runnable
 from agentbook.agents.worker.attempt import attempt, end_raised, how_to_restart
@@ -22,7 +25,7 @@ from agentbook.agents.worker.registry import Registration, registration_of, sub_
 from agentbook.agents.worker.stopping import record_stop
 from agentbook.agents.worker.time_limits import Stopwatch, end_if_overdue, grace_period, has_unsafe_call
 from agentbook.agents.worker.turn import Turn, TurnTask
-from agentbook.agents.worker.who_executes_a_run import ANY_MODULE, KnownCode, ask_owner, find_successor
+from agentbook.agents.worker.who_executes_a_run import ANY_MODULE, KnownCode, ask_owner, edits_in, find_successor
 from agentbook.base import tracing
 from agentbook.base.errors import (
     CancelSignal,
@@ -38,7 +41,6 @@ from agentbook.base.errors import (
     Signal,
     Stale,
 )
-from agentbook.base.failpoints import failpoint
 from agentbook.base.notices import notify
 from agentbook.base.settings import Settings
 from agentbook.durable.calls.claiming import JournalRequest, Limits
@@ -49,6 +51,7 @@ from agentbook.durable.journal.fenced_writer import HOST, Place, Writer, fenced_
 from agentbook.durable.journal.records import Record
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.consumer import SERVER_ERRORS
+from agentbook.durable.runs.continuing import publish_applied, publish_missing_event, save_next_turn
 from agentbook.durable.runs.dispatching import dispatch_of
 from agentbook.durable.runs.events import Dispatch, StepEvent
 from agentbook.durable.runs.liveness import (
@@ -116,15 +119,27 @@ class Execution:
     """One delivery of a task message. `Worker` creates one for each message that it takes."""
 
     remote = False
+    _code: Runnable
     _registration: Registration
 
-    def __init__(self, loops: Loops, settings: Settings, worker: str, known: KnownCode, delivery: Delivery) -> None:
+    def __init__(
+        self,
+        loops: Loops,
+        settings: Settings,
+        worker: str,
+        known: KnownCode,
+        delivery: Delivery,
+        may_continue: Callable[[Execution, Runnable, RunSnapshot], bool] = lambda *_: False,
+    ) -> None:
+        """Prepare a delivery. After each turn, `may_continue` says whether the worker can keep the run."""
         self.dispatch = Dispatch.decode(delivery.data)
         self._loops = loops
         self._settings = settings
         self._worker = worker
         self._known = known
         self._delivery = delivery
+        self._may_continue = may_continue
+        self._next_turn: Versioned | None = None
         self._since = now_of(loops.service)
         self._stopwatch = Stopwatch(loops.service)
         self._position = 0
@@ -150,9 +165,7 @@ class Execution:
         try:
             settlement = await self._outcome(heartbeat, handed)
         finally:
-            if self._probes is not None:
-                await self._probes.close()
-                self._probes = None
+            await self._ignore_probes()
         return await self._settle(settlement)
 
     def stop(self, grace: float = 0) -> None:
@@ -181,45 +194,63 @@ class Execution:
             self.stop(self._settings.grace_period)
 
     async def _outcome(self, heartbeat: float, handed: bool) -> Settlement:
-        first = self._delivery.delivered == 1
-        if first and not handed and await self._host_takes_it():
-            return Settlement.LEAVE
-        if first:
+        is_redelivery = self._delivery.delivered > 1
+        if not is_redelivery:
+            if not handed and await self._host_takes_it():
+                return Settlement.LEAVE
             # No flush is needed: the reply to the following read confirms the subscription.
             await self._answer_probes(wait=False)
-        versioned = await storage.load(self._loops.service, self.run)
-        if versioned is None or self._is_done(versioned.snapshot):
+
+        current = await storage.load(self._loops.service, self.run)
+        if current is None or self._is_done(current.snapshot):
             return Settlement.ACK
-        step = versioned.snapshot.step
-        if step.dispatch == self.dispatch.dispatch and step.iteration > self.dispatch.iteration:
-            self.dispatch = dispatch_of(versioned.snapshot)  # an earlier delivery has executed copied turns
-        self._stop = self._stop or step.stop
-        task = await self._code_for(versioned, handed)
-        if isinstance(task, Settlement):
-            return task
-        edited = self._known.switch_if_due(versioned.snapshot)
-        task = edited or task
-        self._registration = registration_of(task)
-        if not versioned.snapshot.by_name:
-            await self._note_code(versioned.snapshot, task, is_edited=edited is not None)
-        if not first:
+        self._catch_up_with(current.snapshot)
+
+        code = await self._code_for(current, handed)
+        if isinstance(code, Settlement):
+            return code
+        current = await self._use_code(code, current)
+
+        if is_redelivery:
             if await self._held_elsewhere(self._loops.service):
                 # A stopping worker did not wait for the probe, so the next worker must probe again.
                 return Settlement.NAK if self._stopping else Settlement.LEAVE
             await self._answer_probes(wait=True)
-        elif versioned.snapshot.rolling_back:
+        elif current.snapshot.rolling_back:
             await self._wait_for_previous_holder()
-        settlement = await self._with_heartbeats(versioned, heartbeat)
-        fork = versioned.snapshot.fork
-        if settlement is Settlement.ACK and fork is not None and fork.of is not None and await self._has_later_turn():
+
+        settlement = await self._with_heartbeats(current, heartbeat)
+        if settlement is Settlement.ACK and await self._has_later_turn():
             return Settlement.LEAVE
         return settlement
 
+    def _catch_up_with(self, run: RunSnapshot) -> None:
+        """Take the turn from the snapshot, because the task names only the first turn of its dispatch."""
+        step = run.step
+        if step.dispatch == self.dispatch.dispatch and step.iteration > self.dispatch.iteration:
+            self.dispatch = dispatch_of(run)
+        self._stop = self._stop or step.stop
+
+    async def _use_code(self, code: Runnable, current: Versioned) -> Versioned:
+        run = current.snapshot
+        edited = self._known.switch_if_due(run)
+        self._code = edited or code
+        self._registration = registration_of(self._code)
+        if run.by_name:
+            return current
+        return await self._note_code(current, self._code, is_edited=edited is not None)
+
     async def _has_later_turn(self) -> bool:
         """Return True if this dispatch has or may get a turn after this holder's, so that its task is still needed."""
-        now = await storage.load(self._loops.service, self.run)
         turn = self._context
-        if now is None or turn is None or self._is_done(now.snapshot):
+        if turn is None or self.remote:
+            return False
+        # Only the writer of a commit continues from it. This one has not, unless a save that it tried was stored.
+        has_tried_to_continue = self.dispatch.iteration > turn.iteration
+        if turn.ended and not has_tried_to_continue:
+            return False
+        now = await storage.load(self._loops.service, self.run)
+        if now is None or self._is_done(now.snapshot):
             return False
         # The holder that committed this turn may be alive, and about to save the next one.
         committed_by_other = turn.outcome == "step.continue" and not turn.ended
@@ -228,7 +259,7 @@ class Execution:
     async def _with_heartbeats(self, current: Versioned, every: float) -> Settlement:
         beating = asyncio.create_task(self._heartbeats(every), name=f"heartbeat {self.run}")
         try:
-            return await self._run_turn(current)
+            return await self._run_turns(current)
         finally:
             # Stop heartbeats first: one sent after the outcome could extend a successor's delivery.
             beating.cancel()
@@ -238,18 +269,19 @@ class Execution:
             if self._context is not None and self._context.journaled and self._context.outcome == "step.completed":
                 self._known.runs.pop(self.run, None)
 
-    async def _note_code(self, run: RunSnapshot, task: Runnable, *, is_edited: bool) -> None:
+    async def _note_code(self, current: Versioned, task: Runnable, *, is_edited: bool) -> Versioned:
+        """Record in the snapshot which code executes the run. Return the snapshot to execute it from."""
+        run = current.snapshot
         made_by = provenance_of(task)
         changes = made_by.changes(run.made_by)
         if run.what == "agent":
-            # A variable that a tool reads may be state, which changes without any edit.
-            self._changed = ", ".join(part for part in changes.split(", ") if not part.startswith("variable "))
+            self._changed = edits_in(changes)
         is_served = self._known.serves_all(task)
         moves = is_edited or run.pin is None or (is_served and task.code != run.digest)
         if moves:
             self._known.report_change(task, run)
         elif not (changes or (is_served and run.exported is None)):
-            return
+            return current
         noted: dict[str, object] = {"made_by": made_by.stored}
         if is_served:
             noted["exported"] = ANY_MODULE
@@ -260,7 +292,10 @@ class Execution:
             pin = task.pin if moves else now.pin
             return now.with_code(pin).model_copy(update=noted)
 
-        await storage.change(self._loops.service, self.run, note)
+        saved = await storage.change(self._loops.service, self.run, note)
+        if saved is None or saved.snapshot != note(run):
+            return current  # any other change must make the save of the next turn fail
+        return saved
 
     async def _code_for(self, current: Versioned, handed: bool) -> Runnable | Settlement:
         run = current.snapshot
@@ -275,9 +310,7 @@ class Execution:
             task = None
         if task is not None:
             return task
-        if self._probes is not None:
-            await self._probes.close()
-            self._probes = None
+        await self._ignore_probes()
         if taker is None:
             return await self._halt_for_code(current)
         if owner == "busy" or handed or not taker:  # never hand over twice, or the task could circulate forever
@@ -307,32 +340,32 @@ class Execution:
         return None, await find_successor(service, self.run)
 
     async def _halt_for_code(self, current: Versioned) -> Settlement:
-        service = self._loops.service
-        if current.snapshot.by_name and current.snapshot.pin is None:
-            return Settlement.DECLINE  # a remote worker may poll at any time
-        if (
-            self._delivery.delivered < _DELIVERIES_BEFORE_HALT
-            or service.outages.recent
-            or await self._held_elsewhere(service)
-        ):
+        """Halt a run whose code no process has, unless such a process is still expected."""
+        run = current.snapshot
+        if await self._may_be_taken_soon(run):
             return Settlement.DECLINE
-        name = current.snapshot.type
-        serves = name in self._known.registered and not self._known.is_foreign(current.snapshot)
-        if (current.snapshot.version and current.snapshot.exported) or await missing_version(service, current.snapshot):
+        if await self._waits_for_its_process(run):
             return Settlement.LEAVE
-        if not serves and (current.snapshot.origin is not None or not self._known.is_named(current.snapshot)):
-            return Settlement.LEAVE  # not an error: the run waits for its script, its cell or a worker
-        how = how_to_restart(current.snapshot, f"call book.start(…, run_id={self.run!r}), or rerun its cell")
-        why = (
-            f"{OTHER_CODE} {name!r} than any running process has.\n"
-            "The code or its captured values differ, and the process that started it is gone.\n"
-            f"To finish it with the code that your workers have now: `agentbook resume {self.run}`\n"
-            f"Without workers, {how}."
-        )
-        if not await self._save_halted(current, why):
+        if not await self._save_halted(current, _explain_missing_code(run)):
             return Settlement.DECLINE
         notify(log, f"Run {self.run} is halted: no process has its code. Run `agentbook pending` for next steps.")
         return Settlement.ACK
+
+    async def _may_be_taken_soon(self, run: RunSnapshot) -> bool:
+        service = self._loops.service
+        if run.by_name and run.pin is None:
+            return True  # a remote worker may poll at any time
+        may_be_connecting = self._delivery.delivered < _DELIVERIES_BEFORE_HALT or service.outages.recent
+        return may_be_connecting or await self._held_elsewhere(service)
+
+    async def _waits_for_its_process(self, run: RunSnapshot) -> bool:
+        """Return True if the missing code is no error, because the run waits for its script, its cell or a worker."""
+        is_pinned_to_workers = run.version and run.exported
+        if is_pinned_to_workers or await missing_version(self._loops.service, run):
+            return True
+        is_served_here = run.type in self._known.registered and not self._known.is_foreign(run)
+        is_requested_here = run.origin is None and self._known.is_named(run)
+        return not (is_served_here or is_requested_here)
 
     async def _hand_over(self, book: str) -> bool:
         """Offer the task to another book. Raises `TimeoutError` if that book does not reply."""
@@ -421,7 +454,7 @@ class Execution:
             return True
         return await open_claim(connection, run) is not None
 
-    async def _run_turn(self, current: Versioned) -> Settlement:
+    async def _run_turns(self, current: Versioned) -> Settlement:
         finished = asyncio.run_coroutine_threadsafe(self._on_user_loop(current), self._loops.user_loop)
         try:
             await asyncio.wrap_future(finished)
@@ -452,39 +485,45 @@ class Execution:
         return Settlement.ACK
 
     async def _on_user_loop(self, current: Versioned) -> None:
-        """Execute the turn, and the next one after each copied turn of a fork (internals/runs.md, Copied turns)."""
+        """Execute turns, until one of them leaves its event to an engine."""
         enter_run(self._loops.book, self.run, current.snapshot.fork)
         work = asyncio.current_task()
         if work is not None:
             work.add_done_callback(_take_exception)
+        has_predecessor = self._delivery.delivered > 1 or current.snapshot.step.supersedes
+        if has_predecessor and not self.remote:
+            await publish_missing_event(self._loops.user, current.snapshot)
         while True:
-            event = await self._execute_turn(current.snapshot)
-            if event is None:
+            await self._execute_turn(current)
+            if self._next_turn is None:
                 return
-            # An interruption waits for the save, and then stops the next turn before its claim.
-            self._work = None
-            saved = await self._skip_engine(current, event)
-            if saved is None:
-                await storage.publish_event(self._loops.user, event, current.snapshot.trace)
-                return
-            current = saved
+            current = self._next_turn
+            self._next_turn = None
+            self._work = None  # an interruption now stops the next turn before its claim
             self._changed = ""
+            self._position = 0
 
-    async def _skip_engine(self, current: Versioned, event: StepEvent) -> Versioned | None:
-        """Apply a copied turn's event and return the saved run, or None if the event needs an engine."""
+    async def _continue_here(self, current: Versioned, event: StepEvent) -> bool:
+        """Move the run to its next turn and publish the event. Return False if the event needs an engine."""
+        if self._next_turn is None:  # otherwise a handler has cancelled an earlier call during the publish
+            self._next_turn = await self._save_next_turn(current, event)
+        if self._next_turn is None:
+            return False
+        await publish_applied(self._loops.user, event, tracing.carried())
+        return True
+
+    async def _save_next_turn(self, current: Versioned, event: StepEvent) -> Versioned | None:
+        if self._signal is not None or self._stopping:
+            return None
         following = continued_in_place(current.snapshot, event, now_of(self._loops.user))
-        if following is None or self._signal is not None or self._stopping:
+        if following is None or not self._may_continue(self, self._code, following):
             return None
         # Before the save: once that is stored, a heartbeat that reads the next turn must not supersede this delivery.
         self.dispatch = dispatch_of(following)
-        saved = await storage.save(self._loops.user, following, current.seq, quiet=True)
-        if saved is not None:
-            failpoint("after_save", event.iteration)
-        return saved
+        return await save_next_turn(self._loops.user, current, following)
 
-    async def _execute_turn(self, snapshot: RunSnapshot) -> StepEvent | None:
-        """Execute one turn. Return its event if that is deferred."""
-        task = await self._task(snapshot)
+    async def _execute_turn(self, current: Versioned) -> None:
+        task = await self._task(current.snapshot)
         context = self._loops.waiting.pop(self.run, None)
         if context is None or not await context.resume(task, self._observe):
             context = Turn(
@@ -496,6 +535,7 @@ class Execution:
                 observe=self._observe,
                 make_sub_agents=sub_agents_of,
             )
+        context.continue_here = partial(self._continue_here, current)
         stopwatch = Stopwatch(self._loops.user, context)
         self._context = context
         self._stopwatch = stopwatch
@@ -510,7 +550,6 @@ class Execution:
             context.unlink()
         elif context.halted_by is not None:
             _log_halt(context.halted_by)
-        return context.deferred
 
     async def _attempt(self, context: Turn) -> None:
         try:
@@ -610,8 +649,11 @@ class Execution:
             self._release_for_stop(versioned.snapshot)
             await end_if_overdue(self._loops.service, versioned.snapshot, self.dispatch, self._stopwatch)
         turn = self._context
+        if self._delays_next_turn(turn):
+            self.stop()
+            return
         tail = await self._tail()
-        # After a copied turn, this holder may have started the next one during the read.
+        # This holder may have started its next turn during the read.
         if tail is None or tail.claim == self._claim() or self._context is not turn:
             await self._delivery.in_progress()
         else:
@@ -619,6 +661,12 @@ class Execution:
             # The code may ignore cancellation, and must not look like a live holder meanwhile.
             if self._probes is not None:
                 await self._probes.close()
+
+    def _delays_next_turn(self, turn: Turn) -> bool:
+        """Return True if a handler has not returned after `continue_`. The next turn must not wait for it."""
+        is_handler = not isinstance(self._code, BaseAgent)
+        is_executing = turn.code is not None and not turn.code.over
+        return is_handler and is_executing and turn.ended and self.dispatch.iteration > turn.iteration
 
     async def _tail(self) -> Record | None:
         if self._claim() is None:
@@ -633,11 +681,22 @@ class Execution:
         subject = self._loops.service.names.holder(self.run, self.dispatch.step)
         self._probes = await self._loops.service.subscribe(subject, self._answer, wait=wait)
 
+    async def _ignore_probes(self) -> None:
+        if self._probes is not None:
+            await self._probes.close()
+            self._probes = None
+
     async def _answer(self, question: Message) -> None:
         """Reply to a liveness probe (internals/runs.md, Liveness is advice)."""
         if self._probing or self._context is None:
             return  # not started, so another worker may take the run
-        answer = Holder(worker=self._worker, claim=self._claim() or "", position=self._position, since=self._since)
+        answer = Holder(
+            worker=self._worker,
+            claim=self._claim() or "",
+            position=self._position,
+            since=self._since,
+            dispatch=self.dispatch.dispatch,
+        )
         await self._loops.service.respond(question, answer.encode())
 
     def _interrupt(self, signal: Signal | None, grace: float = 0) -> None:
@@ -699,6 +758,16 @@ async def end_waiting(loops: Loops, run: str) -> None:
     current = await storage.load(loops.user, run)
     if context is not None and current is not None and current.snapshot.status == "cancelled":
         await context.cancel_waiting(CancelSignal(f"run {run} was cancelled"))
+
+
+def _explain_missing_code(run: RunSnapshot) -> str:
+    how = how_to_restart(run, f"call book.start(…, run_id={run.run!r}), or rerun its cell")
+    return (
+        f"{OTHER_CODE} {run.type!r} than any running process has.\n"
+        "The code or its captured values differ, and the process that started it is gone.\n"
+        f"To finish it with the code that your workers have now: `agentbook resume {run.run}`\n"
+        f"Without workers, {how}."
+    )
 
 
 def _log_halt(halt: Paused) -> None:

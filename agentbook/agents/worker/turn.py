@@ -1,6 +1,6 @@
 """`Turn`: one attempt of one turn on a worker: its journal, its inputs, its signals and the ways in which it ends.
 
-`Execution` creates a `Turn` for each task message. Agents and workflows use it directly. A handler receives a
+`Execution` creates a `Turn` for each turn of a task. Agents and workflows use it directly. A handler receives a
 `TaskContext`, which has only the public part.
 """
 
@@ -114,15 +114,15 @@ class TurnTask:
 class Turn:
     """One attempt of one turn. Use it on the user loop.
 
-    `Execution` creates one for each task message, `SubAgents` one for each turn of a sub-agent, and `claim_cell` one
+    `Execution` creates one for each turn of a task, `SubAgents` one for each turn of a sub-agent, and `claim_cell` one
     for a run that a cell holds. `TaskContext` documents the attributes that handlers see.
 
     Attributes:
         connection: The user loop's connection.
         cache: The folds of journals that this worker wrote recently.
-        ended: True once the turn's last record (a commit or a pause) is stored and its event published or deferred.
+        ended: True once the turn's last record (a commit or a pause) is stored and its event published.
         outcome: The type of that event; empty until then.
-        deferred: The event, if the `Execution` must apply or publish it (internals/runs.md, Copied turns).
+        continue_here: Offered the event first. Returns True if the holder has applied and published it itself.
         halted_by: The signal with which `halt` halted the run, or None.
         code: The user's code, once it runs.
     """
@@ -149,7 +149,7 @@ class Turn:
         "cache",
         "code",
         "connection",
-        "deferred",
+        "continue_here",
         "ended",
         "halted_by",
         "input",
@@ -190,7 +190,7 @@ class Turn:
         self.attempt = place.attempt
         self.ended = False
         self.outcome: StepEventType | Literal[""] = ""
-        self.deferred: StepEvent | None = None
+        self.continue_here: Callable[[StepEvent], Awaitable[bool]] | None = None
         self.traced = tracing.TurnSpan()
         self.sub_agents: SubAgentsPort | None = None
         self.code: UserCode | None = None
@@ -306,7 +306,7 @@ class Turn:
         self._paused = fold.upto, reason
         self._journal.release_memory()
         self.task = replace(self.task, snapshot=_NO_RUN)
-        self._observe = self._journal.observe = self._held_elsewhere = self._preview = None
+        self._observe = self._journal.observe = self._held_elsewhere = self._preview = self.continue_here = None
 
     def unlink(self) -> None:
         """Break the reference cycles of a committed turn, so that it is freed without the garbage collector."""
@@ -314,7 +314,7 @@ class Turn:
             self._journal.unlink()
             self.code.on_early = lambda: None
             self._durable = NO_SERVICES
-            self._observe = self._held_elsewhere = self.sub_agents = None
+            self._observe = self._held_elsewhere = self.sub_agents = self.continue_here = None
 
     async def resume(self, task: TurnTask, observe: Callable[[CallProgress], None]) -> bool:
         """Resume code that is suspended in this process, for the next dispatch of its turn.
@@ -490,15 +490,17 @@ class Turn:
         assert self._journal is not None, "a record that ends a turn has a claim"
         await report_skipped(self._journal)
         event = event_of(record)
-        await self._publish(event, event.encode())
+        if self.continue_here is not None and await self.continue_here(event):
+            self.outcome = event.type
+        else:
+            await self._publish(event, event.encode())
         self.ended = True
         reached = "after_event" if isinstance(record, Commit) else "after_pause_event"
         failpoint(reached, record.iteration)
         if not isinstance(record, Commit) or record.action in ("continue", "fail"):
             # Only an unfinished run's journal is opened again.
             self.cache.keep(self.run, self.step, self._journal.writer.fold)
-            if self.deferred is None:  # one memo after the last copied turn is enough
-                await self._journal.writer.remember()
+            await self._journal.writer.remember()
 
     async def _end_without_journal(self, kind: StepEventType, **fields: object) -> None:
         self._raise_signal()
@@ -528,12 +530,6 @@ class Turn:
         self.ended = True
 
     async def _publish(self, event: StepEvent, data: bytes) -> None:
-        fork = None if self._journal is None else self._journal.fork
-        is_copied = isinstance(fork, ForkInterceptor) and fork.only_copies
-        if is_copied and event.type == "step.continue" and self.task.snapshot.what == "agent":
-            self.deferred = event
-            self.outcome = event.type
-            return
         await store(
             self.connection,
             self.connection.names.history(self.run),

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
 from contextvars import Context
+from functools import partial
 
 from pydantic import ValidationError
 
@@ -23,6 +24,7 @@ from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.events import Dispatch
 from agentbook.durable.runs.liveness import Superseded
+from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.reading import Delivery, Puller
@@ -34,6 +36,9 @@ log = logging.getLogger(__name__)
 _IDLE_SECONDS = 30.0
 _TURN_SECONDS = 0.25
 _STOP_SECONDS = 2.0
+
+_TIME_SLICE = 1.0
+"""Seconds after which a run on a full worker goes to the back of the queue, once its turn has ended."""
 
 _MAX_BATCH = 16
 _MORE_SECONDS = 0.05
@@ -221,14 +226,24 @@ class Worker:
         return True
 
     def _take(self, delivery: Delivery, heartbeat: float, *, handed: bool = False) -> None:
+        may_continue = partial(self._may_continue, time.monotonic())
         try:
-            execution = Execution(self.loops, self._settings, self.name, self.known, delivery)
+            execution = Execution(self.loops, self._settings, self.name, self.known, delivery, may_continue)
         except (ValueError, FormatVersion) as error:
             # Leave the message for redelivery to a worker that understands its format.
             log.warning("Cannot decode task %s: %s", delivery.subject, error)
             self._slots.release()
             return
         self._begin(execution, heartbeat, handed)
+
+    def _may_continue(self, taken_at: float, execution: Execution, code: Runnable, run: RunSnapshot) -> bool:
+        """Return True if an execution may keep its run for another turn. The user loop calls this, so it only reads."""
+        if self._drained or run.type not in self._pulling or execution in self._without_slot:
+            return False
+        has_used_slice = time.monotonic() - taken_at > _TIME_SLICE
+        if has_used_slice and self._slots.locked():
+            return False
+        return self.known.is_current(code, run)
 
     def host(self, execution: Execution, *, handed: bool) -> asyncio.Task[None]:
         """Start executing a remote worker's task. It does not count toward this worker's concurrency limit."""

@@ -116,18 +116,16 @@ async def open_journal(
     """
     if cache is None:
         cache = FoldCache()
+    held = held or _never_held
     place = request.place
     expected = _expected_fold(request, cache)
     while True:
         fold = expected or await read_fold(connection, place.run, place.step, request.head, cache, request.accepted)
         expected = None
         check_delivery(request, fold)
-        # A server that failed to store its delivery count can issue the same number twice.
-        before = fold.holder if parent is None and fold.iteration == place.iteration else None
-        same_delivery = before and (before.dispatch, before.delivery) == (request.dispatch, request.delivery)
-        same_worker = request.remote and before is not None and before.worker == request.worker
-        if before is not None and same_delivery and not same_worker and held is not None and await held():
-            raise fenced_by(before)
+        previous = fold.holder if parent is None and fold.iteration == place.iteration else None
+        if previous is not None and _has_same_delivery(request, previous) and await held():
+            raise fenced_by(previous)
         claim_id = new_claim_id()
         writer = Writer(
             connection,
@@ -142,27 +140,53 @@ async def open_journal(
             # Check the parent between reading the child's tail and claiming it. In the opposite order, a fenced holder
             # of the parent could fence its successor's child.
             await parent.confirm_tail()
-        book = ""
-        if fold.head is None:
-            began_in = request.began_in if parent is None else parent.book
-            book = began_in or await connection.book_id()
+        book = await _book_of_new_journal(writer, request)
+        claim = _claim(request, fold, in_place=_is_same_remote_worker(request, previous), book=book)
         failpoint("before_claim", place.iteration)
         try:
-            await writer.append_claim(_claim(request, fold, in_place=same_worker, book=book))
+            await writer.append_claim(claim)
         except TailMoved:
-            if held is not None and await held():
+            if await held():
                 raise await writer.fenced_signal() from None
             continue
         failpoint("after_claim", place.iteration)
-        if not _has_open_sub_agent(writer.fold):
-            # An open sub-agent records its progress in its own journal, so consecutive claims here prove nothing.
-            await _enforce_restart_limit(writer, limits.restart_limit)
-        journal = TurnJournal(writer, max_calls=limits.max_calls, unknown_errors=connection.settings.unknown_errors)
-        journal.shared = PauseCoordinator(journal)
-        if request.on_open is not None:
-            request.on_open(journal)
-        await _close_earlier_attempts(writer, request)
-        return journal
+        return await _begin_turn(writer, request, limits)
+
+
+async def _never_held() -> bool:
+    return False
+
+
+def _is_same_remote_worker(request: JournalRequest, previous: Claim | None) -> bool:
+    return request.remote and previous is not None and previous.worker == request.worker
+
+
+def _has_same_delivery(request: JournalRequest, previous: Claim) -> bool:
+    """Return True if another holder has this delivery's number. A server that failed to store its count repeats one."""
+    is_same_number = (previous.dispatch, previous.delivery) == (request.dispatch, request.delivery)
+    return is_same_number and not _is_same_remote_worker(request, previous)
+
+
+async def _book_of_new_journal(writer: Writer, request: JournalRequest) -> str:
+    """Return the id of the book that a journal's first claim records, or "" for a later claim."""
+    if writer.fold.head is not None:
+        return ""
+    began_in = request.began_in if writer.parent is None else writer.parent.book
+    return began_in or await writer.connection.book_id()
+
+
+async def _begin_turn(writer: Writer, request: JournalRequest, limits: Limits) -> TurnJournal:
+    """Deal with what earlier holders have left in a claimed journal, and return the journal."""
+    if not _has_open_sub_agent(writer.fold):
+        # An open sub-agent records its progress in its own journal, so consecutive claims here prove nothing.
+        await _enforce_restart_limit(writer, limits.restart_limit)
+    unknown_errors = writer.connection.settings.unknown_errors
+    journal = TurnJournal(writer, max_calls=limits.max_calls, unknown_errors=unknown_errors)
+    journal.shared = PauseCoordinator(journal)
+    if request.on_open is not None:
+        request.on_open(journal)
+    await _close_earlier_attempts(writer, request)
+    return journal
 
 
 def _has_open_sub_agent(fold: Fold) -> bool:

@@ -111,7 +111,7 @@ async def _publish_end(connection: Connection, run: RunSnapshot, new: bool) -> N
         reason = run.final.reason if run.final else None
         await connection.send(connection.names.cancel(run.run), json.dumps({"reason": reason}).encode())
     event = RunEvent(type=kind, run=run.run, status=run.status)
-    if not new and await _in_history(connection, run.run, event.message_id):
+    if not new and await in_history(connection, run.run, event.message_id):
         return
     await store(
         connection,
@@ -123,7 +123,7 @@ async def _publish_end(connection: Connection, run: RunSnapshot, new: bool) -> N
     )
 
 
-async def _in_history(connection: Connection, run: str, message_id: str) -> bool:
+async def in_history(connection: Connection, run: str, message_id: str) -> bool:
     """Return whether a message was already published. The server's own deduplication lasts only two minutes."""
     async for stored in connection.read(HISTORY, connection.names.history(run), upto=None):
         if stored.headers.get("Nats-Msg-Id") == message_id:

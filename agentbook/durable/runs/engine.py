@@ -23,6 +23,7 @@ from agentbook.durable.journal.reader import RunCache
 from agentbook.durable.journal.records import timestamp
 from agentbook.durable.runs import control, early_answers, storage
 from agentbook.durable.runs.consumer import SERVER_ERRORS, Consumer, Source, nap
+from agentbook.durable.runs.continuing import APPLIED
 from agentbook.durable.runs.dispatching import ensure
 from agentbook.durable.runs.events import StepEvent
 from agentbook.durable.runs.events import decode as decode_event
@@ -185,6 +186,9 @@ class Engine:
         return delivery.delivered > MAX_DELIVERED and not (outages.seen or outages.recent)
 
     async def _on_event(self, run: str, delivery: Delivery) -> None:
+        if APPLIED in delivery.headers:
+            await delivery.ack()
+            return
         if self._is_poison(delivery):
             await self._dead_letter(run, delivery, "it was delivered too many times without being acknowledged")
             return

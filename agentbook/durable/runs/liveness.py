@@ -47,12 +47,14 @@ class Holder(_Notice):
         claim: the id of its claim, which may not be in the journal yet.
         position: the position of its current call.
         since: when it acquired the run (RFC 3339 UTC).
+        dispatch: the dispatch whose task it has, or 0 for a cell.
     """
 
     worker: str
     claim: str
     position: int
     since: str
+    dispatch: int = 0
 
 
 class FencedNotice(_Notice):
@@ -157,8 +159,9 @@ async def holding_of(connection: Connection, run: RunSnapshot) -> Holding:
     if step.status == "waiting":
         return "idle" if step.wait is None else "waiting"
     if await open_claim(connection, run) is None:
-        if step.head is None and isinstance(await ask_holder(connection, run.run, run.step_name), Holder):
-            return "held"  # by a handler that has not opened a journal, and may never open one
+        holder = await ask_holder(connection, run.run, run.step_name)
+        if isinstance(holder, Holder) and holder.dispatch == step.dispatch:
+            return "held"  # between two turns, or by a handler that has no journal
         return "abandoned" if await _taker_died(connection, run) else "dispatched"
     while True:
         may_return = await _may_be_reconnecting(connection, run)

@@ -337,13 +337,15 @@ def continued(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
 def continued_in_place(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot | None:
     """Return the run at its next turn under the same dispatch, or None if the event needs an engine.
 
-    An engine is needed unless a dispatch is the only effect of the new snapshot (internals/runs.md, Copied turns).
+    An engine is needed if the run waits, halts, ends, stops its answer or needs a timer. Only a journal can fence two
+    holders of one dispatch, and a remote worker's task stands for one turn (internals/runs.md, The holder continues).
     """
-    decision = advance(run, event, at=at)
-    if not isinstance(decision, Accepted) or decision.snapshot.status != "running":
+    if event.type != "step.continue" or event.journal_seq is None or run.by_name or run.step.stop:
         return None
-    step = decision.snapshot.step
-    if step.placed or step.times_out or run.step.stop:
+    decision = advance(run, event, at=at)
+    if not isinstance(decision, Accepted):
+        return None
+    if decision.snapshot.status != "running" or decision.snapshot.step.times_out:
         return None
     return decision.snapshot.with_step(dispatch=run.step.dispatch)
 

@@ -1,0 +1,282 @@
+"""A holder goes from turn to turn under one task (internals/runs.md, The holder continues)."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import threading
+from contextlib import contextmanager
+
+import pytest
+from deadlines import DEADLINE, NEVER
+from processes import wait_until
+
+from agentbook import Agent, ToolCall, crashlab, handler, tool
+from agentbook.agents.worker import worker
+from agentbook.agents.worker.forks import ForkChange
+from agentbook.base import failpoints
+from agentbook.base.errors import LimitReached, RunCancelledError
+from agentbook.book import operations
+from agentbook.durable.runs import control, inputs, storage
+from agentbook.durable.runs.events import decode
+from agentbook.durable.runs.timers import now_of
+from agentbook.durable.runs.transitions import continued_in_place
+from agentbook.jetstream.client.streams import HISTORY, TASKS
+
+TURNS = 6
+
+
+@tool(read_only=True)
+async def look(number: int) -> int:
+    return number
+
+
+async def model(request):
+    return ToolCall("look", {"number": request.replies}) if request.replies < TURNS - 1 else "Done."
+
+
+looker = Agent("looker", model=model, tools=[look])
+
+
+def claims(run):
+    return [record for record in run.journal() if record.kind == "claim"]
+
+
+def dispatches(run):
+    return [claim.dispatch for claim in claims(run)]
+
+
+def commits(run):
+    return [record.seq for record in run.journal() if record.kind == "commit"]
+
+
+def announced(book, run):
+    """Return the `journal_seq` of each event in the run's history."""
+
+    async def read():
+        history = book.core.connection.read(HISTORY, book.core.connection.names.history(run.id))
+        return [decode(stored.data) async for stored in history]
+
+    return [event.journal_seq for event in book.core.service.call(read) if event.type.startswith("step.")]
+
+
+async def redeliver(connection):
+    """Do to the task of the run `r` what the end of its ack wait would do."""
+    task = await connection.last(TASKS, connection.names.task("looker", "r", "agent", 1))
+    assert task is not None, "the task was acknowledged"
+    consumer = f"{connection.names.stream(TASKS)}.{connection.names.stream('w-looker')}"
+    info = await connection.api.call(f"CONSUMER.INFO.{consumer}")
+    subject = f"$JS.ACK.{consumer}.1.{task.seq}.{info['delivered']['consumer_seq']}.0.0"
+    await connection.request(subject, b"-NAK", DEADLINE)
+
+
+@contextmanager
+def held(book, failpoint, iteration, agent=looker, **options):
+    """Start the run `r`, and keep its holder at a failpoint during the block."""
+    reached = threading.Event()
+    released = threading.Event()
+
+    def hook(point):
+        if (point.name, point.iteration) == (failpoint, iteration):
+            reached.set()
+            assert released.wait(DEADLINE)
+
+    failpoints.set_hook(hook)
+    try:
+        run = book.start(agent, "Go.", run_id="r", **options)
+        assert reached.wait(DEADLINE)
+        yield run
+    finally:
+        failpoints.set_hook(None)
+        released.set()
+
+
+def test_each_turn_has_a_claim_a_commit_and_an_event_but_no_dispatch(book):
+    run = book.start(looker, "Go.")
+    assert run.wait() == "Done."
+    fork = run.fork(at=4, code=looker)
+    assert fork.wait() == "Done."
+
+    for finished in (run, fork):
+        assert dispatches(finished) == [1] * TURNS
+        assert announced(book, finished) == commits(finished)
+        assert finished.info.turns == TURNS
+    assert book.core.engine.counts == {"accepted": 2}
+
+
+def test_a_turn_writes_only_its_records_a_snapshot_and_an_event(new_book):
+    book = new_book(ack_wait=NEVER)
+    subjects = []
+
+    async def note(message):
+        is_delivery = (message.reply or "").startswith("$JS.ACK")
+        if not is_delivery:
+            subjects.append(message.subject)
+
+    with held(book, "after_commit", 0) as run:
+        book.core.service.call(book.core.connection.subscribe, ">", note)
+    run.wait()
+
+    names = book.core.connection.names
+    wait_until(lambda: subjects.count(names.run("r")) >= TURNS)
+    records = [names.journal("r", "agent")] * 5  # the claim, the reply, the intent, the result and the commit
+    turn = [names.run("r"), names.history("r"), *records]
+    task_ack = rf"\$JS\.ACK\.{names.stream(TASKS)}"
+    sent = [subject for subject in subjects if subject in turn or re.match(task_ack, subject)]
+    assert sent[: 4 * len(turn)] == 4 * turn
+
+
+def test_a_waiter_decodes_no_snapshot_between_turns(book):
+    turns = []
+
+    def has_ended(snapshot):
+        turns.append(storage.decode_snapshot(snapshot, "r").step.turns)
+        return turns[-1] == TURNS
+
+    async def watch():
+        async with book.core.connection.notices(book.core.connection.names.run("r"), has_ended) as ended:
+            await asyncio.to_thread(book.start, looker, "Go.", run_id="r")
+            await asyncio.wait_for(ended.wait(), DEADLINE)
+
+    book.core.service.call(watch)
+    assert set(turns) == {0, TURNS}
+
+
+def test_a_heartbeat_does_not_mistake_the_next_turn_for_a_takeover(new_book):
+    run = new_book(ack_wait=NEVER, heartbeat=0.0001).start(looker, "Go.")
+    assert run.wait() == "Done."
+    assert {(claim.dispatch, claim.delivery) for claim in claims(run)} == {(1, 1)}
+
+
+def test_a_limit_that_is_set_between_turns_halts_the_run(book):
+    with held(book, "after_commit", 1) as run:
+        book.core.service.call(control.allow, book.core.connection, run.id, {"max_iterations": 4})
+    with pytest.raises(LimitReached):
+        run.wait()
+    assert claims(run)[-1].iteration == 3
+
+
+def test_a_cancellation_between_turns_starts_no_further_turn(book):
+    with held(book, "after_commit", 1) as run:
+        run.cancel()
+    with pytest.raises(RunCancelledError):
+        run.wait()
+    assert book.core.service.call(book.core.worker.drain, DEADLINE)
+    assert claims(run)[-1].iteration == 1
+
+
+def test_a_stop_between_turns_ends_the_answer_in_the_next_turn(book):
+    with held(book, "after_commit", 1, conversation=True) as run:
+        assert run.stop()
+    run.wait()
+    assert [record.iteration for record in run.journal() if record.kind == "stopped"] == [2]
+
+
+def test_a_steer_between_turns_is_read_by_the_next_turn_and_settled(book):
+    with held(book, "after_event", 1) as run:
+        run.steer("Hurry.")
+    run.wait()
+
+    assert [record.iteration for record in run.journal() if record.kind == "input.placed"] == [2]
+    (steer,) = book.core.service.call(inputs.listed, book.core.connection, "r", "agent")
+    assert steer.state == "done"
+    assert dispatches(run) == [1] * TURNS
+
+
+@pytest.mark.parametrize("failpoint", ["after_commit", "after_save"])
+def test_a_resume_between_turns_leaves_the_run_to_its_holder(book, failpoint):
+    with held(book, failpoint, 1) as run:
+        assert book.core.service.call(control.resume, book.core.connection, "r") == "viewing"
+    run.wait()
+    assert dispatches(run) == [1] * TURNS
+
+
+@pytest.mark.parametrize("how", ["drain", "unregister"])
+def test_a_worker_that_takes_no_more_tasks_releases_the_run_after_its_turn(book, how):
+    with held(book, "after_model", 1) as run:
+        if how == "drain":
+            book.core.service.call(book.core.worker.drain, 0)
+        else:
+            book.unregister(looker)
+    wait_until(lambda: not book.core.worker.holding)
+    assert len(claims(run)) == len(commits(run)) == 2
+
+
+def test_a_long_run_lets_a_queued_run_have_the_only_slot(new_book, monkeypatch):
+    monkeypatch.setattr(worker, "_TIME_SLICE", 0)
+    book = new_book(concurrency=1)
+    with held(book, "after_model", 0) as run:
+        queued = book.start(looker, "Go.")
+    assert run.wait() == queued.wait() == "Done."
+    assert claims(queued)[0].seq < claims(run)[1].seq
+
+
+def test_the_next_turn_does_not_wait_for_a_handler_that_never_returns(new_book):
+    @handler("lingering")
+    async def lingering(ctx):
+        await ctx.journal()
+        if ctx.iteration == 1:
+            await ctx.complete("Done.")
+            return
+        await ctx.continue_()
+        await asyncio.Event().wait()
+
+    assert new_book(ack_wait=NEVER, heartbeat=0.01).start(lingering).wait(DEADLINE) == "Done."
+
+
+def test_a_holder_that_finds_a_later_turn_of_its_dispatch_leaves_the_task(book):
+    async def overtake():
+        current = await storage.require(book.core.connection, "r")
+        event = await storage.unaccepted_event(book.core.connection, current.snapshot)
+        following = continued_in_place(current.snapshot, event, now_of(book.core.connection))
+        assert await storage.save(book.core.connection, following, current.seq)
+
+    book.core.service.call(book.core.engine.stop)  # it would replace a missing task
+    with held(book, "after_commit", 1) as run:
+        book.core.service.call(overtake)
+    wait_until(lambda: not book.core.worker.holding)
+    book.core.service.call(redeliver, book.core.connection)
+    wait_until(lambda: len(commits(run)) == TURNS)
+    assert claims(run)[2].delivery > 1
+
+
+@pytest.mark.rule("a-fork-survives-crashes")
+@pytest.mark.parametrize("failpoint", ["after_save", pytest.param("after_commit", marks=pytest.mark.slow)])
+def test_a_redelivery_resumes_a_later_turn_of_its_dispatch_and_loses_no_event(failpoint, new_book):
+    with new_book(ack_wait=NEVER) as first:
+        first.start(looker, "Go.", run_id="original").wait()
+    book = new_book(ack_wait=NEVER)
+    book.core.service.call(operations.fork, book, "original", ForkChange("r", at=-1), elsewhere=True)
+    with crashlab.holder(looker, settings=book.settings, fault=f"{failpoint}@2") as child:
+        child.wait()
+    book.core.service.call(redeliver, book.core.connection)
+    run = book.get("r")
+    with crashlab.holder(looker, settings=book.settings):
+        assert run.wait(DEADLINE) == "Done."
+    assert [claim.iteration for claim in claims(run)] == list(range(TURNS))
+    assert announced(book, run) == commits(run)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("failpoint", ["after_commit", "after_save", "after_event"])
+def test_a_holder_that_was_killed_between_turns_is_replaced_without_the_ack_wait(failpoint, new_book):
+    book = new_book(ack_wait=NEVER)
+    with crashlab.holder(looker, settings=book.settings, fault=f"{failpoint}@2", start="r", input="Go.") as child:
+        child.wait()
+    run = book.start(looker, "Go.", run_id="r")
+    assert run.wait(DEADLINE) == "Done."
+    assert announced(book, run) == commits(run)
+
+
+def test_publishing_the_event_of_another_holder_leaves_the_task(book):
+    """That holder may be alive, and about to save the next turn under the same dispatch."""
+    book.core.service.call(book.core.engine.stop)
+    options = {"engine": False, "fault": "after_commit@0", "start": "r", "input": "Go."}
+    with crashlab.holder(looker, settings=book.settings, **options) as child:
+        child.wait()
+    book.register(looker)
+    book.core.service.call(redeliver, book.core.connection)
+    wait_until(lambda: announced(book, book.get("r")))
+    assert book.core.service.call(book.core.worker.drain, DEADLINE)
+    task = book.core.connection.names.task("looker", "r", "agent", 1)
+    assert book.core.service.call(book.core.connection.last, TASKS, task)
