@@ -1,6 +1,6 @@
 """`make bench-peers`: agentbook beside other durable-execution libraries, as a Markdown table.
 
-python -m bench.compare [--quick] [--runs N] [--only ROW,…] [WORKLOAD …]
+python -m bench.compare [--quick] [--runs N] [--limit SECONDS] [--report] [--only ROW,…] [WORKLOAD …]
 """
 
 from __future__ import annotations
@@ -11,43 +11,25 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import product
 from pathlib import Path
 from statistics import median
 
+from bench import agents
 from bench.__main__ import machine, number
 from bench.libraries import servers
-from bench.processes import Bench, Peer
+from bench.processes import Peer, Row, nats
 
 Start = Callable[[], Peer]
 """Starts a process of one library, on the store of the current measurement."""
 
 Figures = dict[str, float]
 
+REPORT = Path(__file__).with_name("README.md")
+
 _WARM_UP = {"n": 100, "turns": 20, "runs": 20}
-
-
-@contextmanager
-def nats(durability: str, home: Path) -> Iterator[str]:
-    with Bench(home, durability) as bench:
-        yield bench.server.target.url
-
-
-@dataclass(frozen=True)
-class Row:
-    """One library in one configuration.
-
-    Attributes:
-        peer: A key of `processes.PEERS`, or a module in `libraries`.
-        server: Serves a folder and yields its address. The default is for libraries without a server.
-    """
-
-    peer: str
-    server: Callable[[Path], AbstractContextManager[str]] = lambda home: nullcontext("")
 
 
 ROWS = {
@@ -76,7 +58,7 @@ def w1(start: Start, home: Path, n: int) -> Figures:
 
 
 def w2(start: Start, home: Path, n: int) -> Figures:
-    return {"w2 turns a second": n / _seconds(start, "agent", 5, turns=n)}
+    return {"w2 hand-written turns a second": n / _seconds(start, "agent", 5, turns=n)}
 
 
 def w3(start: Start, home: Path, n: int) -> Figures:
@@ -152,33 +134,84 @@ def fsync_microseconds() -> float:
     return median(times) * 1e6
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=", ".join(WORKLOADS))
-    parser.add_argument("--only", metavar="ROW,…", default=",".join(ROWS), help=", ".join(ROWS))
-    parser.add_argument("--runs", type=int, default=3, help="how often each figure is measured (default: 3)")
-    parser.add_argument("--quick", action="store_true", help="small sizes, only to check that everything works")
-    options = parser.parse_args()
-    names, workloads = options.only.split(","), options.workloads or list(WORKLOADS)
-    if unknown := sorted({*names} - {*ROWS} | {*workloads} - {*WORKLOADS}):
-        parser.error(f"unknown row or workload: {', '.join(unknown)}")
-    print(f"{machine()} · fsync {number(fsync_microseconds())} µs\n", flush=True)
-    figures, failed = {name: defaultdict(list) for name in names}, False
+def conditions() -> str:
+    """Describe the date, the machine and the libraries' pinned versions."""
+    requirements = Path(servers.__file__).with_name("requirements.txt").read_text()
+    pins = [line.replace("==", " ") for line in requirements.splitlines() if "==" in line]
+    fsync = number(fsync_microseconds())
+    return f"Measured on {time.strftime('%Y-%m-%d')}: {machine()} · fsync {fsync} µs.\nLibraries: {', '.join(pins)}."
+
+
+def compare_agents(options: argparse.Namespace, heading: str) -> bool:
+    """Print the table of agents, and return whether every measurement succeeded."""
+    sizes = agents.QUICK if options.quick else agents.FULL
+    names = [name for name in agents.ROWS if name in options.rows]
+    results = {name: agents.measure(name, sizes, options.limit) for name in names}
+    report = agents.report(results, sizes, options.limit)
+    print(f"\n{report}", flush=True)
+    if options.report:
+        updated = agents.replace_results(REPORT.read_text(), f"{heading}\n\n{report}")
+        REPORT.write_text(updated)
+    return all(len(row) == len(sizes) for row in results.values())
+
+
+def compare_steps(options: argparse.Namespace, workloads: Sequence[str]) -> bool:
+    """Print the table of the numbered workloads, and return whether every measurement succeeded."""
+    sizes = QUICK if options.quick else FULL
+    names = [name for name in ROWS if name in options.rows]
+    figures = {name: defaultdict(list) for name in names}
+    succeeded = True
     # The libraries alternate, so that they are compared close in time.
     for workload, run, name in product(workloads, range(1, options.runs + 1), names):
         if (name, workload) == ("floor", "w3"):
             continue  # the floor has no replay
         try:
-            found = measure(ROWS[name], workload, (QUICK if options.quick else FULL)[workload])
+            found = measure(ROWS[name], workload, sizes[workload])
         except Exception as error:  # noqa: BLE001 - one library's failure must not hide the other figures
             print(f"run {run}, {name}: {workload} failed: {error!r}", file=sys.stderr)
-            failed = True
+            succeeded = False
             continue
         for column, figure in found.items():
             figures[name][column].append(figure)
             print(f"run {run}, {name}: {column}: {number(figure)}", file=sys.stderr)
-    print(table(figures))
-    return int(failed)
+    print(f"\n{table(figures)}")
+    return succeeded
+
+
+def parse_options() -> argparse.Namespace:
+    rows = list(agents.ROWS | ROWS)
+    workloads = ["agents", *WORKLOADS]
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("workloads", nargs="*", default=workloads, metavar="WORKLOAD", help=", ".join(workloads))
+    parser.add_argument("--only", metavar="ROW,…", help=", ".join(rows))
+    parser.add_argument("--runs", type=int, default=3, help="how often w1 to w6 are measured (default: 3)")
+    parser.add_argument("--limit", type=float, default=15, help="seconds for a measurement of agents (default: 15)")
+    parser.add_argument("--report", action="store_true", help="write the table of agents into the benchmark report")
+    parser.add_argument("--quick", action="store_true", help="small sizes, only to check that everything works")
+    options = parser.parse_args()
+    options.rows = options.only.split(",") if options.only else rows
+    unknown = {*options.rows} - {*rows} | {*options.workloads} - {*workloads}
+    if unknown:
+        parser.error(f"unknown row or workload: {', '.join(sorted(unknown))}")
+    if options.limit <= 0:
+        parser.error("--limit must be a positive number of seconds")
+    is_partial = options.quick or options.only or "agents" not in options.workloads
+    if options.report and is_partial:
+        parser.error("--report needs the workload `agents`, without --quick or --only")
+    return options
+
+
+def main() -> int:
+    options = parse_options()
+    heading = conditions()
+    print(heading, flush=True)
+    succeeded = True
+    if "agents" in options.workloads:
+        succeeded &= compare_agents(options, heading)
+    numbered = [name for name in options.workloads if name in WORKLOADS]
+    if numbered:
+        succeeded &= compare_steps(options, numbered)
+    return 0 if succeeded else 1
 
 
 if __name__ == "__main__":

@@ -53,7 +53,8 @@ class Peer:
     """What the harness asks of a peer."""
 
     def __init__(self, home: str, address: str) -> None:
-        self._settings = agentbook.Settings(dir=Path(home), namespace=REPLAY)
+        # The handler makes all of its calls in one turn, which exceeds the default limit.
+        self._settings = agentbook.Settings(dir=Path(home), namespace=REPLAY, max_calls=1000)
         self._address = address
 
     async def connect(self) -> None:

@@ -7,7 +7,9 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
 from pathlib import Path
 
 from nats_servers import NatsServer
@@ -18,6 +20,7 @@ PEERS = {
     "floor": ("floor", ""),
     "unsafe": ("peer", "unsafe"),
     "safe": ("peer", "safe"),
+    "agent": ("peer_agent", "safe"),
     "ours": ("ours", "unsafe"),
 }
 """The module of each of our own peers, and how it stores its steps."""
@@ -94,3 +97,22 @@ class Bench:
     def new(self, name: str) -> Peer:
         """One of its own, for who starts or dies."""
         return Peer(name, self.server.folder, self.server.target.url)
+
+
+@contextmanager
+def nats(durability: str, home: Path) -> Iterator[str]:
+    with Bench(home, durability) as bench:
+        yield bench.server.target.url
+
+
+@dataclass(frozen=True)
+class Row:
+    """One library in one configuration.
+
+    Attributes:
+        peer: A key of `PEERS`, or a module in `libraries`.
+        server: Serves a folder and yields its address. The default is for libraries without a server.
+    """
+
+    peer: str
+    server: Callable[[Path], AbstractContextManager[str]] = lambda home: nullcontext("")

@@ -5,9 +5,10 @@ from __future__ import annotations
 from statistics import median
 
 import pytest
+from deadlines import DEADLINE
 
 import bench.__main__ as command
-from bench import compare
+from bench import agents, compare
 from bench.workloads import Figures, batch, calls, timeline, w1, w3, w5_new, w7, w8, w9, w10, w12, w14
 
 
@@ -44,8 +45,47 @@ def test_the_comparison_prints_a_table(capsys, monkeypatch) -> None:
     monkeypatch.setattr("sys.argv", ["compare", "--quick", "--runs", "1", "--only", "floor", "w2", "w3"])
     assert compare.main() == 0
     header, _, row = capsys.readouterr().out.splitlines()[-3:]
-    assert header.split("|")[2].strip() == "w2 turns a second"
+    assert header.split("|")[2].strip() == "w2 hand-written turns a second"
     assert float(row.split("|")[2].strip(" *").replace(",", "")) > 0
+
+
+def test_the_comparison_of_agents_rewrites_only_its_part_of_the_report(tmp_path, monkeypatch) -> None:
+    original = compare.REPORT.read_text()
+    report = tmp_path / "README.md"
+    report.write_text(original)
+    monkeypatch.setattr(compare, "REPORT", report)
+    monkeypatch.setattr(agents, "FULL", [agents.Size(3, 2)])
+    monkeypatch.setattr(agents, "ROWS", {name: agents.ROWS[name] for name in ("agentbook", "agentbook-handler")})
+    monkeypatch.setattr(agents, "_REPEAT_SHARE", 1e-9)
+    monkeypatch.setattr("sys.argv", ["compare", "agents", "--report", "--limit", str(DEADLINE)])
+    assert compare.main() == 0
+    updated = report.read_text()
+    assert "| | 2 × 3 turns |" in updated
+    assert updated.count("(once) |") == 2
+    assert agents.replace_results(updated, "") == agents.replace_results(original, "")
+
+
+def test_a_measurement_over_the_limit_is_stopped_and_the_next_still_runs() -> None:
+    results = agents.measure("agentbook", [agents.Size(900, 10), agents.Size(900, 20)], limit=0.05)
+    assert [result.stopped_at < 1 for result in results.values()] == [True, True]
+
+
+def test_the_report_names_each_row_that_agent_does_not_beat() -> None:
+    short = agents.Size(2, 1)
+    long = agents.Size(200, 100)
+    results = {
+        "agentbook": {short: agents.Result([0.2]), long: agents.Result([15], 0.1)},
+        "fast": {short: agents.Result([0.1]), long: agents.Result([15], 0.3)},
+        "equal": {short: agents.Result([0.21]), long: agents.Result([15], 0.0)},
+        "slow": {short: agents.Result([0.4, 0.5, 0.9])},
+    }
+    lines = agents.report(results, [short, long], 15).splitlines()
+    assert "| fast | **100** (once) | stopped at 30.0% |" in lines
+    assert "| slow | **500** (400 to 900, n=3) | failed |" in lines
+    assert lines[-2:] == [
+        "- 2 turns: fast is 2.0 times as fast; equal is about as fast.",
+        "- 100 × 200 turns: fast gets further.",
+    ]
 
 
 def test_a_workload_that_fails_is_told_and_the_others_go_on(capsys, monkeypatch) -> None:

@@ -14,6 +14,25 @@ starts: list[float] = []
 kill_at: int | None = None
 """The step as whose body starts this process is to die."""
 
+turns = 0
+"""The number of model requests in each run of an agent. The last one is answered with `ANSWER`."""
+
+PROMPT = "Read the book."
+ANSWER = "Done."
+
+
+def next_page(messages: int) -> int | None:
+    """Return the page that an agent's model asks for after so many messages, or None if it answers."""
+    starts.append(time.monotonic())
+    page = messages // 2
+    return page if page < turns - 1 else None
+
+
+def read(page: int) -> str:
+    """Read a page."""
+    starts.append(time.monotonic())
+    return os.urandom(150).hex()
+
 
 def step(run: str, index: int) -> dict[str, object]:
     """What a no-op step returns."""

@@ -7,13 +7,19 @@ import importlib
 import json
 import os
 import sys
+import threading
 import time
+import traceback
 from functools import partial
 from pathlib import Path
 from statistics import median
 
 sys.path.insert(0, str(Path(__file__).parent))
 import work
+
+# Libraries log to the standard output, so the answers keep it for themselves.
+ANSWERS = os.fdopen(os.dup(1), "w")
+os.dup2(2, 1)
 
 
 async def steps(peer, run: str, n: int) -> dict[str, object]:
@@ -26,10 +32,38 @@ async def steps(peer, run: str, n: int) -> dict[str, object]:
 
 
 async def agent(peer, run: str, turns: int) -> dict[str, object]:
-    """A run whose history grows by two messages a turn."""
+    """A hand-written loop whose history grows by two messages a turn."""
     assert [message["index"] for message in await peer.agent(run, turns)] == [
         index for turn in range(turns) for index in (2 * turn, turn)
     ]
+    return {}
+
+
+async def agents(peer, run: str, turns: int, runs: int, limit: float, by_hand: bool) -> dict[str, object]:
+    """Run agents or hand-written loops at once. After `limit` seconds, report their progress and exit."""
+    work.starts.clear()
+    work.turns = turns
+    tool_calls = turns if by_hand else turns - 1
+    calls = runs * (turns + tool_calls)
+
+    def stop() -> None:
+        print(json.dumps({"stopped_at": len(work.starts) / calls}), file=ANSWERS, flush=True)
+        os._exit(0)
+
+    async def one(run_id: str) -> None:
+        if by_hand:
+            await agent(peer, run_id, turns)
+        else:
+            assert await peer.answer(run_id) == work.ANSWER
+
+    # A thread, because a saturated event loop would fire its timer late.
+    timer = threading.Timer(limit, stop)
+    timer.start()
+    try:
+        await asyncio.gather(*(one(f"{run}-{index}") for index in range(runs)))
+    finally:
+        timer.cancel()
+    assert len(work.starts) == calls, f"expected {calls} calls, got {len(work.starts)}"
     return {}
 
 
@@ -66,7 +100,7 @@ def _most_memory() -> float:
     return int(status.partition("VmHWM:")[2].split()[0]) / 1024
 
 
-JOBS = {job.__name__: job for job in (steps, agent, fan_out, die, resume, cold)}
+JOBS = {job.__name__: job for job in (steps, agent, agents, fan_out, die, resume, cold)}
 """What every peer can do; other jobs are methods of the peer itself."""
 
 
@@ -83,11 +117,15 @@ def main(peer: str, home: str, address: str) -> None:
             # Checked after the clock has stopped.
             for run, total in told.pop("totals", {}).items():
                 assert total == work.total(run, arguments["n"]), f"{run} has a wrong result"
-            print(json.dumps(told), flush=True)
+            print(json.dumps(told), file=ANSWERS, flush=True)
         runner.run(it.close())
         if peer.startswith("libraries."):
             os._exit(0)  # some of them leave threads or tasks that outlive their `close`
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    try:
+        main(*sys.argv[1:])
+    except Exception:  # noqa: BLE001 - a library's threads would keep the process alive, and the harness waiting
+        traceback.print_exc()
+        os._exit(1)

@@ -1,1 +1,1 @@
-"""Other durable-execution libraries. Each module has a class `Peer` with the methods of the one in `peer.py`."""
+"""Other durable-execution libraries. Their `Peer` classes have the methods of that in `peer.py` or `peer_agent.py`."""

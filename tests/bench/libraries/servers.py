@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import time
 import urllib.request
@@ -36,7 +37,10 @@ def restate(home: Path) -> Iterator[str]:
 @contextmanager
 def temporal(home: Path) -> Iterator[str]:
     port, http, metrics = map(str, free_ports(3))
-    command = [INSTALLED / "bin" / "temporal", "server", "start-dev", "--headless", "--log-level", "error"]
+    program = shutil.which("temporal", path=INSTALLED / "bin") or shutil.which("temporal")
+    if program is None:
+        raise RuntimeError(f"Temporal's CLI is missing. Put `temporal` on the PATH, or in {INSTALLED / 'bin'}.")
+    command = [program, "server", "start-dev", "--headless", "--log-level", "error"]
     command += ["--ip", "127.0.0.1", "--port", port, "--http-port", http, "--metrics-port", metrics]
     command += ["--db-filename", home / "temporal.sqlite"]
     # By default a shard reads its queue 20 times a second, which would add 50 ms to each activity.

@@ -1,0 +1,26 @@
+"""LangChain's `create_agent`, with `invoke` in asyncio's thread pool, SqliteSaver and durability="sync"."""
+
+import asyncio
+import sqlite3
+
+import work
+from langchain.agents import create_agent
+from langgraph.checkpoint.sqlite import SqliteSaver
+from libraries.langchain_agent import Scripted, config
+
+
+class Peer:
+    def __init__(self, home, address):
+        self.path = f"{home}/langchain.sqlite"
+
+    async def connect(self):
+        self.database = sqlite3.connect(self.path, check_same_thread=False)
+        self.reader = create_agent(Scripted(), [work.read], checkpointer=SqliteSaver(self.database))
+
+    async def answer(self, run_id):
+        request = {"messages": [work.PROMPT]}
+        state = await asyncio.to_thread(self.reader.invoke, request, config(run_id), durability="sync")
+        return state["messages"][-1].content
+
+    async def close(self):
+        self.database.close()

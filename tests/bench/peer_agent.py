@@ -1,0 +1,30 @@
+"""agentbook's `Agent`, with the default settings."""
+
+from __future__ import annotations
+
+import peer
+import work
+
+from agentbook import Agent, ModelRequest, ToolCall, tool
+
+
+async def model(request: ModelRequest) -> object:
+    page = work.next_page(len(request.messages))
+    if page is None:
+        return work.ANSWER
+    return ToolCall("read", {"page": page})
+
+
+@tool(replay="safe")
+async def read(page: int) -> str:
+    """Read a page."""
+    return work.read(page)
+
+
+reader = Agent("reader", model=model, tools=[read], max_iterations=1000)
+
+
+class Peer(peer.Peer):
+    async def answer(self, run_id: str) -> str:
+        run = await self._book.astart(reader, work.PROMPT, run_id=run_id)
+        return await run
