@@ -42,7 +42,7 @@ _POLL_SECONDS = 0.02
 _ACK_WAIT_SECONDS = 2.0
 
 _SKIPPED = ("after_append", "after_save", "after_timers")
-"""``after_append`` repeats the named failpoints, and the others belong to the engine."""
+"""``after_append`` repeats the named failpoints, and no call can tell the others from their neighbours."""
 
 _STALLS = (
     "after_claim",

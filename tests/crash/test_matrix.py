@@ -23,7 +23,6 @@ from crash.cells import (
     answer_of,
     assert_counts,
     assert_nothing_repeated,
-    committed,
     finished,
     look,
     prove_inside,
@@ -100,7 +99,12 @@ def test_a_killed_holder_is_replaced_and_nothing_finished_is_repeated(place, fai
 
     assert_nothing_repeated(order.ledger, finished(before))
     assert_counts(order.ledger, failpoint, turn, woken=False)
+    assert_one_event_for_each_commit(order.look())
     assert predicted(before, order.look()) == recovery_of_agent(order, before, answer)
+
+
+def assert_one_event_for_each_commit(standing):
+    assert standing.events == [record.seq for record in standing.records if record.kind == "commit"]
 
 
 def predicted(before, after) -> dict[str, str]:
@@ -184,6 +188,7 @@ def test_a_stalled_holder_that_wakes_changes_nothing(place, failpoint, turn):
             assert book.get(order.id).wait(DEADLINE) == answer_of(failpoint, turn)
     assert_nothing_repeated(order.ledger, finished(before))
     assert_counts(order.ledger, failpoint, turn, woken=True)
+    assert_one_event_for_each_commit(order.look())
 
 
 def wakes_to_nothing(order, child, before, failpoint, turn):
@@ -194,7 +199,7 @@ def wakes_to_nothing(order, child, before, failpoint, turn):
     started = len(order.ledger.entries())
 
     child.wake()
-    if not committed(before, turn):
+    if failpoint != "after_commit":  # there, its save fails before it tries another record
         order.ledger.await_log(child.pid, "fenced: ")
     child.process.stdin.close()
     assert child.wait(DEADLINE) == 0

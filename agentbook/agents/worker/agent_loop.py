@@ -77,6 +77,7 @@ _EMPTY = "Your reply was empty. Answer the last message, or call a tool."
 
 async def agent_turn(ctx: Turn, agent: Agent, sub_agents: SubAgents) -> None:
     """Execute one turn of an agent. The checkpoint is the conversation: ``{"messages": [...]}``."""
+    may_have_inputs = await ctx.claim_and_check_inputs()
     journal = await ctx.journal()
     journal.tool_names = agent.toolbox
     if ctx.saga and None in journal.writer.fold.facts.failed:
@@ -87,7 +88,8 @@ async def agent_turn(ctx: Turn, agent: Agent, sub_agents: SubAgents) -> None:
     answered = is_answer(agent, messages[-1])
     # After a final answer, only a follow-up can have started this turn.
     modes = MODES if answered else ("steer",)
-    messages += _as_messages(await ctx.place_inputs(*modes))
+    if may_have_inputs:
+        messages += _as_messages(await ctx.place_inputs(*modes))
     last = messages[-1]
     if answered and is_answer(agent, last):  # the message was withdrawn
         answer = last.text if isinstance(last, AssistantMessage) else None

@@ -140,6 +140,7 @@ class Execution:
         self._delivery = delivery
         self._may_continue = may_continue
         self._next_turn: Versioned | None = None
+        self._publishing: asyncio.Task[None] | None = None
         self._since = now_of(loops.service)
         self._stopwatch = Stopwatch(loops.service)
         self._position = 0
@@ -150,6 +151,7 @@ class Execution:
         self._signal: Signal | None = None
         self._stopping = False
         self._stop: StopRequest | None = None
+        self._follows_other_holder = False
         self._probing = False
         self._probes: Subscription | None = None
 
@@ -227,8 +229,10 @@ class Execution:
     def _catch_up_with(self, run: RunSnapshot) -> None:
         """Take the turn from the snapshot, because the task names only the first turn of its dispatch."""
         step = run.step
-        if step.dispatch == self.dispatch.dispatch and step.iteration > self.dispatch.iteration:
+        has_continued = step.dispatch == self.dispatch.dispatch and step.iteration > self.dispatch.iteration
+        if has_continued:
             self.dispatch = dispatch_of(run)
+        self._follows_other_holder = has_continued or step.supersedes
         self._stop = self._stop or step.stop
 
     async def _use_code(self, code: Runnable, current: Versioned) -> Versioned:
@@ -485,14 +489,20 @@ class Execution:
         return Settlement.ACK
 
     async def _on_user_loop(self, current: Versioned) -> None:
-        """Execute turns, until one of them leaves its event to an engine."""
         enter_run(self._loops.book, self.run, current.snapshot.fork)
         work = asyncio.current_task()
         if work is not None:
             work.add_done_callback(_take_exception)
-        has_predecessor = self._delivery.delivered > 1 or current.snapshot.step.supersedes
-        if has_predecessor and not self.remote:
+        if self._follows_other_holder and not self.remote:
             await publish_missing_event(self._loops.user, current.snapshot)
+        try:
+            await self._execute_turns(current)
+        finally:
+            if self._publishing is not None:
+                self._publishing.cancel()  # if the event is still missing, a successor publishes it
+
+    async def _execute_turns(self, current: Versioned) -> None:
+        """Execute turns, until one of them leaves its event to an engine."""
         while True:
             await self._execute_turn(current)
             if self._next_turn is None:
@@ -505,11 +515,17 @@ class Execution:
 
     async def _continue_here(self, current: Versioned, event: StepEvent) -> bool:
         """Move the run to its next turn and publish the event. Return False if the event needs an engine."""
-        if self._next_turn is None:  # otherwise a handler has cancelled an earlier call during the publish
-            self._next_turn = await self._save_next_turn(current, event)
+        if self._next_turn is not None:
+            return True  # a handler has cancelled an earlier call at its very end
+        if self._publishing is not None:
+            await asyncio.shield(self._publishing)  # a successor republishes only the latest event
+        self._next_turn = await self._save_next_turn(current, event)
         if self._next_turn is None:
             return False
-        await publish_applied(self._loops.user, event, tracing.carried())
+        # The event leaves now, but the next claim does not wait for its confirmation.
+        self._publishing = asyncio.create_task(publish_applied(self._loops.user, event, tracing.carried()))
+        self._publishing.add_done_callback(_take_exception)
+        await asyncio.sleep(0)
         return True
 
     async def _save_next_turn(self, current: Versioned, event: StepEvent) -> Versioned | None:

@@ -62,7 +62,7 @@ from agentbook.durable.runs.answers import AnswersFromInputs
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.control import resume_early
 from agentbook.durable.runs.events import StepEvent, StepEventType, event_of
-from agentbook.durable.runs.inputs import MODES, Placed, Placement, queued, recorded, submit
+from agentbook.durable.runs.inputs import MODES, Placed, Placement, has_any, queued, recorded, submit
 from agentbook.durable.runs.liveness import superseded
 from agentbook.durable.runs.retries import RetryPolicy
 from agentbook.durable.runs.rollback_flag import SagaMark
@@ -280,6 +280,21 @@ class Turn:
         if self.sub_agents is not None:
             await self.sub_agents.claim_open(journal)
         return self._journal
+
+    @library
+    async def claim_and_check_inputs(self) -> bool:
+        """Claim the journal as `journal` does. Return False if the turn certainly starts without an input.
+
+        Most runs never get one, and this finds out in the round trip of the claim.
+        """
+        checking = asyncio.create_task(has_any(self.connection, self.run, self.step))
+        try:
+            journal = await self.journal()
+            is_stored = await checking
+        finally:
+            checking.cancel()
+        is_recorded = bool(self._placement_in(journal).placed)
+        return is_stored or is_recorded or journal.fork is not None
 
     async def _open_journal(self) -> TurnJournal:
         try:

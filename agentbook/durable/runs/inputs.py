@@ -284,6 +284,12 @@ async def listed(connection: Connection, run: str, step: str, *, rare: bool = Fa
     raise JournalUnavailable(f"Cannot read all inputs of run {run}: a replica is lagging. Try again.")
 
 
+async def has_any(connection: Connection, run: str, step: str) -> bool:
+    """Return whether a run has an input, in any state."""
+    subject = connection.names.subject("input", run, step, "*")
+    return await connection.last(INPUTS, subject, rare=True) is not None
+
+
 async def received(connection: Connection, run: str, step: str) -> dict[str, JsonValue]:
     """Return the content of every message to a run, by request id. The journal has those that have expired."""
     stored = await listed(connection, run, step)

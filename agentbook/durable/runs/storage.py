@@ -64,6 +64,10 @@ class Versioned:
     seq: int
 
 
+_saving: dict[tuple[Connection, str], asyncio.Future[Versioned | None]] = {}
+"""The saves in flight, by connection and run id."""
+
+
 async def create(connection: Connection, snapshot: RunSnapshot) -> Versioned | None:
     """Store a run's first snapshot, which reserves its id. Return None if the id is taken."""
     value = await spilled(connection, snapshot.run, snapshot.input, "the input")
@@ -207,8 +211,30 @@ async def save(
     """
     subject = connection.names.run(snapshot.run)
     what = f"the snapshot of run {snapshot.run}"
-    seq = await compare_and_swap(connection, RUNS, subject, snapshot.encode(), expect, what=what, ttl=ttl, quiet=quiet)
-    return None if seq is None else Versioned(snapshot, seq)
+    data = snapshot.encode()
+    key = (connection, snapshot.run)
+    outcome = _saving[key] = asyncio.get_running_loop().create_future()
+    saved = None
+    try:
+        seq = await compare_and_swap(connection, RUNS, subject, data, expect, what=what, ttl=ttl, quiet=quiet)
+        if seq is not None:
+            saved = Versioned(snapshot, seq)
+        return saved
+    finally:
+        outcome.set_result(saved)
+        _saving.pop(key, None)
+
+
+async def being_saved(connection: Connection, run: str, timeout: float) -> Versioned | None:
+    """Return the snapshot that this connection is saving, once it is stored.
+
+    Returns None if there is no such save, if it fails, or after `timeout` seconds.
+    """
+    outcome = _saving.get((connection, run))
+    if outcome is None:
+        return None
+    await asyncio.wait([outcome], timeout=timeout)
+    return outcome.result() if outcome.done() else None
 
 
 async def compare_and_swap(

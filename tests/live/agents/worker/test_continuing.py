@@ -202,6 +202,34 @@ def test_a_worker_that_takes_no_more_tasks_releases_the_run_after_its_turn(book,
     assert len(claims(run)) == len(commits(run)) == 2
 
 
+def test_the_next_turn_uses_the_agent_that_has_replaced_the_first(book):
+    def agent_with(answers):
+        async def model(request):
+            return ToolCall("look", {"number": 0}) if request.replies < 2 else answers[0]
+
+        return Agent("looker", model=model, tools=[look])
+
+    # The two have the same fingerprint, so the snapshot does not change.
+    with held(book, "after_model", 1, agent_with(["old"])) as run:
+        book.start(agent_with(["new"]), "Go.", run_id="r")
+    assert run.wait() == "new"
+
+
+def test_a_waiter_gets_the_snapshot_that_its_book_is_saving_only_if_that_is_stored(book):
+    connection = book.core.connection
+
+    async def save_and_wait(current):
+        saving = storage.save(connection, current.snapshot, current.seq)
+        return await asyncio.gather(saving, storage.being_saved(connection, "r", DEADLINE))
+
+    book.start(looker, "Go.", run_id="r").wait()
+    current = book.core.service.call(storage.require, connection, "r")
+    saved, handed = book.core.service.call(save_and_wait, current)
+    assert saved.seq > current.seq
+    assert handed is saved
+    assert book.core.service.call(save_and_wait, current) == [None, None]
+
+
 def test_a_long_run_lets_a_queued_run_have_the_only_slot(new_book, monkeypatch):
     monkeypatch.setattr(worker, "_TIME_SLICE", 0)
     book = new_book(concurrency=1)
