@@ -221,6 +221,10 @@ class _Book(Starting, InCells):
         self.core.definitions.started[_CHILD] = None
 
 
+async def _always(*_):
+    return True
+
+
 class _Execution(Execution):
     """An execution that always runs the code of its process."""
 
@@ -361,9 +365,7 @@ class Process:
         delivery = SimpleNamespace(
             data=dispatch.encode(), delivered=self.world.deliveries + 1, ack=nothing, nak=nothing, in_progress=nothing
         )
-        await _Execution(self.loops, SETTINGS, "worker", KnownCode("book"), delivery, lambda *_: True).execute(
-            _TIME_LIMIT
-        )
+        await _Execution(self.loops, SETTINGS, "worker", KnownCode("book"), delivery, _always).execute(_TIME_LIMIT)
         await asyncio.sleep(0.01)
 
     async def _advance(self, run_id, happened):

@@ -381,8 +381,8 @@ GUARDS = (
     Guard(
         "continue: a full worker shares its slots",
         "agents/worker/worker.py",
-        "if has_used_slice and self._slots.locked():",
-        "if False:",
+        "if has_used_slice and ",
+        "if False and ",
         "live/agents/worker/test_continuing.py::test_a_long_run_lets_a_queued_run_have_the_only_slot",
     ),
     Guard(

@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from enum import Enum, auto
@@ -129,7 +129,7 @@ class Execution:
         worker: str,
         known: KnownCode,
         delivery: Delivery,
-        may_continue: Callable[[Execution, Runnable, RunSnapshot], bool] = lambda *_: False,
+        may_continue: Callable[[Execution, Runnable, RunSnapshot], Awaitable[bool]] | None = None,
     ) -> None:
         """Prepare a delivery. After each turn, `may_continue` says whether the worker can keep the run."""
         self.dispatch = Dispatch.decode(delivery.data)
@@ -529,10 +529,10 @@ class Execution:
         return True
 
     async def _save_next_turn(self, current: Versioned, event: StepEvent) -> Versioned | None:
-        if self._signal is not None or self._stopping:
+        if self._may_continue is None or self._signal is not None or self._stopping:
             return None
         following = continued_in_place(current.snapshot, event, now_of(self._loops.user))
-        if following is None or not self._may_continue(self, self._code, following):
+        if following is None or not await self._may_continue(self, self._code, following):
             return None
         # Before the save: once that is stored, a heartbeat that reads the next turn must not supersede this delivery.
         self.dispatch = dispatch_of(following)

@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
 from contextvars import Context
 from functools import partial
+from typing import cast
 
 from pydantic import ValidationError
 
@@ -236,14 +237,20 @@ class Worker:
             return
         self._begin(execution, heartbeat, handed)
 
-    def _may_continue(self, taken_at: float, execution: Execution, code: Runnable, run: RunSnapshot) -> bool:
+    async def _may_continue(self, taken_at: float, execution: Execution, code: Runnable, run: RunSnapshot) -> bool:
         """Return True if an execution may keep its run for another turn. The user loop calls this, so it only reads."""
         if self._drained or run.type not in self._pulling or execution in self._without_slot:
             return False
         has_used_slice = time.monotonic() - taken_at > _TIME_SLICE
-        if has_used_slice and self._slots.locked():
+        if has_used_slice and self._slots.locked() and await self._has_other_tasks():
             return False
         return self.known.is_current(code, run)
+
+    async def _has_other_tasks(self) -> bool:
+        """Return True if the queue has more than one task. A consumer's backlog would leave out the redeliveries."""
+        queue = await self.loops.user.info(TASKS)
+        state = cast("dict[str, int]", queue["state"])
+        return state["messages"] > 1
 
     def host(self, execution: Execution, *, handed: bool) -> asyncio.Task[None]:
         """Start executing a remote worker's task. It does not count toward this worker's concurrency limit."""

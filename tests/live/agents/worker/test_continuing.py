@@ -238,6 +238,11 @@ def test_a_long_run_lets_a_queued_run_have_the_only_slot(new_book, monkeypatch):
     assert run.wait() == queued.wait() == "Done."
     assert claims(queued)[0].seq < claims(run)[1].seq
 
+    wait_until(lambda: not book.core.service.call(book.core.connection.count, TASKS, ">"))
+    alone = book.start(looker, "Go.")
+    alone.wait()
+    assert dispatches(alone) == [1] * TURNS
+
 
 def test_the_next_turn_does_not_wait_for_a_handler_that_never_returns(new_book):
     @handler("lingering")
@@ -280,6 +285,7 @@ def test_a_redelivery_resumes_a_later_turn_of_its_dispatch_and_loses_no_event(fa
     book.core.service.call(redeliver, book.core.connection)
     run = book.get("r")
     with crashlab.holder(looker, settings=book.settings):
+        wait_until(lambda: run.status == "completed")
         assert run.wait(DEADLINE) == "Done."
     assert [claim.iteration for claim in claims(run)] == list(range(TURNS))
     assert announced(book, run) == commits(run)
