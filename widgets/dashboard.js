@@ -25,7 +25,7 @@ function dashboardCells(line) {
   const isAskedAbove = line.asks.length > 0;
   const asked = line.name.startsWith(line.asked.replace(/…$/, "")) ? "" : `asked: ${line.asked}`;
   return [
-    [bdi(line.agent), isAskedAbove && note(line.batch)],
+    [bdi(line.agent), note(line.fork), isAskedAbove && note(line.batch)],
     [make("span", { class: `ab-state ab-tone-${line.tone} ab-is-${line.status}` }, line.status_label)],
     [line.answer && bdi(line.answer), !isAskedAbove && note(line.detail), note(asked)],
     [line.age],
@@ -97,6 +97,7 @@ class Dashboard {
     if (message.type === "error") announce(this.alarm, message.message);
     if (message.type === "snapshot") {
       this.table.root.hidden = message.dashboard.pending;
+      if (message.dashboard.pending) this.root.append(this.table.foot); // its button also reveals more requests
       this.update(message.dashboard);
     }
     if (message.type === "runs" && this.state) this.update(message);
@@ -112,7 +113,7 @@ class Dashboard {
   }
 
   draw() {
-    const { title, headline, alarm, batch, more } = this.state;
+    const { title, headline, alarm, batch, more, full } = this.state;
     this.title.replaceChildren(bdi(title));
     this.headline.textContent = headline;
     announce(this.alarm, alarm && `● ${alarm}`);
@@ -122,7 +123,7 @@ class Dashboard {
     if (this.lines.length > 0 || batch) this.table.tools.hidden = false;
     this.needs.draw();
     const lines = this.lines.map((line) => ({ ...line, age: age(line.created, Date.now()) }));
-    this.table.show(lines, more);
+    this.table.show(lines, more, full);
   }
 }
 

@@ -59,7 +59,8 @@ export class RunTable {
   }
 
   // A line has a `run` and a `name`. If it has `size`, it stands for the runs of its `batch`.
-  show(lines, more) {
+  // `more` rows are hidden, and a table that `isFull` cannot show them.
+  show(lines, more, isFull = false) {
     const focused = this.table.querySelector(":focus");
     const runs = new Set(lines.map((line) => line.run));
     for (const [run, row] of this.rows) {
@@ -78,9 +79,12 @@ export class RunTable {
     }
     focused?.focus({ preventScroll: true }); // a row that moves loses the focus
     this.table.hidden = lines.length === 0;
-    this.notice.textContent = lines.length === 0 && this.filter.value ? "No run matches." : "";
+    const noRows = more > 0 ? "Searching…" : "No run matches.";
+    this.notice.textContent = lines.length === 0 && this.filter.value ? noRows : "";
     this.foot.hidden = more === 0;
-    this.more.textContent = `Show more (${plural(more, "row")} hidden)`;
+    const hidden = `${plural(more, "row")} hidden`;
+    this.more.disabled = isFull;
+    this.more.textContent = isFull ? `${hidden}: use the filter or book.runs()` : `Show more (${hidden})`;
   }
 
   moveFocus(event) {

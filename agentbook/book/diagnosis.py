@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import Counter, defaultdict
+from collections import defaultdict
 from typing import NamedTuple, get_args
 
 import agentbook
 from agentbook.base.errors import JournalError
 from agentbook.book.stuck_runs import Reason, why_stuck
-from agentbook.durable.runs import storage
 from agentbook.durable.runs.engine import DURABLE
 from agentbook.durable.runs.pending import ASKING, Waiting
+from agentbook.durable.runs.run_index import RunIndex, unfinished_runs
 from agentbook.durable.runs.snapshots import RunSnapshot, Status
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import DEAD, HISTORY
 from agentbook.jetstream.doctor import Check, Verdict
+from agentbook.views.words import plural
 
 PING = "$SRV.PING.agentbook"
 """The subject on which every engine reports its version and namespace."""
@@ -39,24 +40,20 @@ class _Finding(NamedTuple):
     verdict: Verdict = "warn"
 
 
-def counted_as(run: RunSnapshot) -> str | None:
-    """Return the status under which a run is counted, or None for a sub-agent or a purged run."""
-    return run.shown.status if run.parent is None and run.status in COUNTED else None
-
-
 async def count_runs(connection: Connection) -> dict[str, int]:
-    counts = Counter([counted_as(run) async for run in storage.every(connection, unreadable={})])
+    index = await RunIndex.read(connection)
+    counts = index.counts()
     return {status: counts[status] for status in COUNTED}
 
 
 async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Check]:
-    """Check a book's processes and unfinished runs, for at most `seconds`. Read-only."""
+    """Check a book's processes and unfinished runs, for at most `seconds`. No run is changed."""
     checks = await _processes(connection)
     blocked: defaultdict[_Finding, dict[str, None]] = defaultdict(dict)
     unreadable: dict[str, JournalError] = {}
     try:
         async with asyncio.timeout(seconds):
-            async for run in storage.every(connection, unreadable=unreadable):
+            for run in await unfinished_runs(connection, unreadable):
                 if not run.shown.ended and run.parent is None:
                     findings = [_finding(run, reason) for reason in await why_stuck(connection, run)]
                     for finding in filter(None, findings):
@@ -75,7 +72,7 @@ async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Che
     dead = await connection.count(DEAD, connection.names.dead("*"))
     if dead:
         advice = "see `agentbook dead list`; after an upgrade, `agentbook dead replay --all`"
-        checks.append(Check("runs", "warn", f"{dead:,} messages could not be processed", advice))
+        checks.append(Check("runs", "warn", f"{plural(dead, 'message')} could not be processed", advice))
     return checks or [Check("runs", "ok", "no run is blocked")]
 
 

@@ -1,14 +1,13 @@
 """A book's metrics, for Prometheus and OpenTelemetry (docs/operations/monitoring.md).
 
 All values come from the store, so they describe the whole book, and every process reports the same. A record is stored
-once, so a replay adds nothing to the counters. Each reading processes only what was stored since the previous one.
+once, so a replay adds nothing to the counters. A reading processes only the unfinished runs and the new records.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections import Counter
 from contextlib import suppress
@@ -23,17 +22,17 @@ from agentbook.base.errors import AgentbookError, JournalError, JournalUnavailab
 from agentbook.base.notices import notify
 from agentbook.base.usage import read_usage
 from agentbook.book.base import BookBase
-from agentbook.book.diagnosis import COUNTED, counted_as
+from agentbook.book.diagnosis import COUNTED
 from agentbook.durable.journal.fenced_writer import TAKEOVER
 from agentbook.durable.journal.records import decode, model_paid_by, usage_in
 from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.liveness import Holder, ask_holder
 from agentbook.durable.runs.pending import ASKING, WaitingKind, waiting_in, waits_unannounced
+from agentbook.durable.runs.run_index import RunIndex
 from agentbook.durable.runs.snapshots import RunSnapshot
-from agentbook.durable.runs.storage import decode_snapshot
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import PublishError, Stored
-from agentbook.jetstream.client.streams import DEAD, JOURNAL, MEMO, RUNS
+from agentbook.jetstream.client.streams import DEAD, JOURNAL, MEMO
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +41,6 @@ _COUNT_SECONDS = 2.0
 _FIRST_RECORDS = 10_000
 _MAX_MODELS = 50
 _BATCH = 32
-_STALE_SECONDS = 86_400  # well below the time for which a purged run keeps its snapshot
 
 
 class Metric(NamedTuple):
@@ -101,6 +99,7 @@ class _OpenRun:
     """An unfinished run. `since` has the time of its oldest pending item of each kind, once that is read."""
 
     snapshot: RunSnapshot
+    seq: int
     saved: str
     since: dict[str, str] | None = None
 
@@ -111,9 +110,7 @@ class MetricsReader:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._lock = asyncio.Lock()
-        self._read_at = -math.inf
-        self._upto = 0
-        self._statuses: dict[str, str | None] = {}
+        self._statuses = Counter[str]()
         self._open: dict[str, _OpenRun] = {}
 
     async def read(self) -> Reading:
@@ -128,26 +125,20 @@ class MetricsReader:
             raise JournalUnavailable(f"Cannot read the book's metrics: {cause}") from error
 
     async def _read_snapshots(self) -> None:
-        if time.monotonic() - self._read_at > _STALE_SECONDS:
-            self._upto = 0
-            self._statuses = {}
-            self._open = {}
-        self._read_at = time.monotonic()
-        async for stored in self._connection.read(RUNS, self._connection.names.run("*"), start=self._upto + 1):
-            self._upto = stored.seq
-            run = stored.subject.rpartition(".")[2]
-            self._statuses.pop(run, None)
-            self._open.pop(run, None)
-            try:
-                snapshot = decode_snapshot(stored.data, run)
-            except JournalError:
-                self._statuses[run] = "unreadable"
-                continue
-            status = counted_as(snapshot)
-            if status is not None:
-                self._statuses[run] = status
-                if not snapshot.shown.ended:
-                    self._open[run] = _OpenRun(snapshot.model_copy(update={"input": None}), stored.time)
+        index = await RunIndex.read(self._connection)
+        statuses = index.counts()
+        runs: dict[str, _OpenRun] = {}
+        for entry in await index.unfinished():
+            snapshot = entry.snapshot
+            known = self._open.get(entry.run)
+            if snapshot is None:
+                statuses["unreadable"] += 1
+            elif known is not None and known.seq == entry.seq:
+                runs[entry.run] = known
+            elif snapshot.parent is None and not snapshot.shown.ended:
+                runs[entry.run] = _OpenRun(snapshot.model_copy(update={"input": None}), entry.seq, entry.time)
+        self._statuses = statuses
+        self._open = runs
 
     async def _gauges(self, now: datetime) -> Reading:
         def age(since: str | None) -> float:
@@ -163,7 +154,7 @@ class MetricsReader:
         times: dict[str, list[str]] = {}
         for kind in kinds:
             times[kind] = [since[kind] for since in pending if kind in since]
-        statuses = Counter(self._statuses.values())
+        statuses = self._statuses
         return {
             RUNS_BY_STATUS: {(status,): statuses[status] for status in COUNTED},
             HALTS: {(kind,): len(times[kind]) + statuses[kind] for kind in kinds if kind not in ASKING},

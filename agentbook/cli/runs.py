@@ -28,6 +28,7 @@ from agentbook.base.errors import (
 from agentbook.base.notices import one_message, printable
 from agentbook.base.times import parse_duration
 from agentbook.book import Book, Input, Run, RunInfo, operations
+from agentbook.book.book import DEFAULT_LIMIT
 from agentbook.book.export import load
 from agentbook.book.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
 from agentbook.book.run import execute, next_steps
@@ -81,14 +82,21 @@ def runs(
     book: Book,
     status: Annotated[str | None, typer.Option(help="Only runs with this status.")] = None,
     label: Annotated[str | None, typer.Option(help="Only runs with this label: NAME or NAME=VALUE.")] = None,
-    limit: Annotated[int, typer.Option(help="The maximum number of runs.")] = 50,
+    agent: Annotated[str | None, typer.Option(help="Only runs of this agent, workflow or handler.")] = None,
+    batch: Annotated[str | None, typer.Option(help="Only the rows of this batch.")] = None,
+    since: Annotated[str | None, typer.Option(help="Only runs started since this time: 7d, 12h or 2026-03-01.")] = None,
+    until: Annotated[str | None, typer.Option(help="Only runs started before this time.")] = None,
+    limit: Annotated[int, typer.Option(help="The maximum number of runs.")] = DEFAULT_LIMIT,
+    everything: Annotated[bool, typer.Option("--all", help="List all matching runs, without a limit.")] = False,
     json: AsJson = False,
 ) -> None:
     """List the runs, newest first."""
-    found = book.runs(status, label, limit)
+    most = None if everything else limit
+    found = book.runs(status, label, most, agent=agent, batch=batch, since=since, until=until)
+    is_filtered = any((status, label, agent, batch, since, until))
     if json:
         as_json(found)
-    elif not found and (status or label):
+    elif not found and is_filtered:
         say("No run matches. `agentbook runs` lists all of them.")
     elif not found:
         place = f" in {book.settings.dir.absolute()}" if book.core.embedded else ""
@@ -97,6 +105,8 @@ def runs(
         width = console.width if console.is_terminal else None
         for line in table(found, width, book.core.connection.clock.now()):
             say(line)
+    if found.truncated:
+        typer.echo(f"This list has only the newest {plural(len(found), 'run')}. For all, add --all.", err=True)
 
 
 def show(

@@ -82,6 +82,9 @@ async def list_runs(
     status: Status | None = None,
     agent: str | None = None,
     label: Annotated[str | None, Query(description="`name` or `name=value`.")] = None,
+    batch: Annotated[str | None, Query(description="The name of a batch.")] = None,
+    since: Annotated[str | None, Query(description="The earliest start: RFC 3339, or an age such as `7d`.")] = None,
+    until: Annotated[str | None, Query(description="Only runs that started before this time.")] = None,
     limit: PageSize = 50,
     after: Annotated[
         str | None, Query(pattern=r"^[0-9T:.-]+Z_", description="The `next` of the previous page.")
@@ -89,7 +92,16 @@ async def list_runs(
 ) -> bodies.RunPage:
     """List runs, newest first. New runs do not shift the pages."""
     return await resources.runs(
-        book, status=status, agent=agent, label=label, limit=limit, after=after, only=caller.run
+        book,
+        status=status,
+        agent=agent,
+        label=label,
+        batch=batch,
+        since=since,
+        until=until,
+        limit=limit,
+        after=after,
+        only=caller.run,
     )
 
 

@@ -54,10 +54,29 @@ class _Tools:
         return await run_in_threadpool(self.book.agents)
 
     async def list_runs(
-        self, status: Status | None = None, agent: str | None = None, after: str | None = None
+        self,
+        status: Status | None = None,
+        agent: str | None = None,
+        batch: str | None = None,
+        since: str | None = None,
+        until: str | None = None,
+        after: str | None = None,
     ) -> bodies.RunPage:
-        """List runs, newest first. For the next page, pass the result's `next` as `after`."""
-        return await resources.runs(self.book, status=status, agent=agent, limit=20, after=after, only=self.caller.run)
+        """List runs, newest first. For the next page, pass the result's `next` as `after`.
+
+        `since` and `until` limit the start time. Each is an RFC 3339 time, or an age such as `7d`.
+        """
+        return await resources.runs(
+            self.book,
+            status=status,
+            agent=agent,
+            batch=batch,
+            since=since,
+            until=until,
+            limit=20,
+            after=after,
+            only=self.caller.run,
+        )
 
     async def list_pending(self) -> bodies.PendingList:
         """List the questions, approvals and halts of all runs that need a decision."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, ParamSpec, TypeVar, cast
 from urllib.parse import quote
 
@@ -16,17 +16,17 @@ from fastapi.concurrency import run_in_threadpool
 from agentbook.agents.authoring import WorkflowFunction
 from agentbook.agents.worker.forks import ForkChange
 from agentbook.base import codec
-from agentbook.base.errors import InvalidInput, NotFound, RunNotFound
+from agentbook.base.errors import ConfigError, InvalidInput, NotFound, RunNotFound, UsageError
 from agentbook.base.ids import check_any_run_id, root_of
 from agentbook.book import Book, Input, Run, operations, outcome
-from agentbook.book.book import listed
+from agentbook.book.book import RunList, listed
 from agentbook.book.typed_answers import json_or_text
 from agentbook.durable.journal.payloads import filled_to_show, unspilled
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.budgets import Budget
+from agentbook.durable.runs.filters import RunFilter
 from agentbook.durable.runs.pending import Waiting, list_pending, waiting_in
-from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.gateway import bodies
 from agentbook.gateway.bodies import InputState, JournalPage, Pending, RunPage, RunState
 from agentbook.jetstream.client.connection import Connection
@@ -152,22 +152,39 @@ async def runs(
     status: str | None = None,
     agent: str | None = None,
     label: str | None = None,
+    batch: str | None = None,
+    since: str | None = None,
+    until: str | None = None,
     limit: int = 50,
     after: str | None = None,
     only: str | None = None,
 ) -> RunPage:
     """Return a page of runs. If `only` is a run id, all other runs are excluded."""
-
-    def wanted(run: RunSnapshot) -> bool:
-        later = after is None or f"{run.created}_{run.run}" < after
-        return later and agent in (None, run.shown_type) and only in (None, run.run)
-
-    found = await book.core.service.acall(listed(book.core.connection, status, label, limit + 1, wanted))
-    page = [bodies.RunSummary(**_summary(info)) for info in found[:limit]]
-    if len(found) <= limit:
+    connection = book.core.connection
+    now = connection.clock.now()
+    try:
+        wanted = RunFilter.of(now, status=status, label=label, agent=agent, batch=batch, since=since, until=until)
+    except UsageError as error:
+        raise ConfigError(str(error)) from error  # an invalid request, not a conflict
+    if after is not None:
+        created, _, run = after.partition("_")
+        wanted = replace(wanted, after=(created, run))
+    if only is None:
+        found = await book.core.service.acall(listed(connection, wanted, limit))
+    else:
+        found = await book.core.service.acall(_listed_alone(book, only, wanted))
+    page = [bodies.RunSummary(**_summary(info)) for info in found]
+    if not found.truncated:
         return RunPage(runs=page, next=None)
     last = page[-1]
     return RunPage(runs=page, next=f"{last.created}_{last.run_id}")
+
+
+async def _listed_alone(book: Book, run: str, wanted: RunFilter) -> RunList:
+    current = await storage.load(book.core.connection, run)
+    if current is None or not wanted.matches(current.snapshot):
+        return RunList()
+    return RunList([await outcome.info_now(book.core.connection, current.snapshot)])
 
 
 async def pending(book: Book, only: str | None = None) -> list[Pending]:

@@ -18,8 +18,9 @@ from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.runnables import declared_in
 from agentbook.base.errors import AgentbookError
 from agentbook.book import Book, Run
-from agentbook.book.book import STATUSES, listed, open_books
+from agentbook.book.book import listed, open_books
 from agentbook.crashlab import failpoints
+from agentbook.durable.runs.filters import STATUSES, RunFilter
 
 if TYPE_CHECKING:
     from IPython.core.interactiveshell import InteractiveShell
@@ -126,7 +127,7 @@ def _positional(words: list[str]) -> list[str]:
 
 
 def _runs() -> list[str]:
-    found = _lookup(lambda book: listed(book.core.connection, None, None, _MAX_RUNS)) or []
+    found = _lookup(lambda book: listed(book.core.connection, RunFilter(), _MAX_RUNS)) or []
     return [info.id for info in found]
 
 

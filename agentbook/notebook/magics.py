@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import re
-import sys
 from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import replace
@@ -25,7 +24,7 @@ from agentbook.base.errors import AgentbookError, ConfigError, RunNotFound
 from agentbook.base.ids import text_token
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run, operations
-from agentbook.book.book import open_books
+from agentbook.book.book import DEFAULT_LIMIT, open_books
 from agentbook.book.forks.compare import compare_named
 from agentbook.book.loop_thread import detached, interrupted
 from agentbook.book.notebook_origin import here, whose
@@ -354,14 +353,23 @@ def _looks_like_an_id(word: str) -> bool:
 
 @magics_class
 class RunMagics(AgentbookMagics):
-    @magic("[-o NAME] [--status STATUS] [--label LABEL] [--limit N]")
+    @magic(
+        "[-o NAME] [--status STATUS] [--label LABEL] [--agent AGENT] [--batch BATCH] [--since TIME] [--until TIME] "
+        "[--limit N] [--all]"
+    )
     def runs(self, args: Namespace) -> object:
-        """List the runs, newest first: ``%runs [--status S] [--label NAME[=VALUE]] [--limit N] [-o NAME]``.
+        """List the runs, newest first: ``%runs [--status S] [--agent A] [--since 7d] [--limit N] [--all] [-o NAME]``.
 
-        The same as ``agentbook.current().runs(status, label, limit)``. ``%agentbook`` shows them live.
+        The same as ``agentbook.current().runs(…)``. The other filters are ``--until TIME``, ``--batch NAME`` and
+        ``--label NAME[=VALUE]``. ``%agentbook`` shows the runs live.
         """
-        limit = 50 if args.limit is None else args.limit
-        return self.assign(agentbook.current().runs(args.status, args.label, limit), args.o)
+        limit = args.limit
+        if limit is None and not args.all:
+            limit = DEFAULT_LIMIT
+        found = agentbook.current().runs(
+            args.status, args.label, limit, agent=args.agent, batch=args.batch, since=args.since, until=args.until
+        )
+        return self.assign(found, args.o)
 
     @magic(f"[RUN] [--wait] [-o NAME] [--force] [--again] [--all] {usage_of(ResumeFilters)}")
     def resume(self, args: Namespace) -> object:
@@ -405,9 +413,7 @@ class RunMagics(AgentbookMagics):
     def _check_agent_name(self, name: str) -> None:
         """Reject a name that neither the notebook nor any run has, so that a typo does not look like a success."""
         names = {definition.name for definition in declared_in(self.user_namespace).values()}
-        if name not in names:
-            names |= {info.agent or info.type for info in agentbook.current().runs(limit=sys.maxsize)}
-        if name not in names:
+        if name not in names and not agentbook.current().runs(agent=name, limit=1):
             raise UsageError(f"No run has the agent {name!r}. List the runs and their agents with %runs.")
 
     def _resume_all(self, options: ResumeFilters, text: str, args: Namespace) -> object:

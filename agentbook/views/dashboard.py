@@ -28,7 +28,7 @@ from itertools import chain, compress
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
-from agentbook.durable.runs.snapshots import JUDGE_TITLE, TERMINAL, RunSnapshot
+from agentbook.durable.runs.snapshots import TERMINAL, RunSnapshot
 from agentbook.views import tables, words
 from agentbook.views.chat.types import Ask
 from agentbook.views.messages import Message
@@ -52,6 +52,9 @@ SIGNS: dict[str, str] = {
 }
 """A symbol for each status, so that none is conveyed by colour alone."""
 
+MAX_LINES = 1000
+"""The most rows that a live dashboard shows."""
+
 _COLUMNS = ("RUN", "AGENT", "STATUS", "STARTED", "TURNS", "TOKENS", "DETAILS")
 _SORTED_BY = ("name", "agent", "word", "created", "turns", "tokens")
 _LONGEST = 160
@@ -72,6 +75,7 @@ class RunLine:
         answer: a summary of the latest answer; empty until it has been loaded.
         asks: the pending requests; empty until they have been loaded.
         batch: the name of the batch that the run belongs to.
+        fork: which run this one is a fork of, in words; empty if it is no fork.
         size: the number of runs, if the row stands for a batch.
     """
 
@@ -88,6 +92,7 @@ class RunLine:
     answer: str = ""
     asks: tuple[Ask, ...] = ()
     batch: str = ""
+    fork: str = ""
     size: int = 0
 
     @property
@@ -128,6 +133,13 @@ class RunLine:
 
 
 @dataclass(frozen=True, slots=True)
+class UnreadRuns(RunLine):
+    """A placeholder for `size` similar, finished runs in a `segment` of the index. It sorts like the first of them."""
+
+    segment: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class RunQuery:
     """A dashboard's filter and sort order.
 
@@ -149,10 +161,10 @@ class RunQuery:
     def finds(self, line: RunLine) -> bool:
         if self.pending and not line.person:
             return False
-        if not self.text:
+        if not self.text or isinstance(line, UnreadRuns):
             return True
         asks = (ask.title for ask in line.asks)
-        texts = line.run, line.name, line.batch, line.agent, line.word, line.asked, line.detail, *asks
+        texts = line.run, line.name, line.batch, line.fork, line.agent, line.word, line.asked, line.detail, *asks
         haystack = " ".join(texts).casefold()
         return all(word in haystack for word in self.text.casefold().split())
 
@@ -176,6 +188,8 @@ class Dashboard:
         people: the number of runs that wait for the user.
         trouble: why the server is unavailable, and what to do; otherwise empty.
         halts: the groups of equal halts among the matching runs.
+        missing: the segments of the index to read next, because they may have runs that belong in `lines`.
+        note: the text below a static table, instead of the number of runs that are not shown.
     """
 
     lines: tuple[RunLine, ...] = ()
@@ -185,6 +199,8 @@ class Dashboard:
     trouble: str = ""
     query: RunQuery = field(default_factory=RunQuery)
     halts: tuple[HaltGroup, ...] = ()
+    missing: tuple[int, ...] = ()
+    note: str = ""
 
     @property
     def title(self) -> str:
@@ -215,6 +231,7 @@ class Dashboard:
             "lines": [line.to_json() for line in self.lines if before.get(line.run) != line],
             "order": [*order(self)],
             "more": self.more,
+            "full": len(self.lines) >= MAX_LINES,
             "title": self.title,
             "headline": self.headline,
             "alarm": self.alarm,
@@ -227,7 +244,7 @@ class Dashboard:
         parts = [words.joined("runs", self.headline, self.alarm)]
         if self.lines:
             parts.append(tables.text(*self._table()))
-        if self.more:
+        if self._omitted():
             parts.append(self._omitted())
         return "\n".join(parts)
 
@@ -239,7 +256,7 @@ class Dashboard:
 
     def _omitted(self) -> str:
         if not self.more:
-            return ""
+            return self.note
         return f"… {plural(self.more, 'run')} more: book.runs(limit=…)"
 
     def _table(self) -> tuple[list[str], list[list[str]]]:
@@ -272,7 +289,14 @@ def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
         status_text=status_text,
         asked=in_one_line(run.input),
         batch=run.batch,
+        fork=fork_note(run.fork and run.fork.of),
     )
+
+
+def fork_note(original: str | None) -> str:
+    if original is None:
+        return ""
+    return words.fork(original, None)
 
 
 def _detail(run: RunSnapshot, status_text: str) -> str:
@@ -291,10 +315,6 @@ def _detail(run: RunSnapshot, status_text: str) -> str:
     if final and final.reason:
         return final.reason
     return left_to_check(run) or ""
-
-
-def is_judge(run: str, title: str | None) -> bool:
-    return run.startswith("once-") and title is not None and title.startswith(JUDGE_TITLE)
 
 
 def in_one_line(value: JsonValue) -> str:
@@ -323,11 +343,35 @@ def dashboard(runs: Sequence[RunLine], limit: int, query: RunQuery | None = None
     if not query.batch and not query.pending:
         pending = _surfaced(pending)
         others = [line for line in others if not line.batch] + _batch_lines(found)
-    lines = (*pending[:limit], *_first(others, max(limit - len(pending), 0), query))
-    more = len(pending) + len(others) - len(lines)
-    counts = Counter(line.status for line in runs)
+    first = [*pending[:limit], *_first(others, max(limit - len(pending), 0), query)]
+    lines = tuple(line for line in first if not isinstance(line, UnreadRuns))
+    more = len(pending) + sum(map(_weight, others)) - len(lines)
+    counts = Counter[str]()
+    for line in runs:
+        counts[line.status] += _weight(line)
     people = sum(line.person for line in runs)
-    return Dashboard(lines, more, dict(counts), people, trouble, query, halts)
+    return Dashboard(lines, more, dict(counts), people, trouble, query, halts, _missing(found, first, query))
+
+
+def _weight(line: RunLine) -> int:
+    """Return the number of lines for which a line stands."""
+    return line.size if isinstance(line, UnreadRuns) else 1
+
+
+def _missing(found: Sequence[RunLine], first: Sequence[RunLine], query: RunQuery) -> tuple[int, ...]:
+    """Return the segments to read next: all for a search or a sort, and otherwise the first that would be shown."""
+    unread = [line for line in found if isinstance(line, UnreadRuns)]
+    if query.text or query.by:
+        return tuple(sorted({line.segment for line in unread}, reverse=True))
+    with_notes = {line.batch for line in unread if line.detail}
+    for line in first:
+        if isinstance(line, UnreadRuns):
+            return (line.segment,)
+        if line.size and line.batch in with_notes:  # a batch's row has the detail of its most urgent run
+            urgent = min((member for member in found if member.batch == line.batch), key=_urgency)
+            if isinstance(urgent, UnreadRuns):
+                return (urgent.segment,)
+    return ()
 
 
 def _first(lines: Sequence[RunLine], limit: int, query: RunQuery) -> list[RunLine]:
@@ -366,7 +410,9 @@ def _batch_lines(lines: Sequence[RunLine]) -> list[RunLine]:
 def _batch_line(name: str, members: Sequence[RunLine]) -> RunLine:
     """Return the row of a batch, with the status of its most urgent run. The oldest of `members` comes first."""
     urgent = min(members, key=_urgency)
-    counts = Counter(line.word for line in members)
+    counts = Counter[str]()
+    for line in members:
+        counts[line.word] += _weight(line)
     detail = urgent.detail
     status_text = urgent.word
     if len(counts) > 1:
@@ -379,11 +425,11 @@ def _batch_line(name: str, members: Sequence[RunLine]) -> RunLine:
         status=urgent.status,
         created=members[0].created,
         turns=sum(line.turns for line in members),
-        title=f"{visible(name)} · {plural(len(members), 'run')}",
+        title=f"{visible(name)} · {plural(counts.total(), 'run')}",
         detail=detail,
         status_text=status_text,
         batch=name,
-        size=len(members),
+        size=counts.total(),
     )
 
 
@@ -411,7 +457,8 @@ def _cells(line: RunLine) -> tuple[str, ...]:
     if line.title and not line.size:
         name += f" ({line.run})"
     tokens = "" if line.tokens is None else f"{line.tokens:,}"
-    return name, line.agent, line.status_label, instant(line.created), str(line.turns), tokens, line.detail
+    details = words.joined(line.fork, line.detail)
+    return name, line.agent, line.status_label, instant(line.created), str(line.turns), tokens, details
 
 
 def snapshot(shown: Dashboard, request: str) -> Message:

@@ -142,7 +142,9 @@ def test_pages_of_runs_are_not_shifted_by_a_new_run(http):
     second = http.get("/runs", params=asked | {"after": first["next"]}).json()
     assert [each["run_id"] for each in first["runs"] + second["runs"]] == ["paged-c", "paged-b", "paged-a"]
     assert second["next"] is None
-    assert http.get("/runs", params=asked | {"agent": "echo"}).json()["runs"] == []
+    for excluding in ({"agent": "echo"}, {"batch": "other"}, {"until": "1d"}, {"since": "2999-01-01"}):
+        assert http.get("/runs", params=asked | excluding).json()["runs"] == []
+    assert http.get("/runs", params={"since": "last week"}).status_code == 422
 
 
 def test_wait_on_a_conversation_returns_the_latest_answer(http):

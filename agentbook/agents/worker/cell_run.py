@@ -109,6 +109,10 @@ class HeldCell:
         return self.turn.undoing
 
     @property
+    def has_unknown_steps(self) -> bool:
+        return any(step.outcome_unknown for step in self._journal.writer.fold.facts.steps.values())
+
+    @property
     def lost(self) -> bool:
         return self.signal is not None or self._journal.writer.ended_by is not None
 

@@ -67,7 +67,14 @@ class ScratchBook:
         return next((stored for stored in messages if stored.seq == seq), None)
 
     async def read(
-        self, stream: str, subject: str, *, start: int = 1, upto: int | None = None, size: int | None = None
+        self,
+        stream: str,
+        subject: str,
+        *,
+        start: int = 1,
+        upto: int | None = None,
+        size: int | None = None,
+        **_: object,
     ) -> AsyncIterator[Stored]:
         del stream, size
         for stored in self._messages(subject):
@@ -114,8 +121,18 @@ class Overlay(ScratchBook):
     async def at(self, stream: str, seq: int) -> Stored | None:
         return await super().at(stream, seq) or await self._live.at(stream, seq)
 
+    async def next(self, stream: str, subject: str, seq: int) -> Stored | None:
+        return await self._live.next(stream, subject, seq)
+
     async def read(
-        self, stream: str, subject: str, *, start: int = 1, upto: int | None = None, size: int | None = None
+        self,
+        stream: str,
+        subject: str,
+        *,
+        start: int = 1,
+        upto: int | None = None,
+        size: int | None = None,
+        **_: object,
     ) -> AsyncIterator[Stored]:
         last_live = self._branched_at.get(subject, upto)  # a live worker's later records are not part of the copy
         if start < FIRST_WRITE and (last_live is None or last_live >= start):

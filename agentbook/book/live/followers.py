@@ -11,7 +11,7 @@ import logging
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
@@ -24,22 +24,24 @@ from agentbook.base.errors import AgentbookError, JournalError, RunNotFound
 from agentbook.base.ids import root_of
 from agentbook.book import Book
 from agentbook.book.base import BookBase
+from agentbook.book.live.dashboard_runs import DashboardRuns, has_row
 from agentbook.book.live.sub_agents import SubAgents
 from agentbook.book.live_facts import asks_of, at_work, facts, inputs_of
 from agentbook.book.outcome import newest_answer, resting, turns_of
 from agentbook.durable.journal.payloads import filled_to_show, references
 from agentbook.durable.journal.records import Record, decode
 from agentbook.durable.runs import storage
+from agentbook.durable.runs.children import children_in
+from agentbook.durable.runs.run_index import Entry
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.messages import Message
-from agentbook.jetstream.client.refusals import Stored
 from agentbook.jetstream.client.streams import JOURNAL, RUNS
 from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.transcript import Drafts, Transcript, chat_of
 from agentbook.views.chat.types import Ask, Draft, InputStatus
 from agentbook.views.costs import tokens
-from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, is_judge, line_of
+from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
 from agentbook.views.history.feed import Subscriber
 from agentbook.views.history.previews import Preview
 from agentbook.views.history.run_history import History
@@ -609,7 +611,7 @@ class LiveChat(LiveView):
 
 
 class LiveRuns:
-    """Follows every run of a book, and notifies its listeners of changes.
+    """Follows the runs of a book, and notifies its listeners of changes.
 
     Tokens are counted incrementally, one run at a time, and only for the runs that are shown.
     """
@@ -624,9 +626,11 @@ class LiveRuns:
         self._reading_asks = asyncio.Lock()
         self._stored: dict[str, int] = {}  # run, of sub-agents too -> the sequence of its snapshot
         self._counted: dict[str, _TokenCount] = {}
-        self._children: dict[str, list[str]] = {}  # root -> the runs of its sub-agents
+        self._children: dict[str, set[str]] = {}  # root -> the runs of its sub-agents
         self._shown: dict[str, None] = {}
-        self._reached = 0
+        self._source = DashboardRuns(book.core.connection, self._take)
+        self._incomplete: set[tuple[int, RunQuery]] = set()
+        self._must_recount = False
         self._trouble = ""
         self._listeners: dict[int, Callable[[], None]] = {}
         self._changed = asyncio.Event()
@@ -637,6 +641,8 @@ class LiveRuns:
         """Return the current dashboard. The first call reads the runs."""
         self._follow()
         await self._ready.wait()
+        if not self._trouble:
+            await self._complete(limit, query)
         self.now(limit, query)  # notes which runs are shown
         # Include pending requests, or a page that reconnects would drop a question that the user is answering.
         with suppress(TimeoutError):
@@ -644,8 +650,29 @@ class LiveRuns:
                 await self._read_asks()
         return self.now(limit, query)
 
+    def _select(self, limit: int, query: RunQuery) -> Dashboard:
+        return dashboard([*self._lines.values(), *self._source.unread], limit, query, trouble=self._trouble)
+
+    async def _complete(self, limit: int, query: RunQuery) -> None:
+        await self._source.complete(partial(self._select, limit, query))
+
+    async def _read_older(self) -> None:
+        try:
+            if self._must_recount:
+                self._must_recount = False
+                await self._source.recount()
+            while self._incomplete:
+                await self._complete(*self._incomplete.pop())
+        except JournalError as error:
+            log.debug("could not read older runs, will retry: %s", error)
+            self._must_recount = True
+            self._changed.set()
+
     def now(self, limit: int, query: RunQuery) -> Dashboard:
-        shown = dashboard(list(self._lines.values()), limit, query, trouble=self._trouble)
+        shown = self._select(limit, query)
+        if shown.missing:
+            self._incomplete.add((limit, query))
+            self._changed.set()
         if query.by == "tokens":  # to be sorted by their tokens, all must be counted
             wanted = dict.fromkeys(self._lines)
         else:
@@ -685,6 +712,7 @@ class LiveRuns:
             await self._ready.wait()
             while True:
                 self._changed.clear()
+                await self._read_older()
                 self._notify()
                 async with self._reading_asks:
                     await self._read_asks()
@@ -699,35 +727,32 @@ class LiveRuns:
 
     async def _read(self) -> None:
         connection = self._book.core.connection
-        subject = connection.names.run("*")
+        reached = 0
         while not self._ready.is_set():
             try:
-                await self._take_all(connection.read(RUNS, subject))
+                reached = await self._source.start()
                 self._ready.set()
             except JournalError as error:
                 log.debug("could not read the runs: %s", error)
-        following = connection.follow(RUNS, subject, start=self._reached + 1)
-        async with aclosing(following):  # pyright: ignore[reportArgumentType] - it is an async generator
-            await self._take_all(following)
+        async with aclosing(connection.follow(RUNS, connection.names.run("*"), start=reached + 1)) as following:
+            async for stored in following:
+                entry = Entry.of(stored)
+                if self._source.unread and entry.run not in self._stored:
+                    self._must_recount = True
+                self._take(entry)
 
-    async def _take_all(self, found: AsyncIterator[Stored]) -> None:
-        async for stored in found:
-            self._reached = max(self._reached, stored.seq)
-            self._take(stored)
-            self._changed.set()
-
-    def _take(self, stored: Stored) -> None:
-        run = stored.subject.rpartition(".")[2]
-        try:
-            snapshot = storage.decode_snapshot(stored.data, run)
-        except JournalError as error:
-            log.warning("run omitted from the dashboard: %s", error)
+    def _take(self, stored: Entry) -> None:
+        run = stored.run
+        snapshot = stored.snapshot
+        if stored.seq <= self._stored.get(run, 0):
             return
+        if snapshot is None:
+            log.warning("run omitted from the dashboard: %s", stored.error)
+            return
+        self._changed.set()
         if snapshot.parent is not None:  # a sub-agent's is part of its root
-            siblings = self._children.setdefault(root_of(run), [])
-            if run not in self._stored:
-                siblings.append(run)
-        elif snapshot.status == "purged" or is_judge(run, snapshot.title):
+            self._children.setdefault(root_of(run), set()).add(run)
+        elif not has_row(snapshot):
             self._lines.pop(run, None)
             self._runs.pop(run, None)
         else:
@@ -818,9 +843,10 @@ class LiveRuns:
                 continue
             for member in self._family(run):
                 counted = self._counted.get(member)
-                if counted is None or counted.snapshot_seq != self._stored[member]:
+                stored = self._stored.get(member, 0)
+                if counted is None or counted.snapshot_seq != stored:
                     try:
-                        await self._count_run(member, self._stored[member])
+                        await self._count_run(member, stored)
                     except JournalError as error:
                         log.debug("run %s: tokens not counted: %s", member, error)
                         return
@@ -834,6 +860,9 @@ class LiveRuns:
             last = entry.seq
             with storage.unless_unreadable(run):
                 record = decode(entry.data, entry.seq)
+                for child in children_in([record]):  # its snapshot may be in a segment that has not been read
+                    self._children.setdefault(root_of(run), set()).add(child)
+                    self._changed.set()
                 more = tokens(record)
                 if more is not None:
                     total = (total or 0) + more

@@ -31,7 +31,6 @@ log = logging.getLogger(__name__)
 
 LINES = 25
 _MORE = 100
-_MOST = 1000
 
 Send = Callable[[Message], None]
 
@@ -173,7 +172,7 @@ class DashboardPresenter:
 
     @property
     def _limit(self) -> int:
-        return min(LINES + self._more * _MORE, _MOST)
+        return min(LINES + self._more * _MORE, dashboard.MAX_LINES)
 
     async def answer(self, message: Mapping[str, object]) -> None:
         if message.get("type") == "snapshot":

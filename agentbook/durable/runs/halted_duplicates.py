@@ -16,13 +16,14 @@ from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.durable.journal.unknown_outcomes import Start, start_of, started_calls
 from agentbook.durable.runs import answers, control, storage
 from agentbook.durable.runs.dispatching import halts_of
+from agentbook.durable.runs.run_index import unfinished_runs
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 
 
 async def resume_duplicates_of(connection: Connection, owner: str) -> None:
     """Resume the duplicates of a run's calls now, instead of in the next periodic repair."""
-    async for run in storage.every(connection):
+    for run in await unfinished_runs(connection):
         # A duplicate's halt names the owner, which saves reading the journals of all other halted runs.
         if run.status == "halted" and owner in (run.step.halt or ""):
             with storage.unless_unreadable(run.run):

@@ -14,8 +14,8 @@ from typing import Literal
 from pydantic import JsonValue
 
 from agentbook.base import codec
-from agentbook.base.errors import FormatVersion, JournalError, ResumeHalt, RunEnded
-from agentbook.base.ids import run_of
+from agentbook.base.errors import FormatVersion, JournalError, ResumeHalt, RunEnded, RunNotFound
+from agentbook.base.ids import root_of, run_of
 from agentbook.base.notices import one_message
 from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, key_of_approval
 from agentbook.durable.journal.block_steps import Tries
@@ -30,6 +30,7 @@ from agentbook.durable.runs.budgets import BUDGET_BOUNDS
 from agentbook.durable.runs.children import open_children
 from agentbook.durable.runs.dispatching import halts_of, unknown_calls
 from agentbook.durable.runs.liveness import living_holder
+from agentbook.durable.runs.run_index import unfinished_runs
 from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 
@@ -105,14 +106,23 @@ class Waiting:
 async def list_pending(connection: Connection) -> list[Waiting]:
     found: list[Waiting] = []
     unreadable: dict[str, JournalError] = {}
-    async for snapshot in storage.every(connection, unreadable=unreadable):
-        # A sub-agent's halts and questions are listed under its root run.
-        if not snapshot.ended and snapshot.parent is None:
-            found += [item async for item in waiting_in(connection, snapshot)]
-            with storage.unless_unreadable(snapshot.run), suppress(RunEnded):
-                found += [_key_wait(snapshot.run, key) async for key in _busy_keys(connection, snapshot)]
+    runs = {run.run: run for run in await unfinished_runs(connection, unreadable)}
+    # A sub-agent's halts and questions are listed under its root run, which may be a finished block.
+    for root in dict.fromkeys(map(root_of, runs)):
+        with storage.unless_unreadable(root, unreadable), suppress(RunNotFound):
+            snapshot = runs.get(root) or (await storage.require(connection, root)).snapshot
+            found += await _pending_of(connection, snapshot)
     found += [_unreadable(run, "", timestamp(connection.clock.now()), error) for run, error in unreadable.items()]
     return sorted(found, key=lambda item: item.since)
+
+
+async def _pending_of(connection: Connection, run: RunSnapshot) -> list[Waiting]:
+    if run.ended:
+        return []
+    found = [item async for item in waiting_in(connection, run)]
+    with storage.unless_unreadable(run.run), suppress(RunEnded):
+        found += [_key_wait(run.run, key) async for key in _busy_keys(connection, run)]
+    return found
 
 
 async def _busy_keys(connection: Connection, run: RunSnapshot) -> AsyncIterator[BusyKey]:
@@ -196,12 +206,11 @@ async def _waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator
             if item.kind == "error":
                 item = await _with_unknown(connection, run, item)
             yield item
-    until = run.step.wait.until if run.step.wait else None
     for id_ in await _awaited_questions(connection, run):
         question = await _open_question(connection, run, id_)
         if question is None:
             continue
-        item = _question(run.run, question, until or "")
+        item = _question(run.run, question)
         if question.repeats:
             item = await _with_unknown(connection, run, item, question.repeats)
         yield item
@@ -350,7 +359,8 @@ async def facts_asking(connection: Connection, run: RunSnapshot, id_: str) -> Fa
     return (await storage.fold_of(connection, run)).facts
 
 
-def _question(run: str, question: Question, until: str) -> Waiting:
+def _question(run: str, question: Question) -> Waiting:
+    until = question.until or ""
     key = key_of_approval(question.id)
     if key is not None:
         code, command = _how_to_decide(run, key)

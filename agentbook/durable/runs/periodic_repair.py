@@ -1,7 +1,7 @@
 """The reconciler finishes work that a crash left incomplete (internals/runs.md, Dead letters and the reconciler).
 
-Each engine scans the runs about once a minute for the effects of crashed processes and lost messages. Every repair is
-idempotent. The scan also purges expired runs (`retention.py`).
+About once a minute, each engine checks all unfinished runs for the effects of crashed processes and lost messages. It
+then sweeps a limited number of finished runs, and purges the expired ones (`retention.py`). Every repair is idempotent.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ from agentbook.durable.runs.events import StepEvent, end_id, event_of
 from agentbook.durable.runs.halted_duplicates import resume_duplicate
 from agentbook.durable.runs.liveness import Holder, ask_holder
 from agentbook.durable.runs.retention import is_expired, is_half_purged, purge, remove_values_without_run
+from agentbook.durable.runs.run_index import Entry, RunIndex
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.storage import Versioned
 from agentbook.durable.runs.timers import arm_fallback
 from agentbook.durable.runs.wake_conditions import Wake, timers_of
 from agentbook.jetstream.client.connection import Connection
-from agentbook.jetstream.client.refusals import Stored
-from agentbook.jetstream.client.streams import HISTORY, RUNS, TASKS
+from agentbook.jetstream.client.streams import HISTORY, MEMO, RUNS, TASKS
 
 log = logging.getLogger(__name__)
 
 AT_ONCE = 1000
-"""Maximum number of runs per pass. The next pass continues from there."""
+"""Maximum number of snapshots per sweep. The next sweep of any engine continues from there."""
 
 _SETTLED_SECONDS = 60.0
 _LATE_SECONDS = 30.0
@@ -48,7 +48,7 @@ Happened = Callable[[StepEvent | Wake], Awaitable[None]]
 
 @dataclass(slots=True)
 class Reconciler:
-    """Scans and repairs the runs of a book, one batch per pass.
+    """Repairs the runs of a book.
 
     Attributes:
         happened: the engine's handler for an event or timer.
@@ -64,35 +64,61 @@ class Reconciler:
     counts: Counter[str]
     settled: float = _SETTLED_SECONDS
     late: float = _LATE_SECONDS
-    _after: int = 0
     _strays: set[str] = field(default_factory=set[str])
 
     async def look(self, now: datetime, old_enough: float = math.inf) -> None:
-        """Scan and repair the next batch of runs, continuing from where the previous pass stopped.
+        """Repair all unfinished runs, and then the next batch of finished ones.
 
         `now` is the server's time, and `old_enough` the highest snapshot sequence that may be purged (see `Ages`).
         """
+        index = await RunIndex.read(self.connection)
+        for entry in await index.unfinished():
+            await self._try_to_reconcile(entry, now, old_enough)
+        await self._sweep(now, old_enough)
+
+    async def _sweep(self, now: datetime, old_enough: float) -> None:
+        """Check the next finished runs. The position is stored, or short-lived engines would never reach the last."""
         connection = self.connection
-        seen = 0
-        async for stored in connection.read(RUNS, connection.names.run("*"), start=self._after + 1):
-            self._after = stored.seq
-            try:
-                await self._reconcile(stored, now, old_enough)
-            except SERVER_ERRORS:
-                raise
-            except Exception as error:  # noqa: BLE001 - one run that cannot be helped must not keep the others waiting
-                log.warning("Cannot reconcile the run of snapshot %s: %s", stored.seq, error)
-            seen += 1
-            if seen >= AT_ONCE:
-                return
-        self._after = 0
+        subject = connection.names.memo("$book", "sweep")
+        saved = await connection.last(MEMO, subject)
+        after = 0
+        if saved is not None and saved.data.isdigit():
+            after = int(saved.data)
+        reached = await self._sweep_after(after, now, old_enough)
+        if reached != after:
+            await storage.store(connection, subject, str(reached).encode(), what="the position of the sweep")
+        if reached:
+            return
         removed = await remove_values_without_run(connection, now, self._strays)
         if removed:
             self.counts["swept"] += removed
 
-    async def _reconcile(self, stored: Stored, now: datetime, old_enough: float = math.inf) -> None:
+    async def _sweep_after(self, after: int, now: datetime, old_enough: float) -> int:
+        """Return the sequence of the last snapshot that was checked, or 0 at the end of the stream."""
+        seen = 0
+        async for stored in self.connection.read(RUNS, self.connection.names.run("*"), start=after + 1, batch=AT_ONCE):
+            entry = Entry.of(stored)
+            if not entry.unfinished:
+                await self._try_to_reconcile(entry, now, old_enough)
+            seen += 1
+            if seen >= AT_ONCE:
+                return stored.seq
+        return 0
+
+    async def _try_to_reconcile(self, stored: Entry, now: datetime, old_enough: float) -> None:
+        try:
+            await self._reconcile(stored, now, old_enough)
+        except SERVER_ERRORS:
+            raise
+        except Exception as error:  # noqa: BLE001 - one run that cannot be helped must not keep the others waiting
+            log.warning("Cannot reconcile run %s: %s", stored.run, error)
+
+    async def _reconcile(self, stored: Entry, now: datetime, old_enough: float = math.inf) -> None:
+        run = stored.snapshot
+        if run is None:
+            log.warning("Cannot reconcile run %s: %s", stored.run, stored.error)
+            return
         age = _seconds_since(stored.time, now)
-        run = RunSnapshot.model_validate_json(stored.data)
         expired = stored.seq <= old_enough and is_expired(run, age, self.retention)
         if run.ended or expired:
             half_purged = age > self.settled and await is_half_purged(self.connection, run)

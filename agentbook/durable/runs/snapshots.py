@@ -60,6 +60,10 @@ def batch_of(labels: Mapping[str, str]) -> str:
     return labels.get(BATCH_LABEL, "")
 
 
+def is_judge(run: str, title: str | None) -> bool:
+    return run.startswith("once-") and title is not None and title.startswith(JUDGE_TITLE)
+
+
 class _SnapshotPart(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", ser_json_inf_nan="strings", defer_build=codec.DEFER_BUILD)
 
@@ -282,6 +286,7 @@ class RunSnapshot(_SnapshotPart):
         origin: the notebook that started the run, if any.
         taken_by: other notebooks that the user has given the run to, by code digest.
         finished_at: for a run that `finishes`, when it gave its last answer (RFC 3339 UTC).
+        unknown_steps: True if a cell has left the run with a step whose outcome was unknown.
         trace: the W3C traceparent of the caller that started the run.
         budget: the run's own budget. Its agent may have additional limits.
         suspended: why the run is suspended until the user resumes it. Another copy of the book may be executing it.
@@ -310,6 +315,7 @@ class RunSnapshot(_SnapshotPart):
     origin: Origin | None = None
     taken_by: dict[str, str] = Field(default_factory=dict)
     finished_at: str | None = None
+    unknown_steps: bool = False
     trace: str | None = None
     code: str | None = None
     input: JsonValue = None
@@ -372,6 +378,13 @@ class RunSnapshot(_SnapshotPart):
     @property
     def finished(self) -> bool:
         return self.status == "completed" or (self.status == "waiting" and self.finished_at is not None)
+
+    @property
+    def unfinished(self) -> bool:
+        """True if the run may have work to do, or may need the user."""
+        if self.ended:
+            return False
+        return not self.finished or bool(self.suspended) or self.unknown_steps
 
     @property
     def shown(self) -> RunSnapshot:

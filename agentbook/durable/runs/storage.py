@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Callable, Generator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Mapping
+from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
 
 from pydantic import JsonValue
@@ -48,9 +48,6 @@ Read = Callable[[JsonValue], object]
 
 _WRITE = "Agentbook-Write"
 """Header with a unique id per write. Two writers may save identical bytes, and each must recognize its own."""
-
-_REPLICA_DELAYS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5)
-"""Delays in seconds between reads from a lagging replica."""
 
 _RETRY_SECONDS = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 4.0, 4.0, 4.0)
 """Delays in seconds between attempts of a compare-and-swap whose outcome is still undecided."""
@@ -172,15 +169,31 @@ async def saves(connection: Connection, after: int = 0) -> AsyncIterator[Stored]
     """Yield the stored snapshots without collecting them. A run that is saved during the read appears again."""
     subject = connection.names.run("*")
     last = await connection.last(RUNS, subject)
-    reached = after
-    for pause in _REPLICA_DELAYS:
-        async for stored in connection.read(RUNS, subject, start=reached + 1):
-            yield stored
-            reached = stored.seq
-        if last is None or reached >= last.seq:
-            break
-        # Any replica can serve a read. Wait for a lagging one, so that a run started just now is included.
-        await asyncio.sleep(pause)
+    if last is None:
+        return
+    async for stored in scan(connection, subject, after + 1, last.seq):
+        yield stored
+
+
+async def scan(
+    connection: Connection, subject: str, start: int, reach: int, *, batch: int | None = None
+) -> AsyncGenerator[Stored]:
+    """Yield the snapshots from sequence `start` to the end of the stream.
+
+    Any replica can serve a read. If a lagging one ends before sequence `reach`, the leader supplies what is missing.
+    """
+    while True:
+        async with aclosing(connection.read(RUNS, subject, start=start, batch=batch)) as messages:
+            async for stored in messages:
+                start = stored.seq + 1
+                yield stored
+        if start > reach:
+            return
+        following = await connection.next(RUNS, subject, start)
+        if following is None:
+            return
+        start = following.seq + 1
+        yield following
 
 
 async def ids(connection: Connection) -> list[str]:

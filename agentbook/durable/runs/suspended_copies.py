@@ -5,6 +5,7 @@ from __future__ import annotations
 from agentbook.base.ids import text_token
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.inputs import effective_snapshot
+from agentbook.durable.runs.run_index import unfinished_runs
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import BOOK_ID, note, notes, read_book_id
@@ -54,5 +55,5 @@ async def suspend_in_copy(connection: Connection, copy: str, description: str) -
 
 
 async def suspended(connection: Connection) -> list[str]:
-    found = [(run.created, run.run) async for run in storage.every(connection) if run.suspended]
+    found = [(run.created, run.run) for run in await unfinished_runs(connection) if run.suspended]
     return [run for _, run in sorted(found)]

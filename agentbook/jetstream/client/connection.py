@@ -359,18 +359,30 @@ class Connection:
         await self.purge(MEMO, subject)
 
     def read(
-        self, stream: str, subject: str, *, start: int = 1, upto: int | None = None, size: int | None = None
+        self,
+        stream: str,
+        subject: str,
+        *,
+        start: int = 1,
+        upto: int | None = None,
+        size: int | None = None,
+        batch: int | None = None,
     ) -> AsyncGenerator[Stored, None]:
         """Yield the messages of a subject (wildcards allowed) in order.
 
         Args:
             upto: The sequence of the last message to yield, which must be on this subject. None reads to the end.
             size: The page size in bytes, for callers that may stop early.
+            batch: The page size in messages, likewise.
 
         Raises:
             ShortRead: The message at `upto` was not found after several retries.
         """
-        return reading.pages(self.api, self.names.stream(stream), subject, start, upto, size)
+        return reading.pages(self.api, self.names.stream(stream), subject, start, upto, size, batch)
+
+    async def count_from(self, stream: str, start: int) -> int:
+        """Return the number of a stream's messages at or after sequence `start`, according to any replica."""
+        return await reading.count_from(self.api, self.names.stream(stream), start)
 
     async def page(self, stream: str, start: int) -> list[Stored]:
         """Read the next messages of all subjects, from sequence `start`. The replica that answers may lag."""

@@ -98,7 +98,7 @@ async def _from_leader(api: Api, stream: str, which: Json) -> Stored | None:
 
 
 async def pages(
-    api: Api, stream: str, subject: str, start: int, upto: int | None, size: int | None
+    api: Api, stream: str, subject: str, start: int, upto: int | None, size: int | None, count: int | None
 ) -> AsyncGenerator[Stored, None]:
     """Yield a subject's messages in order, using batched direct gets.
 
@@ -109,9 +109,10 @@ async def pages(
         JournalUnavailable: A page did not arrive before the deadline.
     """
     reached = start - 1
+    page_count = min(count or _BATCH, _BATCH)
     short = 0
     while upto is None or reached < upto:
-        ask = partial(_page, api.requests, stream, subject, reached + 1, size or _BATCH_BYTES)
+        ask = partial(_page, api.requests, stream, subject, reached + 1, size or _BATCH_BYTES, page_count)
         batch, more = await api.decided(ask, f"a read of {stream}")
         for stored in batch:
             if upto is not None and stored.seq > upto:
@@ -133,23 +134,30 @@ async def pages(
 
 
 async def one_page(api: Api, stream: str, start: int) -> list[Stored]:
-    ask = partial(_page, api.requests, stream, ">", start, _BATCH_BYTES)
+    ask = partial(_page, api.requests, stream, ">", start, _BATCH_BYTES, _BATCH)
     batch, _ = await api.decided(ask, f"a read of {stream}")
     return batch
 
 
+async def count_from(api: Api, stream: str, start: int) -> int:
+    ask = partial(_page, api.requests, stream, ">", start, _BATCH_BYTES, 1)
+    batch, more = await api.decided(ask, f"a read of {stream}")
+    return len(batch) + more
+
+
 async def _page(
-    requests: Requests, stream: str, subject: str, start: int, size: int, _: float
-) -> tuple[list[Stored], bool]:
-    body = {"seq": start, "next_by_subj": subject, "batch": _BATCH, "max_bytes": size}
+    requests: Requests, stream: str, subject: str, start: int, size: int, count: int, _: float
+) -> tuple[list[Stored], int]:
+    """Return a page of messages, and the number of those that follow it."""
+    body = {"seq": start, "next_by_subj": subject, "batch": count, "max_bytes": size}
     page: list[Message] = []
     end = await requests.call(f"$JS.API.DIRECT.GET.{stream}", to_json(body), _PAGE_TIMEOUT, page=page)
     if end.status == "204":
         batch = [_stored(message) for message in page]
         pending = int(end.headers.get("Nats-Num-Pending", "0"))
-        return batch, pending > 0
+        return batch, pending
     if end.status == "404":
-        return [], False
+        return [], 0
     raise Undecided(_status_of(end))
 
 

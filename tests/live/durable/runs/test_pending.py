@@ -1,5 +1,6 @@
 """Listing the items that need the user, in Python and the CLI (internals/calls.md, Halts and resolution)."""
 
+import asyncio
 import json
 import shlex
 from contextlib import suppress
@@ -110,6 +111,19 @@ def test_sub_agent_items_are_listed_and_handled_under_the_root(book):
         run.approve(found.subject) if kind == "approval" else run.resolve(found.subject, value="receipt")
         assert run.wait() == "done"
         wait_until(lambda: not book.pending())
+
+
+def test_each_question_has_its_own_deadline(book):
+    @workflow()
+    async def asks_twice(run, _):
+        timed = run.ask("timed", "Refund it?", bool, timeout=2 * NEVER)
+        await asyncio.gather(timed, run.ask("patient", "Which size?", str), run.sleep("nap", NEVER))
+
+    run = book.start(asks_twice)
+    wait_until(lambda: run.status == "waiting")
+    deadlines = {item.name: item.until for item in book.pending()}
+    assert deadlines["patient"] == ""
+    assert deadlines["timed"] > run.journal()[-1].wait.until
 
 
 def test_question_shows_its_deadline_and_then_its_timeout(new_book, clock):

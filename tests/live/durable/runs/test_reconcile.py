@@ -22,6 +22,7 @@ from agentbook.durable.runs.events import StepEvent
 from agentbook.durable.runs.idempotent_start import start
 from agentbook.durable.runs.periodic_repair import Reconciler
 from agentbook.durable.runs.retention import purge
+from agentbook.durable.runs.run_index import Entry
 from agentbook.durable.runs.snapshots import Final, StepSnapshot
 from agentbook.durable.runs.transitions import dispatched, finish
 from agentbook.jetstream.client.streams import HISTORY, JOURNAL, RUNS, TASKS, TIMERS
@@ -86,7 +87,7 @@ async def test_run_that_changed_since_the_scan_is_skipped(connection):
     moved = dispatched((await storage.load(connection, "r")).snapshot, text(soon(0)))
     await ensure(connection, await storage.save(connection, moved, behind.seq))
     look = a_reconciler(connection)
-    await look._reconcile(behind, soon(100))
+    await look._reconcile(Entry.of(behind), soon(100))
     assert (await tasks(connection), look.counts) == (1, Counter())
 
 
@@ -275,16 +276,19 @@ async def test_orphaned_large_value_is_deleted_but_referenced_and_recent_ones_ar
     assert look.counts["swept"] == 1
 
 
-async def test_each_pass_is_bounded_and_the_next_continues_from_there(connection, monkeypatch):
+async def test_the_sweep_of_ended_runs_is_bounded_and_another_engine_continues_it(connection, monkeypatch):
     monkeypatch.setattr(periodic_repair, "AT_ONCE", 2)
+    final = Final(status="cancelled", at=text(soon(0)))
     for number in range(5):
-        assert await storage.create(connection, a_run(run=f"r{number}"))
-    look = a_reconciler(connection)
-    dispatched = []
+        assert await storage.create(connection, finish(a_run(run=f"ended{number}"), final))
+    for number in range(3):
+        assert await storage.create(connection, a_run(run=f"lost{number}"))
+    repairs = []
     for _ in range(3):
+        look = a_reconciler(connection)
         await look.look(soon(100))
-        dispatched.append(await tasks(connection))
-    assert dispatched == [2, 4, 5]
+        repairs.append(look.counts)
+    assert repairs == [Counter(wedged=3, ended=2), Counter(ended=2), Counter(ended=1)]
 
 
 def test_resolution_with_a_lost_event_resumes_its_run(book, monkeypatch):

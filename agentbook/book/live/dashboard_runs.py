@@ -1,0 +1,104 @@
+"""Read the runs that a dashboard shows. For all other runs, it uses the counts in the index."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from agentbook.durable.runs.run_index import Entry, Group, RunIndex, Segment, read_spans, recount
+from agentbook.durable.runs.snapshots import RunSnapshot, is_judge
+from agentbook.jetstream.client.connection import Connection
+from agentbook.views.dashboard import Dashboard, RunLine, UnreadRuns, dashboard, line_of
+from agentbook.views.untrusted_text import visible
+
+
+class DashboardRuns:
+    """Passes snapshots to `take`: first the unfinished and recent ones, and older ones when a dashboard needs them.
+
+    Attributes:
+        unread: placeholders for the runs that have not been read.
+    """
+
+    def __init__(self, connection: Connection, take: Callable[[Entry], None]) -> None:
+        self._connection = connection
+        self._take = take
+        self._segments: list[Segment] = []
+        self._read: set[int] = set()
+        self._reading = asyncio.Lock()
+        self.unread: list[UnreadRuns] = []
+
+    async def start(self) -> int:
+        """Read the unfinished and recent runs, and return the sequence after which changes must be followed."""
+        index = await RunIndex.read(self._connection)
+        unfinished = await index.unfinished()
+        for entry in (*unfinished, *index.recent.values()):
+            self._take(entry)
+        self._segments = index.segments
+        await self.recount()
+        return index.reached
+
+    async def complete(self, shown: Callable[[], Dashboard]) -> None:
+        """Read segments until the dashboard lacks no run."""
+        async with self._reading:
+            missing = shown().missing
+            while missing:
+                for number in missing:
+                    await self._read_segment(number)
+                missing = shown().missing
+
+    async def _read_segment(self, number: int) -> None:
+        for entry in await read_spans(self._connection, [self._segments[number].span]):
+            self._take(entry)
+        self._read.add(number)
+        self.unread = [line for line in self.unread if line.segment != number]
+
+    async def recount(self) -> None:
+        """Update the placeholders, because one of their runs may have been purged or continued."""
+        self._segments = await recount(self._connection, self._segments)
+        self.unread = []
+        for number, segment in enumerate(self._segments):
+            if number not in self._read:
+                self.unread += [_placeholder(group, number) for group in segment.groups if _needs_placeholder(group)]
+
+
+def has_row(run: RunSnapshot) -> bool:
+    return run.parent is None and run.status != "purged" and not is_judge(run.run, run.title)
+
+
+async def read_once(connection: Connection, limit: int) -> tuple[list[RunSnapshot], list[RunLine]]:
+    """Return the runs that a static dashboard may show, and the lines of all others, which it only counts."""
+    runs: dict[str, RunSnapshot] = {}
+
+    def take(entry: Entry) -> None:
+        if entry.snapshot is not None and has_row(entry.snapshot):
+            runs.setdefault(entry.run, entry.snapshot)
+
+    def shown() -> Dashboard:
+        return dashboard([*map(line_of, runs.values()), *source.unread], limit)
+
+    source = DashboardRuns(connection, take)
+    await source.start()
+    await source.complete(shown)
+    wanted = {line.run for line in shown().lines} | {run.run for run in runs.values() if run.unfinished}
+    others = [line_of(run) for run in runs.values() if run.run not in wanted]
+    return [run for run in runs.values() if run.run in wanted], [*others, *source.unread]
+
+
+def _needs_placeholder(group: Group) -> bool:
+    traits = group.traits
+    return not (traits.unfinished or traits.is_judge or traits.status == "purged")
+
+
+def _placeholder(group: Group, segment: int) -> UnreadRuns:
+    traits = group.traits
+    return UnreadRuns(
+        run="",
+        agent=visible(traits.agent, 80),
+        status=traits.status,
+        created=group.oldest if traits.batch else group.newest,  # a batch lists its oldest run first
+        turns=group.turns,
+        detail="…" if traits.has_note else "",
+        batch=traits.batch,
+        size=group.size,
+        segment=segment,
+    )

@@ -1,0 +1,373 @@
+"""Find and count runs without reading every snapshot (internals/runs.md, The index of runs).
+
+Saving a snapshot removes the previous one and appends to the stream, so a range of old sequences can only lose
+messages. The index summarizes such ranges, and readers add the snapshots after the last one. An outdated index
+therefore costs time but misses no run, and a run writes nothing for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+import zlib
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from itertools import groupby
+from typing import NamedTuple, cast
+
+from pydantic import BaseModel, ValidationError
+
+from agentbook.base import codec
+from agentbook.base.errors import JournalError
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.filters import RunFilter, place_of
+from agentbook.durable.runs.snapshots import RunSnapshot, is_judge
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.refusals import PublishError, Stored
+from agentbook.jetstream.client.streams import MEMO, RUNS
+
+log = logging.getLogger(__name__)
+
+SEGMENT_SIZE = 64
+"""The number of snapshots in a new segment."""
+
+_SEGMENTS = 500
+"""A book with more segments gets larger ones, so that its index fits in one message."""
+
+_SAVE_EVERY = 64
+"""The number of new segments after which progress is saved, because a reader with a time limit may be cancelled."""
+
+_ALL = ">"  # the server matches this without examining the subjects, unlike ``run.*``
+
+
+class Entry(NamedTuple):
+    """A stored snapshot. If it cannot be decoded, `snapshot` is None and `error` says why."""
+
+    run: str
+    seq: int
+    time: str
+    snapshot: RunSnapshot | None
+    error: JournalError | None = None
+
+    @classmethod
+    def of(cls, stored: Stored) -> Entry:
+        run = stored.subject.rpartition(".")[2]
+        try:
+            return cls(run, stored.seq, stored.time, storage.decode_snapshot(stored.data, run))
+        except JournalError as error:
+            return cls(run, stored.seq, stored.time, None, error)
+
+    @property
+    def unfinished(self) -> bool:
+        return self.snapshot is None or self.snapshot.unfinished
+
+
+class Traits(NamedTuple):
+    """What the runs of a `Group` have in common. `has_note` means an error, a reason or a warning."""
+
+    status: str
+    agent: str
+    batch: str
+    unfinished: bool
+    is_judge: bool
+    has_note: bool
+
+
+class Group(NamedTuple):
+    """Similar runs in one segment, without sub-agents. `oldest` and `newest` are start times."""
+
+    traits: Traits
+    size: int
+    turns: int
+    oldest: str
+    newest: str
+
+
+class Span(NamedTuple):
+    """The sequences from `first` to `last`, which held `size` snapshots when they were read."""
+
+    first: int
+    last: int
+    size: int
+
+
+class Segment(NamedTuple):
+    """The summary of a span.
+
+    Attributes:
+        anchor: the sequence and time of its last snapshot, which identify the stream's history up to there.
+        unfinished: where its unfinished and unreadable runs are.
+    """
+
+    span: Span
+    anchor: tuple[int, str] | None
+    groups: list[Group]
+    unfinished: list[Span]
+
+
+class _Memo(BaseModel, defer_build=codec.DEFER_BUILD):
+    segments: list[Segment]
+
+
+@dataclass(slots=True)
+class RunIndex:
+    """The segments of a book and the snapshots after them, for one query. Create it with `read`.
+
+    Attributes:
+        recent: the snapshots after the last segment, by run id. They replace those in segments.
+        reached: the sequence up to which the stream has been read.
+    """
+
+    connection: Connection
+    segments: list[Segment]
+    recent: dict[str, Entry] = field(default_factory=dict[str, Entry])
+    reached: int = 0
+
+    @classmethod
+    async def read(cls, connection: Connection) -> RunIndex:
+        """Load the index and bring it up to date. Save it for the next reader if it has changed."""
+        saved = await _load(connection)
+        segments = await recount(connection, await _anchored(connection, saved))
+        index = cls(connection, segments)
+        last_seq, messages = await _stream_state(connection)
+        size = max(SEGMENT_SIZE, messages // _SEGMENTS)
+        await index._merge(size)
+        await index._extend(last_seq, size)
+        if index.segments != saved:
+            await index._save()
+        return index
+
+    def counts(self) -> Counter[str]:
+        """Count the runs by the status that is shown."""
+        groups = _groups(self.recent.values())
+        for segment in self.segments:
+            groups += segment.groups
+        counts = Counter[str]()
+        for group in groups:
+            counts[group.traits.status] += group.size
+        return counts
+
+    async def unfinished(self) -> list[Entry]:
+        """Return the unfinished and unreadable runs, including sub-agents, in the order in which they were saved."""
+        spans = [span for segment in self.segments for span in segment.unfinished]
+        found = await read_spans(self.connection, spans)
+        if spans:
+            await self._catch_up()
+        return [entry for entry in self._with_recent(found) if entry.unfinished]
+
+    async def newest(self, wanted: RunFilter, limit: int) -> list[RunSnapshot]:
+        """Return the `limit` matching runs that started last, newest first."""
+        candidates = _candidates(self.segments, wanted)
+        found: list[Entry] = []
+        runs = _matching(self.recent.values(), wanted)
+        while candidates and not _is_complete(runs, limit, candidates[-1].newest):
+            # Read as many segments as the list may still need, and only then look for runs that have moved.
+            missing = max(limit - len(runs), 1)
+            while candidates and missing > 0:
+                entries = await read_spans(self.connection, candidates.pop().spans)
+                matches = [entry for entry in entries if entry.snapshot and wanted.matches(entry.snapshot)]
+                found += matches
+                missing -= len(matches)
+            await self._catch_up()
+            runs = _matching(self._with_recent(found), wanted)
+        return heapq.nlargest(limit, runs, key=place_of)
+
+    def _with_recent(self, older: Iterable[Entry]) -> list[Entry]:
+        entries = {entry.run: entry for entry in older} | self.recent
+        return sorted(entries.values(), key=lambda entry: entry.seq)
+
+    async def _catch_up(self) -> None:
+        """Read the newest snapshots. This must follow the reading of a segment, which a run may just have left."""
+        last_seq, _ = await _stream_state(self.connection)
+        if last_seq <= self.reached:
+            return
+        async for stored in storage.scan(self.connection, _ALL, self.reached + 1, last_seq):
+            self._add(stored)
+
+    def _add(self, stored: Stored) -> None:
+        entry = Entry.of(stored)
+        self.recent[entry.run] = entry
+        self.reached = entry.seq
+
+    async def _extend(self, last_seq: int, size: int) -> None:
+        if self.segments:
+            self.reached = self.segments[-1].span.last
+        first = self.reached + 1
+        async for stored in storage.scan(self.connection, _ALL, first, last_seq):
+            self._add(stored)
+            if len(self.recent) < size:
+                continue
+            self.segments.append(_summarize(first, self.reached, self._with_recent(())))
+            self.recent = {}
+            first = self.reached + 1
+            if len(self.segments) % _SAVE_EVERY == 0:
+                await self._save()
+
+    async def _merge(self, size: int) -> None:
+        """Join neighbors that together have at most `size` snapshots."""
+        spans: list[Span] = []
+        for segment in self.segments:
+            span = segment.span
+            if spans and spans[-1].size + span.size <= size:
+                previous = spans.pop()
+                span = Span(previous.first, span.last, previous.size + span.size)
+            spans.append(span)
+        known = {segment.span: segment for segment in self.segments}
+        self.segments = [known.get(span) or await _read_segment(self.connection, span) for span in spans]
+
+    async def _save(self) -> None:
+        # Any index is valid, so it does not matter which of several readers writes last.
+        data = zlib.compress(_Memo(segments=self.segments).model_dump_json().encode())
+        try:
+            await self.connection.publish(_subject(self.connection), data, timeout=1.0)
+        except PublishError as error:
+            log.info("Failed to save the index of runs, so the next listing reads more: %s", error)
+
+
+async def unfinished_runs(
+    connection: Connection, unreadable: dict[str, JournalError] | None = None
+) -> list[RunSnapshot]:
+    """Return the unfinished runs and sub-agents. Collect the errors of unreadable ones in `unreadable`, by run id."""
+    index = await RunIndex.read(connection)
+    entries = await index.unfinished()
+    if unreadable is not None:
+        unreadable.update({entry.run: entry.error for entry in entries if entry.error is not None})
+    return [entry.snapshot for entry in entries if entry.snapshot is not None]
+
+
+async def read_spans(connection: Connection, spans: Iterable[Span]) -> list[Entry]:
+    entries: list[Entry] = []
+    for span in spans:
+        messages = storage.scan(connection, _ALL, span.first, span.last, batch=span.size + 1)
+        async with aclosing(messages):
+            async for stored in messages:
+                if stored.seq <= span.last:
+                    entries.append(Entry.of(stored))
+                if stored.seq >= span.last:
+                    break
+    return entries
+
+
+async def recount(connection: Connection, segments: list[Segment]) -> list[Segment]:
+    """Summarize again those of consecutive segments that have lost snapshots. They are found by bisection."""
+    if not segments:
+        return []
+    # A write between the two requests looks like a loss, which only causes needless reads.
+    from_first, after_last = await asyncio.gather(
+        connection.count_from(RUNS, segments[0].span.first),
+        connection.count_from(RUNS, segments[-1].span.last + 1),
+    )
+    if from_first - after_last == sum(segment.span.size for segment in segments):
+        return segments
+    if len(segments) == 1:
+        return [await _read_segment(connection, segments[0].span)]
+    middle = len(segments) // 2
+    older = await recount(connection, segments[:middle])
+    newer = await recount(connection, segments[middle:])
+    return older + newer
+
+
+def _subject(connection: Connection) -> str:
+    return connection.names.memo("$book", "runs")
+
+
+async def _load(connection: Connection) -> list[Segment]:
+    stored = await connection.last(MEMO, _subject(connection))
+    if stored is not None:
+        with suppress(zlib.error, ValidationError):  # a damaged index is rebuilt
+            return _Memo.model_validate_json(zlib.decompress(stored.data)).segments
+    return []
+
+
+async def _anchored(connection: Connection, saved: Sequence[Segment]) -> list[Segment]:
+    """Return the segments up to the last one whose anchor is still stored.
+
+    A stream that has lost its end in a power failure, or was recreated, uses the same sequences for other snapshots.
+    """
+    segments = list(saved)
+    while segments:
+        segment = segments.pop()
+        if segment.anchor is None:
+            continue
+        seq, time = segment.anchor
+        stored = await connection.at(RUNS, seq)
+        if stored is not None and datetime.fromisoformat(stored.time) == datetime.fromisoformat(time):
+            verified = segment.span._replace(last=seq)
+            return [*segments, segment._replace(span=verified)]
+    return []
+
+
+async def _stream_state(connection: Connection) -> tuple[int, int]:
+    info = await connection.info(RUNS)
+    state = cast("dict[str, int]", info["state"])
+    return state["last_seq"], state["messages"]
+
+
+async def _read_segment(connection: Connection, span: Span) -> Segment:
+    return _summarize(span.first, span.last, await read_spans(connection, [span]))
+
+
+def _summarize(first: int, last: int, entries: Sequence[Entry]) -> Segment:
+    unfinished: list[Span] = []
+    for is_unfinished, neighbors in groupby(entries, key=lambda entry: entry.unfinished):
+        if is_unfinished:
+            sequences = [entry.seq for entry in neighbors]
+            unfinished.append(Span(sequences[0], sequences[-1], len(sequences)))
+    anchor = (entries[-1].seq, entries[-1].time) if entries else None
+    return Segment(Span(first, last, len(entries)), anchor, _groups(entries), unfinished)
+
+
+def _groups(entries: Iterable[Entry]) -> list[Group]:
+    members: dict[Traits, list[RunSnapshot]] = {}
+    for entry in entries:
+        run = entry.snapshot
+        if run is not None and run.parent is None:
+            members.setdefault(_traits(run), []).append(run)
+    groups: list[Group] = []
+    for traits, runs in members.items():
+        starts = [run.created for run in runs]
+        turns = sum(run.step.turns for run in runs)
+        groups.append(Group(traits, len(runs), turns, min(starts), max(starts)))
+    return groups
+
+
+def _traits(run: RunSnapshot) -> Traits:
+    cause = run.final and (run.final.error or run.final.reason)
+    has_note = bool(cause or run.step.doubts or run.skipped)
+    return Traits(run.shown.status, run.shown_type, run.batch, run.unfinished, is_judge(run.run, run.title), has_note)
+
+
+class _Candidate(NamedTuple):
+    newest: str
+    spans: list[Span]
+
+
+def _candidates(segments: Iterable[Segment], wanted: RunFilter) -> list[_Candidate]:
+    """Return where matching runs may be. The place with the newest run comes last."""
+    candidates: list[_Candidate] = []
+    for segment in segments:
+        groups = [group for group in segment.groups if _may_match(group, wanted)]
+        if not groups:
+            continue
+        spans = [segment.span]
+        if all(group.traits.unfinished for group in groups):
+            spans = segment.unfinished
+        candidates.append(_Candidate(max(group.newest for group in groups), spans))
+    return sorted(candidates)
+
+
+def _may_match(group: Group, wanted: RunFilter) -> bool:
+    traits = group.traits
+    return wanted.accepts(traits.status, traits.agent, traits.batch) and wanted.overlaps(group.oldest, group.newest)
+
+
+def _matching(entries: Iterable[Entry], wanted: RunFilter) -> list[RunSnapshot]:
+    return [entry.snapshot for entry in entries if entry.snapshot and wanted.matches(entry.snapshot)]
+
+
+def _is_complete(runs: Iterable[RunSnapshot], limit: int, newest_unread: str) -> bool:
+    return sum(run.created > newest_unread for run in runs) >= limit

@@ -1,0 +1,166 @@
+"""Listings filter their runs, say when they are truncated, and do not read a book's history."""
+
+import asyncio
+import json
+from contextlib import suppress
+from datetime import UTC, date, datetime, timedelta
+
+import pytest
+import tiers
+from big_books import copy_runs, messages_read
+from processes import wait_until
+from typer.testing import CliRunner
+
+import agentbook
+from agentbook import AgentbookWarning, OutcomeUnknown, workflow
+from agentbook.base.errors import ResumeHalt, UsageError
+from agentbook.book.diagnosis import count_runs
+from agentbook.book.live.followers import LiveRuns
+from agentbook.book.metrics import MetricsReader
+from agentbook.cli.app import app
+from agentbook.durable.runs import periodic_repair, storage
+from agentbook.durable.runs.run_index import SEGMENT_SIZE
+from agentbook.durable.runs.snapshots import StepSnapshot
+from agentbook.views.dashboard import RunQuery
+
+
+@workflow()
+async def echo(run, value):
+    return value
+
+
+@workflow()
+async def asks(run, _):
+    return await run.ask("colour", "Which colour?", str)
+
+
+@pytest.fixture
+def unaudited(agentbook_settings):
+    """A book for copies of runs, which fail an audit."""
+    with agentbook.open(settings=agentbook_settings) as book:
+        yield book
+
+
+def fill(book, size):
+    book.start(echo, 1, run_id="original").wait()
+    copy_runs(book, ["original"], size - 1, journals=False)
+
+
+def ids(runs):
+    return [info.id for info in runs]
+
+
+@pytest.mark.parametrize("size", [500, tiers.slow(20_000)])
+def test_listings_read_few_snapshots_of_a_big_book(unaudited, size):
+    oldest = unaudited.start(asks, run_id="oldest")
+    wait_until(lambda: oldest.status == "waiting")
+    fill(unaudited, size)
+    unaudited.runs()  # builds the index
+    with agentbook.open(settings=unaudited.settings, engine=False) as book:
+        connection = book.core.connection
+        call = book.core.service.call
+
+        def cheaply(listing, *arguments, **filters):
+            with messages_read() as subjects:
+                result = listing(*arguments, **filters)
+            assert sum(subject.startswith(connection.names.run("")) for subject in subjects) < 4 * SEGMENT_SIZE
+            return result
+
+        assert len(cheaply(book.runs)) == 50
+        assert ids(cheaply(book.runs, agent=asks)) == ["oldest"]
+        assert len(cheaply(book.runs, until=timedelta(seconds=size / 2))) == 50
+        assert cheaply(book.runs, "failed") == []
+        assert [item.run for item in cheaply(book.pending)] == ["oldest"]
+        assert cheaply(call, count_runs, connection)["completed"] == size
+        assert f"1 waiting · {size:,} finished" in cheaply(book._repr_mimebundle_)["text/plain"]
+        cheaply(call, MetricsReader(connection).read)
+        assert cheaply(call, LiveRuns(book).dashboard, 25, RunQuery()).more == size + 1 - 25
+
+
+@pytest.mark.parametrize("size", [200, tiers.slow(20_000)])
+def test_a_lost_dispatch_is_repaired_in_the_first_pass(unaudited, monkeypatch, size):
+    book = unaudited
+    monkeypatch.setattr(periodic_repair, "AT_ONCE", size // 20)
+    book.register(echo)
+    fill(book, size)
+    unstarted = {"run": "lost", "status": "running", "final": None, "step": StepSnapshot()}
+    lost = book.core.snapshot_of("original").model_copy(update=unstarted)
+    book.core.service.call(storage.create, book.core.connection, lost)
+    reconciler = book.core.engine.reconciler
+    book.core.service.call(reconciler.look, datetime.now(UTC) + timedelta(seconds=100))
+    assert reconciler.counts["wedged"] == 1
+    assert book.get("lost").wait() == 1
+
+
+def test_a_live_dashboard_counts_and_searches_the_runs_that_it_has_not_read(unaudited):
+    book = unaudited
+    fill(book, 300)
+    live = LiveRuns(book)
+
+    async def shown(text=""):
+        return live.now(25, RunQuery(text=text))
+
+    assert book.core.service.call(live.dashboard, 25, RunQuery()).counts == {"completed": 300}
+    book.purge("original-100")
+    wait_until(lambda: book.core.service.call(shown).counts == {"completed": 299})
+    wait_until(lambda: book.core.service.call(shown, "original-101").lines)
+
+
+def test_a_truncated_list_says_so(unaudited):
+    book = unaudited
+    fill(book, 51)
+    runs = book.runs()
+    for text in runs._repr_mimebundle_().values():
+        assert "only the newest 50 runs" in text
+    with pytest.warns(AgentbookWarning, match="limit=None"):
+        runs.to_frame()
+    assert len(book.runs(limit=2).to_frame()) == 2
+    assert not book.runs(limit=51).truncated
+    assert len(book.runs(limit=None)) == 51
+    assert "--all" in cli(book).stderr
+    assert len(json.loads(cli(book, "--all").stdout)) == 51
+
+
+def cli(book, *options):
+    environment = {"AGENTBOOK_NAMESPACE": book.settings.namespace, "AGENTBOOK_DURABILITY": "process"}
+    return CliRunner().invoke(app, ["runs", "--json", "--dir", str(book.settings.dir), *options], env=environment)
+
+
+def test_runs_are_filtered_by_agent_time_and_batch(new_book, clock):
+    book = new_book(clock=clock)
+    book.start(asks, run_id="old")
+    clock.advance(timedelta(days=8))
+    book.map(echo, [1], name="numbers", progress=False)
+    (row,) = book.runs(batch="numbers")
+    for when in ("7d", timedelta(days=7), date.today() + timedelta(days=2), row.created):
+        assert ids(book.runs(since=when)) == [row.id]
+        assert ids(book.runs(until=when)) == ["old"]
+    for name, value in {"agent": "echo", "batch": "numbers", "since": row.created}.items():
+        assert [run["id"] for run in json.loads(cli(book, f"--{name}", value).stdout)] == [row.id]
+    for wrong in ({"since": "last week"}, {"until": 7}, {"since": "1d", "until": "7d"}, {"agent": 1}, {"limit": -1}):
+        with pytest.raises(UsageError, match=next(iter(wrong))):
+            book.runs(**wrong)
+
+
+def test_an_unknown_step_stays_pending_when_its_block_has_finished(book):
+    def pay():
+        raise OutcomeUnknown("the line went dead")
+
+    async def cell():
+        async with book.run("r") as run:
+            with suppress(ResumeHalt):
+                await run.step("pay", pay, replay="unsafe")
+            book.core.cells.held["r"].finished = True
+
+    asyncio.run(cell())
+    assert book.get("r").status == "completed"
+    assert [item.name for item in book.pending()] == ["pay"]
+
+
+def test_tables_mark_a_fork(book):
+    run = book.start(echo, 1, run_id="original")
+    run.wait()
+    run.fork()
+    assert "fork of original" in book.runs()._repr_mimebundle_()["text/plain"]
+    shown = book.core.service.call(LiveRuns(book).dashboard, 25, RunQuery())
+    assert [line.fork for line in shown.lines] == ["fork of original", ""]
