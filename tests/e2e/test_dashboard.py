@@ -232,3 +232,28 @@ def test_a_batch_shows_progress_in_a_busy_cell_and_is_one_row_of_the_dashboard(o
     look(board, "runs-dark")
     page.page.set_viewport_size({"width": 760, "height": 1400})
     look(card, "narrow-dark")
+
+
+def test_a_full_book_is_searched_and_shows_all_pending_requests_on_demand(open_cells, shoot):
+    page = open_cells(
+        "first = book.start(quick, 'the oldest question', run_id='full-oldest')\n"
+        "first.wait()\n"
+        "for number in range(130):\n"
+        "    last = book.start(quick, f'Where is order {number}?')\n"
+        "last.wait()\n"
+        "fork = last.fork()",
+        "%agentbook",
+        "payments = [book.start(payer, f'Refund order {number}') for number in range(27)]\nbook.pending()",
+    )
+    page.run_all()
+    page.await_all()
+    board = page.page.locator(".ab-dashboard").first
+    pending = page.page.locator(".ab-dashboard").last
+    expect(pending.locator(".ab-ask")).to_have_count(25)
+    pending.get_by_role("button", name="Show more").click()
+    expect(pending.get_by_role("group", name="Refund order")).to_have_count(27)
+    board.get_by_role("searchbox").fill("oldest question")
+    board.locator(".ab-line", has_text="full-oldest").wait_for()
+    board.get_by_role("searchbox").fill("order 129")
+    board.locator(".ab-line", has_text="fork of").wait_for()
+    shoot(board, "dashboard-fork")

@@ -11,6 +11,8 @@ from agentbook.jetstream.client.connection import Connection
 from agentbook.views.dashboard import Dashboard, RunLine, UnreadRuns, dashboard, line_of
 from agentbook.views.untrusted_text import visible
 
+_SEGMENTS_AT_ONCE = 15
+
 
 class DashboardRuns:
     """Passes snapshots to `take`: first the unfinished and recent ones, and older ones when a dashboard needs them.
@@ -42,15 +44,16 @@ class DashboardRuns:
         async with self._reading:
             missing = shown().missing
             while missing:
-                for number in missing:
-                    await self._read_segment(number)
+                for start in range(0, len(missing), _SEGMENTS_AT_ONCE):
+                    await self._read_segments(missing[start : start + _SEGMENTS_AT_ONCE])
                 missing = shown().missing
 
-    async def _read_segment(self, number: int) -> None:
-        for entry in await read_spans(self._connection, [self._segments[number].span]):
+    async def _read_segments(self, numbers: tuple[int, ...]) -> None:
+        spans = [self._segments[number].span for number in numbers]
+        for entry in await read_spans(self._connection, spans):
             self._take(entry)
-        self._read.add(number)
-        self.unread = [line for line in self.unread if line.segment != number]
+        self._read.update(numbers)
+        self.unread = [line for line in self.unread if line.segment not in self._read]
 
     async def recount(self) -> None:
         """Update the placeholders, because one of their runs may have been purged or continued."""

@@ -7,12 +7,12 @@ therefore costs time but misses no run, and a run writes nothing for it.
 
 from __future__ import annotations
 
-import asyncio
 import heapq
 import logging
+import math
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -40,6 +40,9 @@ _SEGMENTS = 500
 
 _SAVE_EVERY = 64
 """The number of new segments after which progress is saved, because a reader with a time limit may be cancelled."""
+
+_FEW = 8
+"""Up to this many snapshots are read one by one. For a page, the server also counts all that follow, which is slow."""
 
 _ALL = ">"  # the server matches this without examining the subjects, unlike ``run.*``
 
@@ -164,14 +167,14 @@ class RunIndex:
         candidates = _candidates(self.segments, wanted)
         found: list[Entry] = []
         runs = _matching(self.recent.values(), wanted)
+        taken = 0
         while candidates and not _is_complete(runs, limit, candidates[-1].newest):
-            # Read as many segments as the list may still need, and only then look for runs that have moved.
-            missing = max(limit - len(runs), 1)
-            while candidates and missing > 0:
-                entries = await read_spans(self.connection, candidates.pop().spans)
-                matches = [entry for entry in entries if entry.snapshot and wanted.matches(entry.snapshot)]
-                found += matches
-                missing -= len(matches)
+            count = max(taken, 1)  # doubles, so that a long list needs few requests
+            spans = [span for candidate in candidates[-count:] for span in candidate.spans]
+            del candidates[-count:]
+            taken += count
+            entries = await read_spans(self.connection, spans)
+            found += [entry for entry in entries if entry.snapshot and wanted.matches(entry.snapshot)]
             await self._catch_up()
             runs = _matching(self._with_recent(found), wanted)
         return heapq.nlargest(limit, runs, key=place_of)
@@ -208,15 +211,8 @@ class RunIndex:
                 await self._save()
 
     async def _merge(self, size: int) -> None:
-        """Join neighbors that together have at most `size` snapshots."""
-        spans: list[Span] = []
-        for segment in self.segments:
-            span = segment.span
-            if spans and spans[-1].size + span.size <= size:
-                previous = spans.pop()
-                span = Span(previous.first, span.last, previous.size + span.size)
-            spans.append(span)
         known = {segment.span: segment for segment in self.segments}
+        spans = _joined(known, size)
         self.segments = [known.get(span) or await _read_segment(self.connection, span) for span in spans]
 
     async def _save(self) -> None:
@@ -240,10 +236,10 @@ async def unfinished_runs(
 
 
 async def read_spans(connection: Connection, spans: Iterable[Span]) -> list[Entry]:
+    """Return the snapshots that are still in these spans, in the order in which they were saved."""
     entries: list[Entry] = []
-    for span in spans:
-        messages = storage.scan(connection, _ALL, span.first, span.last, batch=span.size + 1)
-        async with aclosing(messages):
+    for span in _joined(sorted(spans), math.inf):
+        async with aclosing(_messages_from(connection, span)) as messages:
             async for stored in messages:
                 if stored.seq <= span.last:
                     entries.append(Entry.of(stored))
@@ -252,23 +248,67 @@ async def read_spans(connection: Connection, spans: Iterable[Span]) -> list[Entr
     return entries
 
 
+def _messages_from(connection: Connection, span: Span) -> AsyncGenerator[Stored]:
+    if span.size > _FEW:
+        return storage.scan(connection, _ALL, span.first, span.last, batch=span.size + 1)
+    return _one_by_one(connection, span.first)
+
+
+async def _one_by_one(connection: Connection, start: int) -> AsyncGenerator[Stored]:
+    stored = await connection.next(RUNS, _ALL, start)
+    while stored is not None:
+        yield stored
+        stored = await connection.next(RUNS, _ALL, stored.seq + 1)
+
+
+def _joined(spans: Iterable[Span], most: float) -> list[Span]:
+    """Join adjacent spans, as long as the result has at most `most` snapshots."""
+    joined: list[Span] = []
+    for span in spans:
+        is_adjacent = bool(joined) and joined[-1].last + 1 == span.first
+        if is_adjacent and joined[-1].size + span.size <= most:
+            joined[-1] = Span(joined[-1].first, span.last, joined[-1].size + span.size)
+        else:
+            joined.append(span)
+    return joined
+
+
 async def recount(connection: Connection, segments: list[Segment]) -> list[Segment]:
-    """Summarize again those of consecutive segments that have lost snapshots. They are found by bisection."""
+    """Summarize again those of consecutive segments whose size has changed. They are found by bisection."""
     if not segments:
         return []
-    # A write between the two requests looks like a loss, which only causes needless reads.
-    from_first, after_last = await asyncio.gather(
-        connection.count_from(RUNS, segments[0].span.first),
-        connection.count_from(RUNS, segments[-1].span.last + 1),
-    )
-    if from_first - after_last == sum(segment.span.size for segment in segments):
+    size = await _size_now(connection, segments)
+    if size == _size(segments):
         return segments
     if len(segments) == 1:
         return [await _read_segment(connection, segments[0].span)]
     middle = len(segments) // 2
-    older = await recount(connection, segments[:middle])
+    older = segments[:middle]
     newer = await recount(connection, segments[middle:])
+    if size != _size(older + newer):
+        older = await recount(connection, older)
     return older + newer
+
+
+def _size(segments: Iterable[Segment]) -> int:
+    return sum(segment.span.size for segment in segments)
+
+
+async def _size_now(connection: Connection, segments: Sequence[Segment]) -> int:
+    """Ask the server how many snapshots consecutive segments have.
+
+    Runs that start between the requests blur the answer. In doubt the recorded size stands, and a later reader corrects
+    it. Otherwise every listing of a busy book would read all of its segments.
+    """
+    recorded = _size(segments)
+    end = segments[-1].span.last + 1
+    following = await connection.count_from(RUNS, end)
+    total = await connection.count_from(RUNS, segments[0].span.first)
+    at_most = total - following
+    if at_most <= recorded:
+        return at_most
+    at_least = total - await connection.count_from(RUNS, end)
+    return max(at_least, recorded)
 
 
 def _subject(connection: Connection) -> str:

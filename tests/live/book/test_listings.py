@@ -153,6 +153,7 @@ def test_an_unknown_step_stays_pending_when_its_block_has_finished(book):
             book.core.cells.held["r"].finished = True
 
     asyncio.run(cell())
+    book.core.user.call(book.core.cells.release, "r")
     assert book.get("r").status == "completed"
     assert [item.name for item in book.pending()] == ["pay"]
 

@@ -24,6 +24,7 @@ QUERIES = [RunQuery(), RunQuery(batch="b"), RunQuery(text="r1"), RunQuery(by="ag
 @pytest.fixture(autouse=True)
 def small_segments(monkeypatch):
     monkeypatch.setattr(run_index, "SEGMENT_SIZE", 4)
+    monkeypatch.setattr(run_index, "_FEW", 1)
 
 
 def at(second):
@@ -88,6 +89,20 @@ async def test_a_run_that_is_saved_during_a_listing_is_found(connection):
     assert len(await index.unfinished()) == 10
     await save(connection, 1, "halted")
     assert len(await index.newest(RunFilter(), 50)) == 10
+
+
+async def test_runs_that_start_during_a_recount_cause_no_reading_of_segments(connection, monkeypatch):
+    await fill(connection, "completed")
+    index = await RunIndex.read(connection)
+    count_from = connection.count_from
+    numbers = iter(range(10, 60))
+
+    async def after_a_start(*arguments):
+        await save(connection, next(numbers), "running")
+        return await count_from(*arguments)
+
+    monkeypatch.setattr(connection, "count_from", after_a_start)
+    assert await run_index.recount(connection, index.segments) is index.segments
 
 
 async def test_an_index_of_snapshots_that_the_stream_has_lost_hides_no_run(connection):
