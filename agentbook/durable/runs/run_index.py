@@ -13,9 +13,10 @@ import math
 import zlib
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import lru_cache
 from itertools import groupby
 from typing import NamedTuple, cast
 
@@ -317,10 +318,17 @@ def _subject(connection: Connection) -> str:
 
 async def _load(connection: Connection) -> list[Segment]:
     stored = await connection.last(MEMO, _subject(connection))
-    if stored is not None:
-        with suppress(zlib.error, ValidationError):  # a damaged index is rebuilt
-            return _Memo.model_validate_json(zlib.decompress(stored.data)).segments
-    return []
+    if stored is None:
+        return []
+    return list(_decode(stored.data))
+
+
+@lru_cache(maxsize=1)  # the index rarely changes between two listings
+def _decode(data: bytes) -> Sequence[Segment]:
+    try:
+        return _Memo.model_validate_json(zlib.decompress(data)).segments
+    except (zlib.error, ValidationError):
+        return []  # a damaged index is rebuilt
 
 
 async def _anchored(connection: Connection, saved: Sequence[Segment]) -> list[Segment]:
