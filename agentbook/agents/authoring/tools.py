@@ -152,7 +152,7 @@ class Tool(Declared, Generic[P, R]):
             read_only=self.read_only,
             once=self.once,
         )
-        return declare, (self.function,)
+        return _declare_copy, (declare, self.function, _annotation_globals(self.function))
 
     def _is_importable(self) -> bool:
         """Return True if another process can import the tool, and with it the types in its annotations."""
@@ -534,6 +534,26 @@ def _hints(function: object, name: str) -> dict[str, Any]:
             f"Tool {name}: cannot resolve the annotation {error.name!r}. Import or define it at module level, and not "
             "only under TYPE_CHECKING."
         ) from error
+
+
+def _globals_of(function: object) -> dict[str, object]:
+    routine: Any = routine_of(function)
+    return getattr(inspect.unwrap(routine), "__globals__", {})
+
+
+def _annotation_globals(function: object) -> dict[str, object]:
+    """Return the globals that a function's string annotations name. A pickled function keeps only those of its body."""
+    annotations: dict[str, object] = getattr(routine_of(function), "__annotations__", {})
+    sources = [source for source in annotations.values() if isinstance(source, str)]
+    names = [name for source in sources for name in compile(source, "<annotation>", "eval").co_names]
+    defined = _globals_of(function)
+    return {name: defined[name] for name in names if name in defined}
+
+
+def _declare_copy(declare: Callable[[Any], T], function: object, needed: Mapping[str, object]) -> T:
+    for name, value in needed.items():
+        _globals_of(function).setdefault(name, value)
+    return declare(function)
 
 
 def _check_call(parameters: Mapping[str, inspect.Parameter], hints: Mapping[str, Any], name: str) -> None:
