@@ -52,8 +52,7 @@ def folder(tmp_path_factory):
         shutil.copy(source, folder)
     snippets = re.findall(r"```python\n(.*?)```", (HERE.parent / "README.md").read_text("utf-8"), re.DOTALL)
     script = next(snippet for snippet in snippets if "agentbook.open()" in snippet)
-    # The README's model needs an API key. Here it only matters that the book already has a run of its agent.
-    python(folder, "-c", re.sub(r'model="[^"]+"', 'model=agentbook.ScriptedModel(["Done."])', script))
+    python(folder, "-c", script)
     yield folder
     embedded.down(Settings(dir=folder / ".agentbook"), force=True)
 

@@ -158,5 +158,8 @@ $(REAL_MODEL)/smol.gguf: tests/real_model/to_gguf.py | $(INSTALLED)
 	HF_HUB_CACHE=$(REAL_MODEL)/downloads PYTHONPATH=$(REAL_MODEL)/converter $(BIN)/python $< HuggingFaceTB/SmolLM2-360M-Instruct $@
 
 SHOTS ?= build/pictures
-pictures: setup ## Save screenshots of the card in build/pictures, and update the README's images.
+pictures: setup ## Save screenshots of the card in build/pictures, and update those of the documentation.
 	AGENTBOOK_SHOTS=$(SHOTS) $(BIN)/python -m pytest $(ARGS) tests/e2e/card_pictures.py
+
+recording: setup ## Record the README's animation in JupyterLab.
+	$(BIN)/python -m pytest $(ARGS) tests/e2e/first_run_recording.py

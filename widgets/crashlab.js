@@ -8,6 +8,7 @@ const LABORATORY_BUTTONS = {
   crash: ["Run and crash", "ab-primary"],
   run: ["Run"],
   kill: ["Kill the process", "ab-kill"],
+  continue: ["Continue"],
   freeze: ["Freeze it"],
   take_over: ["Take over in another process", "ab-primary"],
   wake: ["Wake the frozen process"],
@@ -44,11 +45,18 @@ class LaboratoryBar {
     });
     this.effects = make("span", { class: "ab-effects", role: "status", title: "Counted outside the journal" });
     this.status = make("div", { class: "ab-told", role: "status" });
+    if (!choices.agents) return this.buildWithoutForm();
     this.plan = make("div", { class: "ab-told ab-dim" });
     const label = make("span", { class: "ab-dim" }, "In the crash laboratory:");
     const bar = make("div", { class: "ab-bar" }, label, this.text, ...this.buttons, this.effects);
     bar.append(this.status, this.plan);
-    this.element.replaceChildren(bar, this.makeSettings(choices));
+    return this.element.replaceChildren(bar, this.makeSettings(choices));
+  }
+
+  // The cell has chosen the experiment. Above the chat, the buttons stay in place and in sight while the chat grows.
+  buildWithoutForm() {
+    this.element.replaceChildren(make("div", { class: "ab-bar ab-controls" }, ...this.buttons, this.status, this.effects));
+    this.element.parentNode.prepend(this.element);
   }
 
   makeSettings({ agents, failpoints, declarations }) {
@@ -94,7 +102,8 @@ class LaboratoryBar {
   show() {
     const { actions, status, counter, effects, goal } = this.state;
     const focused = this.buttons.find((button) => button === this.element.getRootNode().activeElement);
-    const isIdle = actions.length === 0;
+    const hasForm = Boolean(this.choices.agents);
+    const isIdle = hasForm && actions.length === 0;
     const offered = isIdle ? ["crash", "run"] : actions;
     for (const button of this.buttons) button.hidden = !offered.includes(button.name);
     // Not the next button, so that a late key press cannot start another run.
@@ -102,6 +111,8 @@ class LaboratoryBar {
     this.text.hidden = !isIdle || !this.agent.own;
     this.effects.replaceChildren(`${counter} `, make("b", {}, effects));
     this.status.textContent = status;
+    this.element.dataset.pausedFor = actions.includes("continue") ? actions[0] : "";
+    if (!hasForm) return;
     this.goal.textContent = goal;
     this.plan.hidden = !isIdle;
     this.showPlan();
@@ -123,9 +134,9 @@ class LaboratoryBar {
     if (this.sending) return;
     this.sending = true;
     this.status.textContent = "Waiting for the process…";
-    const begin = { type: "begin", text: this.text.value, ...this.settings() };
-    if (name === "crash") this.host.send(begin);
-    else if (name === "run") this.host.send({ ...begin, failpoint: "" });
+    const begin = () => ({ type: "begin", text: this.text.value, ...this.settings() });
+    if (name === "crash") this.host.send(begin());
+    else if (name === "run") this.host.send({ ...begin(), failpoint: "" });
     else this.host.send({ type: name });
   }
 }

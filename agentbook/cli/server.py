@@ -27,7 +27,7 @@ from agentbook.jetstream.server.nats_server import Folder as EmbeddedFolder
 
 _SIGNS = {"ok": ("✓", "green"), "warn": ("!", "yellow"), "fail": ("✗", "bold red")}
 
-_INDEX = "00_index.ipynb"
+_INDEX = "00_start_here.ipynb"
 _PACKAGE = Path(agentbook.__file__).parent
 
 

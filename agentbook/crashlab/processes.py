@@ -51,6 +51,7 @@ _REFUSED_SECONDS = 10.0
 ProcessState = Literal["running", "stalled", "killed", "ended"]
 
 _experiment = ExitStack()  # the resources of the current `empty_book`
+_empty_books: list[Book] = []  # that book, and the others on its server
 
 
 def empty_book(*, clock: Clock | None = None) -> Book:
@@ -67,7 +68,18 @@ def empty_book(*, clock: Clock | None = None) -> Book:
     """
     discard_empty_book()
     book = _experiment.enter_context(scratch_book(Settings.from_environment(), clock))
+    _empty_books.append(book)
     atexit.register(discard_empty_book)
+    return book
+
+
+def another_empty_book() -> Book:
+    """Like `empty_book`, but keep the earlier ones open, so that their cards stay live. They share one server."""
+    if not _empty_books:
+        return empty_book()
+    settings = replace(_empty_books[0].settings, namespace=f"experiment{len(_empty_books)}")
+    book = _experiment.enter_context(open_book(settings=settings))
+    _empty_books.append(book)
     return book
 
 
@@ -81,6 +93,7 @@ def scratch_book(settings: Settings, clock: Clock | None = None) -> Generator[Bo
 
 
 def discard_empty_book() -> None:
+    _empty_books.clear()
     _experiment.close()
 
 

@@ -109,7 +109,7 @@ def _words(magic: str, usage: str, arguments: list[str], names: dict[str, Any]) 
     if magic == "agentbook":
         return ["up", "down", "status", "connect", "record"]
     if magic == "crash":
-        return [*failpoints(), "explore", "off", "wake"]
+        return [*failpoints(), "explore", "off", "run", "wake"]
     if "[RUN]" not in usage:
         return []
     handles = [name for name, item in names.items() if isinstance(item, Run) and not name.startswith("_")]

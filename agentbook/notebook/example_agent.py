@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import dataclass
-from functools import partial
-from pathlib import Path
 
-from agentbook.agents.authoring import Agent, tool
 from agentbook.crashlab import Fault
-from agentbook.durable.calls.tool_call_types import ToolCall
-from agentbook.models import ModelRequest, ScriptedModel
+from agentbook.crashlab.tutorial.shop import Bank, Clerk
+
+EXAMPLE = "example-clerk"
 
 DECLARATIONS = {"unsafe": "unsafe", "safe": "safe", "keyed": "safe, with an idempotency key"}
 """The ways to declare the refund, each with its label."""
@@ -24,51 +21,12 @@ _PAID_TWICE = "A safe call without a stored result runs again, and the bank coul
 _NOT_PAID = "The next process cannot tell that an unsafe call never started, so it does not start that call."
 
 
-@tool(replay="safe")
-async def find_order(customer: str) -> dict[str, int]:
-    """Find the newest order of a customer."""
-    await asyncio.sleep(0.2)
-    return {"order": 42, "cents": 5900}
-
-
-async def _refund(bank: Path | None, keyed: bool, seconds: float, order: int, cents: int, call: ToolCall) -> str:
-    """Refund an order."""
-    if bank is not None:
-        _transfer(bank, call.key, deduplicate=keyed)
-    await asyncio.sleep(seconds)
-    return f"refunded {cents} cents of order {order}"
-
-
-def _transfer(bank: Path, key: str, *, deduplicate: bool) -> None:
-    if not (deduplicate and key in bank.read_text("utf-8").split()):
-        with bank.open("a", encoding="utf-8") as ledger:
-            ledger.write(f"{key}\n")
-
-
-def _answer(request: ModelRequest) -> str:
-    unsure = any(getattr(message, "interrupted", None) for message in request.messages)
-    if unsure:
-        return "The refund may already have gone through, so I did not repeat it. A colleague will check."
-    return "Your order is refunded."
-
-
-def example_clerk(declaration: str = "unsafe", bank: Path | None = None, seconds: float = 0.3) -> Agent:
-    """Return the clerk with one of the `DECLARATIONS`. Each refund adds a line to the file `bank`.
-
-    A refund and a model call each take `seconds`.
-    """
-    refund = partial(_refund, bank, declaration == "keyed", seconds)
-    script = [ToolCall("find_order", {"customer": "ada"}), ToolCall("refund", {"order": 42, "cents": 5900}), _answer]
+def example_clerk(declaration: str = "unsafe", *, is_slow: bool = False) -> Clerk:
+    """Return the clerk with one of the `DECLARATIONS`. A slow one leaves the user time to press a button."""
     replay = "unsafe" if declaration == "unsafe" else "safe"
-    return Agent(
-        "example-clerk",
-        model=ScriptedModel(script, delay=seconds),
-        tools=[find_order, tool(replay=replay, name="refund")(refund)],
-        instructions="You are a billing clerk.",
-    )
-
-
-clerk = example_clerk()
+    bank = Bank(deduplicates=declaration == "keyed")
+    delay = 0.25 if is_slow else 0.02
+    return Clerk(EXAMPLE, replay=replay, bank=bank, delay=delay)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,12 +35,8 @@ class ClerkExperiment:
 
     fault: Fault | None
     declaration: str
-    bank: Path
+    bank: Bank
     prediction: int | None
-
-    @property
-    def refunds(self) -> int:
-        return len(self.bank.read_text("utf-8").split())
 
 
 class Goals:
@@ -100,7 +54,7 @@ class Goals:
 
     def judge(self, experiment: ClerkExperiment) -> str:
         """Count the refunds of a finished experiment, advance if it meets the goal, and return the verdict."""
-        paid = experiment.refunds
+        paid = experiment.bank.refunds
         fault = experiment.fault
         sentences: list[str] = []
         if experiment.prediction == paid:

@@ -7,20 +7,20 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import agentbook
 from agentbook.agents.authoring import BaseAgent
 from agentbook.base.errors import AgentbookError, RunNotFound
-from agentbook.base.ids import new_run_id
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run, operations
+from agentbook.book.notebook_origin import acting_for
 from agentbook.book.run import execute
 from agentbook.crashlab import Fault, HolderProcess, failpoints, holder
 from agentbook.crashlab.faults import place
 from agentbook.crashlab.processes import joining, temporary_file
-from agentbook.durable.runs.snapshots import TERMINAL
+from agentbook.durable.runs.snapshots import TERMINAL, Origin
 from agentbook.views.untrusted_text import visible
 
 _START_SECONDS = 30.0
@@ -182,6 +182,24 @@ def _wake_until_fenced(run: Run, child: HolderProcess) -> str | None:
     return "it found itself fenced"
 
 
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """What an experiment executes.
+
+    Attributes:
+        origin: The cell that the run belongs to.
+        pauses: Whether the fault is a stall that only waits for the user, who then kills or continues the process.
+        steer: A message that the user is invited to send during that pause.
+    """
+
+    agent: BaseAgent
+    text: str
+    origin: Origin
+    fault: Fault | None
+    pauses: bool = False
+    steer: str | None = None
+
+
 class Experiment:
     """One run of the crash laboratory, and the processes that execute it in turn. All methods block.
 
@@ -189,62 +207,109 @@ class Experiment:
         is_struck: Whether a process has been killed or frozen.
     """
 
-    def __init__(self, book: Book, agent: BaseAgent, text: str, fault: Fault | None) -> None:
-        self.run = Run(book, new_run_id())
+    def __init__(self, run: Run, plan: Plan) -> None:
+        self.run = run
+        self.plan = plan
         self.is_struck = False
-        self._book = book
-        self._agent = agent
-        self._fault = fault
+        self._book = run.book
+        self._fault = plan.fault  # until the user has acted on it
         self._effects = temporary_file(self)
         self._processes: list[HolderProcess] = []
-        self._woken = ""
-        book.unregister(agent)  # or this kernel would compete for the run
-        self._start_process(fault=fault, start=self.run.id, input=text)
-        _await_owner(self.run, self._processes[0], None)
+        self._has_ended = False
+        self._outcome = ""
+        self._start_holder()
+
+    @property
+    def is_paused(self) -> bool:
+        return self.plan.pauses and self._fault is not None and self._processes[-1].state == "stalled"
 
     def act(self, action: str) -> None:
         """Execute one of `actions`. Ignore any other, such as the second click on a button."""
         if action not in self.actions():
             return
-        self.is_struck = True
         self._fault = None
+        process = self._processes[-1]
+        if action == "continue":
+            process.wake()
+            return
+        self.is_struck = True
         if action == "kill":
-            self._processes[-1].end()
+            process.end()
         elif action == "freeze":
-            self._processes[-1].stall()
-            self._processes[-1].wait_changed()
+            process.stall()
+            process.wait_changed()
         elif action == "take_over":
-            self._start_process()
-            # Not `Run.resume`, which would register the notebook's agent here and compete with that process.
-            execute(self.run, operations.resume, force=True, remote=True)
+            self._take_over()
         else:
             self._wake(self._frozen()[-1])
 
     def actions(self) -> list[str]:
-        """Return what the user can do now. The list is empty once the experiment is over."""
+        """Return what the user can do now, the suggested action first. A finished experiment has none."""
+        if self._has_ended:
+            return []
+        is_over = self.run.status in TERMINAL or self._is_in_kernel()
+        if self.is_paused and is_over:
+            return []
+        if self.is_paused:
+            return ["continue", "kill"] if self.plan.steer else ["kill", "continue"]
         wake = ["wake"] if self._frozen() else []
-        if self.run.status in TERMINAL:
+        if is_over:
             return wake
-        if self._processes[-1].state == "running":
-            return ["kill", "freeze", *wake]
-        return ["take_over", *wake]
+        if self._processes[-1].state != "running":
+            return ["take_over", *wake]
+        if self.plan.pauses:
+            return ["kill"]
+        return ["kill", "freeze", *wake]
 
     def describe(self) -> str:
         """Say what has happened to the processes, which the journal cannot know."""
         process = self._processes[-1]
         fault = self._fault
+        if fault and self.is_paused:
+            return self._describe_pause(fault)
         at = f" at {place(fault)}: {failpoints()[fault.failpoint]}" if fault else ""
         if process.state == "stalled":
             return f"The process is frozen (SIGSTOP){at}. It still believes that it holds the run."
         if process.state == "killed":
-            return f"The process was killed (SIGKILL){at}."
+            return f"The process was killed (SIGKILL){at}. Its memory is gone, but the journal is not."
         if process.state == "ended":
             return f"The process exited unexpectedly: {process.fatal_error}"
         if self._frozen():
             return "Another process has taken over. Wake the frozen one, and see the fence reject its write."
-        if fault and self.run.status in TERMINAL:
+        if self.run.status not in TERMINAL:
+            return self._outcome or f"The agent is running in a process of its own (PID {process.pid})."
+        if fault:
             return f"The run ended without reaching {place(fault)}."
-        return self._woken
+        return self._outcome or "The run has ended without a crash."
+
+    def _describe_pause(self, fault: Fault) -> str:
+        if self.plan.steer:
+            return f"Paused for you. Type “{self.plan.steer}” below and press Steer, then press Continue."
+        where = f" at {fault.tool}" if fault.tool else ""
+        return f"Paused for you{where}: {failpoints()[fault.failpoint]}."
+
+    def play(self) -> None:
+        """Act for an absent user: steer or kill at the pause, and wait until the run is idle."""
+        self._wait_while_working()
+        if not self.is_paused:
+            return
+        if self.plan.steer:
+            self.run.steer(self.plan.steer)
+            self.act("continue")
+        else:
+            self.act("kill")
+            self.act("take_over")
+        self._wait_while_working()
+
+    def reopen(self) -> bool:
+        """Start a process for the next message of a finished conversation. Return False if none is needed."""
+        snapshot = self._book.core.snapshot_of(self.run.id)
+        can_continue = snapshot is not None and snapshot.awaits_message
+        if not self._has_ended or not can_continue or self._is_in_kernel():
+            return False
+        self._start_holder()
+        self._has_ended = False
+        return True
 
     def effects(self) -> str:
         """List the calls that the processes have started, except read-only ones. The journal is not consulted."""
@@ -252,14 +317,46 @@ class Experiment:
         return ", ".join(f"{visible(name)} ×{count}" for name, count in started.items()) or "nothing"
 
     def end(self) -> None:
+        self._has_ended = True
         for process in self._processes:
             process.end()
+
+    def _is_in_kernel(self) -> bool:
+        """Return whether the kernel has taken the run over, as it does after ``%resume``."""
+        return _owner(self._book, self.run.id) == self._book.core.id
+
+    def _wait_while_working(self) -> None:
+        process = self._processes[-1]
+        while process.state == "running" and self.run.status in _ACTIVE:
+            process.wait_changed(_POLL_SECONDS)
+
+    def _take_over(self) -> None:
+        if self._processes[-1].state != "stalled":
+            self._start_holder()
+            self._outcome = "The process was killed, and another one took over from the journal."
+            return
+        # A frozen process still owns the run, so its successor is a worker, and the takeover is forced.
+        self._book.unregister(self.plan.agent)  # or this kernel would compete for the run
+        with acting_for(self.plan.origin):
+            self._start_process()
+        # Not `Run.resume`, which would register the notebook's agent here and compete with that process.
+        execute(self.run, operations.resume, force=True, remote=True)
+
+    def _start_holder(self) -> None:
+        """Start a process that starts or resumes this run and no other, as a ``%%turn`` cell does."""
+        self._book.core.service.call(_release, self._book, self.run.id, self.plan.agent.name)
+        previous_owner = _owner(self._book, self.run.id)
+        turn = "named" if self._processes else "unnamed"
+        origin = self.plan.origin.model_copy(update={"turn": turn, "finishes": True})
+        with acting_for(origin):
+            self._start_process(fault=self._fault, start=self.run.id, input=self.plan.text, conversation=True)
+        _await_owner(self.run, self._processes[-1], previous_owner)
 
     def _start_process(self, **options: Any) -> None:
         settings, url = joining(self._book)
         # One task at a time, so that a frozen process has no open pull that could receive the takeover task.
         settings = replace(settings, concurrency=1)
-        process = holder(self._agent, settings=settings, url=url, engine=False, effects=self._effects, **options)
+        process = holder(self.plan.agent, settings=settings, url=url, engine=False, effects=self._effects, **options)
         self._processes.append(process)
 
     def _frozen(self) -> list[HolderProcess]:
@@ -268,8 +365,8 @@ class Experiment:
     def _wake(self, process: HolderProcess) -> None:
         if process is self._processes[-1]:
             process.wake()
-            self._woken = "The process woke up and continued: no other process had taken over."
+            self._outcome = "The process woke up and continued: no other process had taken over."
             return
         outcome = _wake_until_fenced(self.run, process) or "the fence had nothing to reject"
         process.end()
-        self._woken = f"The frozen process woke up: {outcome}."
+        self._outcome = f"The frozen process woke up: {outcome}."

@@ -5,24 +5,25 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from html import escape
 
 from agentbook.agents.authoring import BaseAgent
 from agentbook.base.errors import UsageError
-from agentbook.book import Book
+from agentbook.base.ids import new_run_id
+from agentbook.base.notices import echo
+from agentbook.book import Book, Run
 from agentbook.crashlab import Fault, failpoints
-from agentbook.crashlab.processes import temporary_file
-from agentbook.notebook.example_agent import DECLARATIONS, ClerkExperiment, Goals, clerk, example_clerk
-from agentbook.notebook.laboratory import Experiment
+from agentbook.crashlab.tutorial.shop import Clerk
+from agentbook.notebook.cell_requests import executing_cell, is_unattended
+from agentbook.notebook.example_agent import DECLARATIONS, EXAMPLE, ClerkExperiment, Goals, example_clerk
+from agentbook.notebook.laboratory import Experiment, Plan
 from agentbook.notebook.widgets import CardWidget, RunCard
+from agentbook.views.card import Frame
 from agentbook.views.html import figure
-from agentbook.views.words import plural
 
 _PART = "laboratory"
 _POLL_SECONDS = 0.2
-_SLOW_SECONDS = 2.5
-"""The duration of the clerk's calls without a failpoint, so that the user has time to press a button."""
 
 _TRACK = [
     "before_claim",
@@ -48,16 +49,12 @@ class _Bar:
     effects: str = ""
 
 
-class LaboratoryWidget(CardWidget):
-    """The crash laboratory. Starting an experiment ends the processes of the previous one."""
+class ExperimentWidget(CardWidget):
+    """The card of an experiment's run, with the buttons that act on its process."""
 
-    def __init__(self, book: Book, agents: Callable[[], Mapping[str, BaseAgent]]) -> None:
+    def __init__(self, book: Book) -> None:
         super().__init__(book, "crashlab")
-        self._book = book
-        self._agents = agents
-        self._experiment: Experiment | None = None
-        self._of_clerk: ClerkExperiment | None = None
-        self._goals = Goals()
+        self.experiment: Experiment | None = None
         self._bar = _Bar()
         self._acting = asyncio.Lock()
         self._polling: asyncio.Task[None] | None = None
@@ -65,61 +62,56 @@ class LaboratoryWidget(CardWidget):
     def __repr__(self) -> str:
         return "<crash laboratory>"
 
-    def show_empty(self) -> None:
-        self.display(_with_bar({}, "no experiment yet."))
-        self._displayed = True
+    async def follow(self, experiment: Experiment) -> None:
+        """Show an experiment from now on. Call this on the service loop."""
+        await self._switch_to(RunCard(experiment.run))
+        self.experiment = experiment
+        await self._watch()
 
     def _static(self) -> dict[str, object]:
-        bar = self._bar
-        return _with_bar(super()._static(), f"{bar.status} {bar.counter} {bar.effects}".strip())
+        return _with_bar(super()._static(), self._bar)
+
+    def _frame(self) -> Frame:
+        frame = super()._frame()
+        is_its_run = self.experiment is not None and self.experiment.run.id == self._card.run.id
+        if is_its_run and "continue" in self._bar.actions:
+            # To the book, a paused process is one that has stopped responding.
+            return replace(frame, state="paused", tone="you", since=None)
+        return frame
 
     async def _answer(self, message: dict[str, object]) -> None:
-        if message.get("part") != _PART:
-            if self._experiment is None:
-                self.send({"type": "done", "id": message.get("id")})  # the card has no run to show yet
-            else:
-                await super()._answer(message)
-            return
+        if message.get("part") == _PART:
+            async with self._acting:
+                await self._act(message)
+                self._send_bar()
+        elif self.experiment is None:
+            self.send({"type": "done", "id": message.get("id")})  # the card has no run to show yet
+        elif message.get("type") == "say":
+            await self._say(self.experiment, message)
+        else:
+            await super()._answer(message)
+
+    async def _say(self, experiment: Experiment, message: dict[str, object]) -> None:
+        self.send({"type": "heard", "id": message.get("id")})  # starting a process takes a moment
         async with self._acting:
-            if message.get("type") == "snapshot":
-                self.send({"type": "snapshot", "part": _PART, **self._choices()})
-            elif message.get("type") == "begin":
-                await self._begin(message)
-            elif self._experiment is not None and self._bar.actions:
-                await asyncio.to_thread(self._experiment.act, str(message.get("type")))
-                await self._refresh()
-            self._send_bar()
+            is_reopened = await asyncio.to_thread(experiment.reopen)
+            try:
+                await super()._answer(message)
+            finally:
+                if is_reopened:
+                    await self._watch()
+
+    async def _act(self, message: dict[str, object]) -> None:
+        if message.get("type") == "snapshot":
+            self.send({"type": "snapshot", "part": _PART, **self._choices()})
+        elif self.experiment is not None and self._bar.actions:
+            await asyncio.to_thread(self.experiment.act, str(message.get("type")))
+            await self._refresh()
 
     def _choices(self) -> dict[str, object]:
-        agents = [_offered(name, agent) for name, agent in self._agents().items()]
-        return {
-            "agents": agents,
-            "failpoints": {name: failpoints()[name] for name in _TRACK},
-            "declarations": DECLARATIONS,
-        }
+        return {}
 
-    async def _begin(self, message: dict[str, object]) -> None:
-        agent = self._agents().get(str(message.get("agent")))
-        if agent is None:
-            raise UsageError("This notebook no longer defines that agent. Run %crash again.")
-        text = "Refund my order." if agent is clerk else str(message.get("text") or "").strip()
-        if not text:
-            raise UsageError(f"Write a message for {agent.name} first.")
-        fault = _fault_in(message)
-        of_clerk = None
-        if agent is clerk:
-            prediction = int(str(message["prediction"])) if message.get("prediction") else None
-            of_clerk = ClerkExperiment(fault, str(message.get("declaration")), temporary_file(self), prediction)
-            if fault:
-                agent = example_clerk(of_clerk.declaration, of_clerk.bank)
-            else:
-                agent = example_clerk(of_clerk.declaration, of_clerk.bank, _SLOW_SECONDS)
-        if self._experiment is not None:
-            await asyncio.to_thread(self._experiment.end)
-        experiment = await asyncio.to_thread(Experiment, self._book, agent, text, fault)
-        await self._switch_to(RunCard(experiment.run))
-        self._experiment = experiment
-        self._of_clerk = of_clerk
+    async def _watch(self) -> None:
         await self._refresh()
         if self._polling is None or self._polling.done():
             self._polling = asyncio.create_task(self._poll(), name="crash laboratory")
@@ -134,29 +126,96 @@ class LaboratoryWidget(CardWidget):
                     await self._refresh()
 
     async def _refresh(self) -> None:
-        bar = await asyncio.to_thread(self._observe)
-        if bar != self._bar:
-            self._bar = bar
-            self._send_bar()
+        assert self.experiment is not None
+        bar = await asyncio.to_thread(self._observe, self.experiment)
+        if bar == self._bar:
+            return
+        frame = self._frame()
+        self._bar = bar
+        self._send_bar()
+        if self._frame() != frame:
+            await self._presenter.open()
+        if self._displayed:
             self.save(self._static())
 
-    def _observe(self) -> _Bar:
-        """Return the state of the experiment. If that is over, end its processes and judge it."""
-        experiment = self._experiment
-        of_clerk = self._of_clerk
-        assert experiment is not None
+    def _observe(self, experiment: Experiment) -> _Bar:
+        """Return the state of the experiment. If that is over, end its processes."""
         actions = tuple(experiment.actions())
         status = experiment.describe()
         if not actions:
-            experiment.end()  # or they would keep executing other runs
-        if of_clerk is None:
-            return _Bar(actions, status, "Really started:", experiment.effects())
-        if not actions and experiment.is_struck and experiment.run.status == "completed":
-            status = f"{status} {self._goals.judge(of_clerk)}".strip()
-        return _Bar(actions, status, "Bank:", plural(of_clerk.refunds, "refund"))
+            experiment.end()
+        agent = experiment.plan.agent
+        if isinstance(agent, Clerk):
+            return _Bar(actions, status, "Bank:", agent.bank.summary)
+        return _Bar(actions, status, "Really started:", experiment.effects())
 
-    def _send_bar(self) -> None:
-        self.send({"type": "state", "part": _PART, "goal": self._goals.current, **asdict(self._bar)})
+    def _send_bar(self, **more: object) -> None:
+        self.send({"type": "state", "part": _PART, **asdict(self._bar), **more})
+
+
+class LaboratoryWidget(ExperimentWidget):
+    """The crash laboratory with a form and goals. Starting an experiment ends the processes of the previous one."""
+
+    def __init__(self, book: Book, agents: Callable[[], Mapping[str, BaseAgent]]) -> None:
+        super().__init__(book)
+        self._book = book
+        self._agents = agents
+        self._origin = executing_cell()
+        self._of_clerk: ClerkExperiment | None = None
+        self._goals = Goals()
+
+    def show_empty(self) -> None:
+        self.display(_with_bar({}, _Bar(status="no experiment yet.")))
+        self._displayed = True
+
+    async def _act(self, message: dict[str, object]) -> None:
+        if message.get("type") == "begin":
+            await self._begin(message)
+        else:
+            await super()._act(message)
+
+    def _choices(self) -> dict[str, object]:
+        agents = [_offered(name, agent) for name, agent in self._agents().items()]
+        return {
+            "agents": agents,
+            "failpoints": {name: failpoints()[name] for name in _TRACK},
+            "declarations": DECLARATIONS,
+        }
+
+    async def _begin(self, message: dict[str, object]) -> None:
+        agent = self._agents().get(str(message.get("agent")))
+        if agent is None:
+            raise UsageError("This notebook no longer defines that agent. Run %crash again.")
+        is_example = agent.name == EXAMPLE
+        text = "Refund my order." if is_example else str(message.get("text") or "").strip()
+        if not text:
+            raise UsageError(f"Write a message for {agent.name} first.")
+        fault = _fault_in(message)
+        of_clerk = None
+        if is_example:
+            prediction = int(str(message["prediction"])) if message.get("prediction") else None
+            declaration = str(message.get("declaration"))
+            agent = example_clerk(declaration, is_slow=fault is None)
+            of_clerk = ClerkExperiment(fault, declaration, agent.bank, prediction)
+        if self.experiment is not None:
+            await asyncio.to_thread(self.experiment.end)
+        plan = Plan(agent, text, self._origin, fault)
+        experiment = await asyncio.to_thread(Experiment, Run(self._book, new_run_id()), plan)
+        self._of_clerk = of_clerk
+        await self.follow(experiment)
+
+    def _observe(self, experiment: Experiment) -> _Bar:
+        bar = super()._observe(experiment)
+        of_clerk = self._of_clerk
+        if bar.actions or of_clerk is None:
+            return bar
+        self._of_clerk = None  # the refunds of later messages do not count towards a goal
+        if experiment.is_struck and experiment.run.status == "completed":
+            return replace(bar, status=f"{bar.status} {self._goals.judge(of_clerk)}")
+        return bar
+
+    def _send_bar(self, **more: object) -> None:
+        super()._send_bar(goal=self._goals.current, **more)
 
 
 def _fault_in(message: Mapping[str, object]) -> Fault | None:
@@ -169,14 +228,47 @@ def _fault_in(message: Mapping[str, object]) -> Fault | None:
 def _offered(name: str, agent: BaseAgent) -> dict[str, object]:
     """Describe an agent for the laboratory's form. Unsafe tools sort last, as the form preselects the last tool."""
     tools = sorted(agent.replays, key=lambda tool: agent.replays[tool] != "safe")
-    return {"name": name, "tools": tools, "own": agent is not clerk}
+    return {"name": name, "tools": tools, "own": name != EXAMPLE}
 
 
-def _with_bar(card: Mapping[str, object], state: str) -> dict[str, object]:
+def _with_bar(card: Mapping[str, object], bar: _Bar) -> dict[str, object]:
     """Add the bar to the static copy of a card."""
-    text = f"In the crash laboratory: {state}"
-    bar = figure("Crash laboratory", f'<div class="ab-bar">{escape(text)}</div>')
+    status = f"In the crash laboratory: {bar.status}"
+    count = f"{bar.counter} {bar.effects}".strip()
+    hint = '<br><span class="ab-dim">This is a saved copy. Run the cell to get the buttons.</span>'
+    row = f'<div class="ab-head"><span class="ab-push">{escape(status)}{hint}</span> <b>{escape(count)}</b></div>'
     return {
-        "text/html": f"{card.get('text/html', '')}{bar}",
-        "text/plain": f"{card.get('text/plain', '')}\n\n{text}".lstrip(),
+        "text/html": f"{figure('Crash laboratory', row)}{card.get('text/html', '')}",
+        "text/plain": f"{card.get('text/plain', '')}\n\n{status} {count}".strip(),
     }
+
+
+_of_cells: dict[str, ExperimentWidget] = {}
+"""The latest experiment of each ``%crash run``, by the id that is derived from its cell and its arguments."""
+
+
+def show_experiment(book: Book, plan: Plan, run_id: str, *, again: bool) -> Run:
+    """Start the experiment of a ``%crash run`` cell and show it. If the book has its run already, only show that."""
+    earlier = _of_cells.get(run_id)
+    experiment = earlier.experiment if earlier else None
+    is_recorded = book.core.snapshot_of(run_id) is not None
+    if is_recorded and not again:
+        echo("This cell has already started its run. To start another, with its effects, add --again.")
+        if earlier and experiment and experiment.run.book is book:
+            earlier.show()
+            return experiment.run
+        run = Run(book, run_id)
+        RunCard(run).show()
+        return run
+
+    if experiment is not None:
+        experiment.end()
+    run = Run(book, new_run_id() if is_recorded else run_id)
+    experiment = Experiment(run, plan)
+    if is_unattended():
+        experiment.play()
+    widget = ExperimentWidget(book)
+    _of_cells[run_id] = widget
+    book.core.service.call(widget.follow, experiment)
+    widget.show()
+    return run

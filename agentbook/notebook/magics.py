@@ -39,10 +39,10 @@ from agentbook.durable.runs import storage
 from agentbook.jetstream.server import embedded
 from agentbook.notebook.cell_messages import CellMessage, answer_to, continue_here, has_moved_on
 from agentbook.notebook.cell_requests import CellRequest, executing_cell, last_run, trail, tries_of
-from agentbook.notebook.example_agent import clerk
+from agentbook.notebook.example_agent import EXAMPLE, example_clerk
 from agentbook.notebook.journal_table import shown_in_short
-from agentbook.notebook.laboratory import laboratory
-from agentbook.notebook.laboratory_widget import LaboratoryWidget
+from agentbook.notebook.laboratory import Plan, laboratory
+from agentbook.notebook.laboratory_widget import LaboratoryWidget, show_experiment
 from agentbook.notebook.magic_lines import Arguments, split_flags, usage_of
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turn_magic import TurnCell
@@ -701,6 +701,11 @@ class CrashMagics(AgentbookMagics):
         --kernel  kills this kernel, in whichever run gets there first: with crashlab.crash("FAILPOINT"): …
         off       disarms the crash
 
+        %crash run AGENT "TEXT" [--pause FAILPOINT[:TOOL]] [--steer "TEXT"] [--again] [-o NAME]
+        runs an agent in a child process, which waits at the failpoint (by default, after the first tool's result) until
+        you kill it or let it continue. --steer suggests a message to send meanwhile. Under nbconvert, the cell sends
+        that message itself, or else kills the process and takes over. Only --again repeats the run in the same book.
+
         %crash explore AGENT [INPUT] --check FUNCTION [--reset FUNCTION] [--stand-ins DICT] [--live NAMES] [--at FAULTS]
         crashes an agent or workflow at every point of a run, and tests an invariant. It calls the tools many times, so
         each needs a stand-in, or must be named in --live (comma-separated, or * for all). See help(crashlab.explore).
@@ -709,13 +714,16 @@ class CrashMagics(AgentbookMagics):
         """
         if line.split()[:1] == ["explore"]:
             return self._explore(line.strip().removeprefix("explore"))
+        if line.split()[:1] == ["run"]:
+            self._run_and_pause(line.strip().removeprefix("run"))
+            return None
         arguments = Arguments("%crash", "[--stall] [--kernel]", hint=_CRASH_HINT)
         arguments.add_argument("failpoint", metavar="FAILPOINT[@ITERATION][:TOOL]", nargs="?")
         args = arguments.read(line)
         if args.failpoint is None:
             if args.stall or args.kernel:
                 arguments.error("the following arguments are required: FAILPOINT")
-            first = self.agents() | {clerk.name: clerk}  # an agent of a later cell is offered, and not chosen
+            first = self.agents() | {EXAMPLE: example_clerk()}  # an agent of a later cell is offered, and not chosen
             LaboratoryWidget(agentbook.current(), lambda: first | self.agents()).show_empty()
         elif args.failpoint == "off":
             laboratory.armed = None
@@ -730,6 +738,24 @@ class CrashMagics(AgentbookMagics):
         return None
 
     crash.__doc__ = f"{(crash.__doc__ or '').rstrip()}\n\n{_FAILPOINTS}"
+
+    def _run_and_pause(self, line: str) -> None:
+        usage = "AGENT TEXT [--pause FAILPOINT] [--steer TEXT] [--again] [-o NAME]"
+        args = Arguments("%crash run", usage, hint="Put the message in double quotes").read(line)
+        agent = self.agent_of(args.agent)
+        if not args.text.strip():
+            raise UsageError(f"The message is empty. Write it after {args.agent}, in double quotes.")
+        pause = args.pause or "after_result"
+        _check_failpoint(pause)
+        fault = parse_fault(pause, "stall")
+        origin = executing_cell()
+        plan = Plan(agent, args.text, origin, fault, pauses=True, steer=args.steer)
+        identity = repr((origin.cell, agent.name, args.text, pause))
+        run_id = f"crash-{text_token(identity)[:12]}"
+        book = agentbook.current()
+        run = show_experiment(book, plan, run_id, again=args.again)
+        book.last_run = run.id
+        self.assign(run, args.o)
 
     def _explore(self, line: str) -> Exploration:
         usage = "AGENT [INPUT] [--reset FUNCTION] [--stand-ins DICT] [--answer FUNCTION] [--live NAMES] [--at FAULTS]"

@@ -16,6 +16,7 @@ from agentbook import crashlab
 from agentbook.base import failpoints
 from agentbook.base.errors import ConfigError
 from agentbook.base.system import is_suspended
+from agentbook.crashlab.tutorial.shop import Bank
 from agentbook.notebook.example_agent import ClerkExperiment, Goals, example_clerk
 
 
@@ -47,8 +48,8 @@ def test_a_failpoint_strikes_in_its_block_and_nowhere_else():
         pass
 
 
-def test_the_goals_are_met_in_order_and_only_by_the_right_experiments(tmp_path):
-    goals, bank = Goals(), tmp_path / "bank"
+def test_the_goals_are_met_in_order_and_only_by_the_right_experiments():
+    goals = Goals()
     for failpoint, declaration, refunds, goal in [
         ("inside_tool", "unsafe", 1, "Goal 1"),
         ("inside_tool", "safe", 2, "Goal 2"),
@@ -58,18 +59,20 @@ def test_the_goals_are_met_in_order_and_only_by_the_right_experiments(tmp_path):
         ("after_intent", "safe", 1, "Goal 3"),
         ("after_intent", "keyed", 1, "All goals"),
     ]:
-        bank.write_text("key\n" * refunds)
+        bank = Bank()
+        for _ in range(refunds):
+            bank.pay(60, "key")
         verdict = goals.judge(ClerkExperiment(crashlab.Fault(failpoint, tool="refund"), declaration, bank, 1))
         assert (goals.current.startswith(goal), "✓" in verdict) == (True, refunds == 1)
 
 
 @pytest.mark.parametrize(("declaration", "refunds"), [("safe", 2), ("keyed", 1)])
-def test_the_clerks_bank_deduplicates_only_with_a_key(tmp_path, declaration, refunds):
-    (bank := tmp_path / "bank").touch()
-    refund = example_clerk(declaration, bank).toolbox["refund"]
+def test_the_clerks_bank_deduplicates_only_with_a_key(declaration, refunds):
+    clerk = example_clerk(declaration)
+    refund = clerk.toolbox["refund"]
     for _ in range(2):
-        asyncio.run(refund(42, 5900, SimpleNamespace(key="key")))
-    assert len(bank.read_text().split()) == refunds
+        asyncio.run(refund(42, 60, call=SimpleNamespace(key="key")))
+    assert clerk.bank.refunds == refunds
 
 
 def test_the_state_of_a_process_can_be_asked_for_while_it_is_collected():

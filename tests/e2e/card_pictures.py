@@ -1,7 +1,7 @@
 """Pictures of the card for people to look at: `make soak NAME=pictures`. Not a part of the suite.
 
 Each state has a sheet in `AGENTBOOK_SHOTS`, with every tab at two widths and in both themes. Each picture is also
-checked with axe. The README's pictures are updated.
+checked with axe. The documentation's pictures are updated.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ def test_processes_are_killed_frozen_and_fenced_while_effects_are_counted(lab, o
     laboratory.get_by_label("The process is").select_option("stall")
     press("Run and freeze")
     press("Take over in another process")
-    expect(effects).to_have_text("Bank: 2 refunds")
+    expect(effects).to_have_text("Bank: 2 refunds, $120")
     press("Wake the frozen process")
     # Whether its heartbeat or its next record meets the fence first is up to the machine.
     expect(laboratory).to_contain_text(re.compile("refund was rejected by the fence|it found itself fenced"))

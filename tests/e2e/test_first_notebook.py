@@ -1,12 +1,9 @@
-"""A reader's first half hour in JupyterLab, in one folder: the index, the quickstart, then the first notebooks."""
+"""Notebook 01 in JupyterLab."""
 
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
-from deadlines import DEADLINE
-from jupyter_lab import ROOT
 from playwright.sync_api import expect
 
 EXAMPLES = True
@@ -14,12 +11,6 @@ EXAMPLES = True
 
 NAME = "01_first_agent.ipynb"
 TURN, RESUME = "%%turn billing", "%resume"
-
-
-def test_the_lab_opens_the_index(lab, browser):
-    with browser.new_page() as page:
-        page.goto(lab.url(""))
-        page.get_by_role("heading", name="agentbook: start here").wait_for(timeout=DEADLINE * 1000)
 
 
 def kill_in_the_laboratory(page):
@@ -32,38 +23,6 @@ def kill_in_the_laboratory(page):
     laboratory.get_by_role("button", name="Take over in another process").click()
     start.wait_for()
     expect(laboratory.locator(".ab-effects")).to_contain_text(re.compile("1 refund|refund ×1"))
-
-
-def test_the_quickstarts_cells_survive_a_restart_and_pay_once(lab, open_notebook, shoot):
-    quickstart = (ROOT / "docs/tutorial/quickstart.md").read_text("utf-8")
-    first, agent, turn = re.findall(r"```ipython\n(.*?)```", quickstart, re.DOTALL)
-    gate = Path(lab.environment["GATES"], "receipt")
-    waits = f"while not __import__('os').path.exists({str(gate)!r}): time.sleep(0.01)"
-    lab.write("Untitled.ipynb", [first, agent.replace("time.sleep(20)", waits), turn])
-    page = open_notebook("Untitled.ipynb")
-    page.run_cell("%crash")
-    kill_in_the_laboratory(page)
-    shoot(page.page, "readme-laboratory")
-    page.run_cell("import time")
-    page.run_cell(TURN)
-    card = page.chat(TURN)
-    card.get_by_text("running write_receipt").first.wait_for()
-    page.restart()
-    page.run_all()
-    expect(card.locator(".ab-handover")).to_contain_text("Process 2 took over")
-    card.evaluate("card => card.scrollIntoView()")
-    gate.touch()
-    expect(card.get_by_role("button", name="letter", exact=True)).to_be_in_viewport()
-    expect(page.cell("%crash").locator('option[value="example-clerk"]:checked')).to_have_count(1)
-    shoot(page.page, "readme-asks")
-    card.get_by_role("button", name="letter", exact=True).click()
-    card.get_by_text("Your order is refunded.").first.wait_for()
-    expect(card.locator(".ab-model", has_text="from the journal")).to_have_count(1)
-    expect(card.locator(".ab-call", has_text="ran again")).to_contain_text("write_receipt")
-    shoot(card, "readme-finished")
-    page.run_cell(TURN)
-    card.get_by_role("button", name="New run").wait_for()
-    assert (lab.notebooks / "paid.txt").read_text() == "order 42\n"
 
 
 def run_all(page):

@@ -18,7 +18,7 @@ ABSOLUTE = re.compile(r"(?<![\w.~:/<>-])/(?:tmp|var|opt|usr|mnt|home|root|Users|
 
 def test_the_index_lists_every_notebook_in_order():
     index, *others = NOTEBOOKS
-    listed = re.findall(r"^\| \[.*?\]\((.*?)\)", nbformat.read(index, as_version=4).cells[0].source, re.MULTILINE)
+    listed = re.findall(r"^\| \[.*?\]\((.*?)\)", nbformat.read(index, as_version=4).cells[-1].source, re.MULTILINE)
     assert listed == [path.name for path in others]
 
 
@@ -51,7 +51,9 @@ def test_it_was_executed_from_top_to_bottom(notebook):
 
 def test_no_cell_ended_with_an_error(notebook):
     assert [output for output in outputs(notebook) if output.output_type == "error"] == []
-    assert [output for output in outputs(notebook) if output.get("name") == "stderr"] == []
+    warnings = [output.text for output in outputs(notebook) if output.get("name") == "stderr"]
+    # The notice of a duplicate call is what a lesson on effect keys sets out to show.
+    assert [text for text in warnings if "was already done in run" not in text] == []
 
 
 def test_it_asks_for_the_kernel_that_everybody_has(notebook):

@@ -6,6 +6,7 @@ import re
 import sys
 
 import pytest
+from processes import wait_until
 
 
 def output(cell):
@@ -132,3 +133,18 @@ def test_empty_book_is_replaced_by_the_next_and_never_reused_as_the_persistent_o
     output(kernel.execute("from agentbook.crashlab import empty_book\nfirst, second = empty_book(), empty_book()"))
     assert kernel.value("first.settings.dir.exists(), second.settings.dir.exists()") == "(False, True)"
     assert kernel.value("kept = %agentbook up\nkept is book") == "True"
+
+
+def test_crash_run_repeats_its_effects_only_with_again(kernel, ledger):
+    line = '%crash run holder "paused" --pause after_result:pay -o paused'
+    before = ledger.count("pay")
+    output(kernel.execute(line, cellId="pauses"))
+    first = kernel.value("paused.id")
+    wait_until(lambda: ledger.count("pay") == before + 1)
+
+    assert "already started" in output(kernel.execute(line, cellId="pauses"))
+    assert kernel.value("paused.id") == first
+
+    output(kernel.execute(f"{line} --again", cellId="pauses"))
+    assert kernel.value("paused.id") != first
+    wait_until(lambda: ledger.count("pay") == before + 2)

@@ -1,4 +1,4 @@
-"""What Binder installs is enough: notebook 01 runs where nothing else is."""
+"""What Binder installs is enough: the first notebook runs where nothing else is."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def link(installed: Distribution, site: Path) -> None:
 
 
 @pytest.mark.timeout(240)
-def test_notebook_01_runs_in_an_environment_made_only_from_binders_files(tmp_path):
+def test_the_first_notebook_runs_in_an_environment_made_only_from_binders_files(tmp_path):
     folder = tmp_path / "venv"
     venv.create(folder, symlinks=True, with_pip=False)
     (site,) = folder.glob("lib/python*/site-packages")
@@ -70,7 +70,7 @@ def test_notebook_01_runs_in_an_environment_made_only_from_binders_files(tmp_pat
     isolated = {"PATH": f"{folder}/bin:/usr/bin:/bin", "HOME": str(tmp_path), "AGENTBOOK_DIR": str(store)}
     command = [folder / "bin" / "python", "-m", "nbconvert", "--to", "notebook", "--execute", "--output-dir", tmp_path]
     done = subprocess.run(
-        [*command, ROOT / "notebooks" / "01_first_agent.ipynb"],
+        [*command, ROOT / "notebooks" / "00_start_here.ipynb"],
         capture_output=True,
         text=True,
         env={**isolated, "AGENTBOOK_SERVER_GRACE": "1"},

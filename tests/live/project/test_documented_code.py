@@ -35,7 +35,6 @@ from agentbook.notebook.magics import MAGICS
 ROOT = Path(__file__).parents[3]
 PAGES = ["README.md", *sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "docs").rglob("*.md"))]
 USER_PAGES = [page for page in PAGES if not page.startswith(("docs/contributing/", "docs/internals/"))]
-QUICKSTART = "docs/tutorial/quickstart.md"  # needs clicks and a restart, so tests/e2e runs it
 PYDANTIC_AI = "docs/how-to/pydantic-ai.md"
 NOT_INSTALLED = ["docs/how-to/frameworks.md"]
 """`make soak NAME=libraries` installs their libraries, and runs these pages."""
@@ -61,7 +60,7 @@ def blocks(page: str, language: str) -> list[Block]:
 
 def has_untested_cells(page: str) -> bool:
     runs_in_the_site_build = "<!-- show -->" in text(page)
-    return bool(blocks(page, "ipython")) and page != QUICKSTART and not runs_in_the_site_build
+    return bool(blocks(page, "ipython")) and not runs_in_the_site_build
 
 
 def execute(page: str, module: ModuleType, capsys: pytest.CaptureFixture[str]) -> None:
