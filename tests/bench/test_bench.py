@@ -62,7 +62,8 @@ def test_the_comparison_of_agents_rewrites_only_its_part_of_the_report(tmp_path,
     updated = report.read_text()
     assert "| | 2 × 3 turns |" in updated
     assert updated.count("(once) |") == 2
-    assert agents.replace_results(updated, "") == agents.replace_results(original, "")
+    assert updated.partition("<!-- agents")[0] == original.partition("<!-- agents")[0]
+    assert updated.partition("<!-- end")[2] == original.partition("<!-- end")[2]
 
 
 def test_a_measurement_over_the_limit_is_stopped_and_the_next_still_runs() -> None:
