@@ -201,12 +201,15 @@ def prepared(folder: Path | None) -> Path:
             return folder.absolute()
         raise ConfigError("This installation has no example notebooks. Specify an existing folder with --notebooks.")
     place = (folder or Path("agentbook-notebooks")).absolute()
-    place.mkdir(parents=True, exist_ok=True)
-    for source in sorted([*shipped.glob("*.ipynb"), *shipped.glob("*.jsonl"), *shipped.glob("*.svg")]):
-        if not (place / source.name).exists():
-            shutil.copyfile(source, place / source.name)
-            if source.suffix == ".ipynb":
-                _trust(place / source.name)
+    for source in sorted(shipped.rglob("*")):
+        copy = place / source.relative_to(shipped)
+        is_bytecode = source.suffix == ".pyc"  # pip compiles the examples' modules
+        if source.is_dir() or is_bytecode or copy.exists():
+            continue
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(source, copy)
+        if source.suffix == ".ipynb":
+            _trust(copy)
     return place
 
 

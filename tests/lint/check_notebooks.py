@@ -22,7 +22,7 @@ def test_the_index_lists_every_notebook_in_order():
     assert listed == [path.name for path in others]
 
 
-@pytest.fixture(params=NOTEBOOKS, ids=lambda path: path.name)
+@pytest.fixture(params=[*NOTEBOOKS, ROOT / "notebooks/support_agent/support.ipynb"], ids=lambda path: path.name)
 def path(request):
     return request.param
 

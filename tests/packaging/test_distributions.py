@@ -29,11 +29,15 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def shipped(folder: str, *patterns: str) -> set[str]:
     """The names of the files that are shipped of a folder."""
-    return {path.name for pattern in patterns for path in (ROOT / folder).glob(pattern)}
+    return {
+        path.relative_to(ROOT / folder).as_posix() for pattern in patterns for path in (ROOT / folder).glob(pattern)
+    }
 
 
 WIDGETS = shipped("widgets", "*.js", "*.css", "*.html")
-NOTEBOOKS = shipped("notebooks", "*.ipynb", "*.jsonl", "*.svg")
+NOTEBOOKS = shipped(
+    "notebooks", "*.ipynb", "*.jsonl", "*.svg", "support_agent/*.py", "support_agent/*.ipynb", "*/pytest.ini"
+)
 SOURCES = (".py", ".md", ".toml")
 
 

@@ -131,7 +131,7 @@ class Fork(_SnapshotPart):
         live: the names of the tools and steps that run for real.
         pretend: the serialized values that new calls return instead of running, by the name of a tool or step.
         instructions: the instructions that the user has edited, by `journal_of` the agent or sub-agent.
-        calls: the reference to the original's calls in the object store (`experiments.originals.Original`).
+        calls: the reference to the original's calls in the object store (`worker.originals.Original`).
     """
 
     of: str | None = None
