@@ -71,7 +71,9 @@ def test_each_widget_is_followed_by_what_shows_without_it(notebook):
         for widget, saved in pairwise(cell.outputs):
             if WIDGET in widget.get("data", {}):
                 assert "agentbook-saved" in saved.data["text/html"]
-                assert re.search("finished|interrupted|running|laboratory|passed|pending", saved.data["text/plain"])
+                assert re.search(
+                    "finished|interrupted|running|laboratory|passed|pending|needs your answer", saved.data["text/plain"]
+                )
 
 
 def test_it_names_no_path_of_one_machine(path):
