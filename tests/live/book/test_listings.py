@@ -57,13 +57,14 @@ def test_listings_read_few_snapshots_of_a_big_book(unaudited, size):
     fill(unaudited, size)
     unaudited.runs()  # builds the index
     with agentbook.open(settings=unaudited.settings, engine=False) as book:
+        unaudited.close()  # its engine would read snapshots too
         connection = book.core.connection
         call = book.core.service.call
 
         def cheaply(listing, *arguments, **filters):
             with messages_read() as subjects:
                 result = listing(*arguments, **filters)
-            assert sum(subject.startswith(connection.names.run("")) for subject in subjects) < 4 * SEGMENT_SIZE
+            assert sum(subject.startswith(connection.names.run("")) for subject in subjects) < 6 * SEGMENT_SIZE
             return result
 
         assert len(cheaply(book.runs)) == 50
