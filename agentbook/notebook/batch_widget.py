@@ -11,13 +11,12 @@ import asyncio
 import threading
 from collections.abc import Callable
 
-from agentbook.base.errors import RunNotFound
-from agentbook.book import Book, Run
+from agentbook.book import Book
 from agentbook.book.batches.batch import Batch
 from agentbook.book.batches.card import BatchCard
+from agentbook.book.run import timelines_of
 from agentbook.notebook.widgets import RunTableWidget
 from agentbook.views.graph.run_graph import of_batch
-from agentbook.views.timeline.run_timeline import Timeline
 
 _FIRST_ROWS = 10
 _MORE_ROWS = 100
@@ -80,15 +79,9 @@ class BatchWidget(RunTableWidget):
         if len(runs) > _GRAPHED_RUNS:
             note = f"The graph shows a random sample of {_GRAPHED_RUNS} of the {len(runs):,} runs."
             runs = sorted(runs)[:_GRAPHED_RUNS]  # their ids are digests
-        timelines = filter(None, map(self._timeline_of, runs))
+        timelines = timelines_of(self._book, runs)
         graph = of_batch(timelines)
         self._graph = graph.to_html()
         if note:
             self._graph += f'<div class="ab-bar">{note}</div>'
         return {**graph.to_message(), "note": note}
-
-    def _timeline_of(self, run: str) -> Timeline | None:
-        try:
-            return Run(self._book, run).timeline
-        except RunNotFound:
-            return None

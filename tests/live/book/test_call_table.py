@@ -125,6 +125,14 @@ def test_filters_select_calls(new_book, clock):
             book.calls(**invalid)
 
 
+def test_a_list_of_runs_has_one_folded_graph(book):
+    book.map(clerk, ["a", "b"], name="march")
+    finished(book, clerk, "c", "other")
+    drawn = book.runs(batch="march").graph().to_mermaid()
+    assert "2 runs" in drawn
+    assert drawn.count("refund") == 1
+
+
 def test_a_period_selects_the_recent_calls_of_an_old_run(new_book, clock):
     @workflow()
     async def patient(run, _):
