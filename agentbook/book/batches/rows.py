@@ -258,7 +258,8 @@ async def read_result(connection: Connection, row: BatchRow, run: RunSnapshot) -
     with storage.unless_unreadable(run.run, unreadable):
         # Only a card lists the tools, for which every record must be decoded.
         matching = None if process_kind() == "kernel" else _USAGE_OR_CHILD
-        records = await read_journal(connection, run.run, run.step_name, matching=matching)
+        head = run.step.head or 1  # spares the server a search among the earlier rows
+        records = await read_journal(connection, run.run, run.step_name, start=head, matching=matching)
         if matching is None:
             row.tools = Counter(call.name for call in History(records).calls if call.kind in ("tool", "step"))
         usages = await _usages(connection, records)

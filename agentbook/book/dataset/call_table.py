@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -20,19 +21,21 @@ from agentbook.book.dataset.progress import reading_progress
 from agentbook.book.runtime import Runtime
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.payloads import filled_to_show
-from agentbook.durable.journal.records import Record, StepValue, decode
+from agentbook.durable.journal.records import StepValue, decode
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.filters import Named, RunFilter
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.refusals import Stored
 from agentbook.views import call_rows
 from agentbook.views.call_rows import Row
-from agentbook.views.history.calls import Call, CallStatus
+from agentbook.views.history.calls import Call, CallStatus, Event
 from agentbook.views.history.run_history import History, call_tree
 from agentbook.views.words import plural
 
 if TYPE_CHECKING:
     import pandas as pd
+
+_GARBAGE_BYTES = 16 * 1024 * 1024
 
 _CLOCK_MARGIN = timedelta(minutes=10)
 """A call can be recorded outside its run's lifetime: clocks differ, and a cancelled run lists the steps it skipped."""
@@ -120,6 +123,7 @@ class CallTable:
         self._wanted = wanted
         self._values = values
         self._progress = progress
+        self._garbage_bytes = 0
         self._roots: dict[str, _Root] = {}
         self._agents: dict[str, str] = {}
 
@@ -140,6 +144,7 @@ class CallTable:
                 rows: list[Row] = []
                 with storage.unless_unreadable(tree.root, self.unreadable):
                     rows = self._rows(tree.root, messages or scan.read_alone(tree))
+                self._free_histories()
                 report(done, len(trees))
                 if rows:
                     yield tree.root, rows
@@ -169,8 +174,13 @@ class CallTable:
             return []
         histories = defaultdict[str, History](History)
         for message in messages:
-            record = self._record(message)
-            histories[record.run].add(record)
+            record = decode(message.data, message.seq)
+            history = histories[record.run]
+            event = history.add(record)
+            self._garbage_bytes += len(message.data)
+            if b'"$blob"' in message.data and self._needs_value(event):
+                history.fill(self._runtime.service.call(filled_to_show, self._runtime.connection, record))
+                self._garbage_bytes += _GARBAGE_BYTES
         root = self._roots[run]
         rows: list[Row] = []
         for call in call_tree(histories[run], histories.get):
@@ -179,13 +189,16 @@ class CallTable:
                 rows.append((run, self._agents.get(call.run), *cells, root.batch, root.is_fork))
         return rows
 
-    def _record(self, message: Stored) -> Record:
-        record = decode(message.data, message.seq)
-        # An adapter stores in a step's value whether its tool has failed.
-        needs_value = self._values or isinstance(record, StepValue)
-        if needs_value and b'"$blob"' in message.data:
-            return self._runtime.service.call(filled_to_show, self._runtime.connection, record)
-        return record
+    def _needs_value(self, event: Event) -> bool:
+        # An adapter stores in a step's value whether its tool has failed, and what an edited block has replayed.
+        affects_row = isinstance(event.record, StepValue) and (event.of == "tool" or event.hidden)
+        return self._values or affects_row
+
+    def _free_histories(self) -> None:
+        """Histories have cycles, and Python would keep hundreds of large ones, because it counts objects, not bytes."""
+        if self._garbage_bytes >= _GARBAGE_BYTES:
+            gc.collect(1)
+            self._garbage_bytes = 0
 
     def _is_of_agent(self, call: Call) -> bool:
         if self._wanted.agent in (None, self._agents.get(call.run)):

@@ -532,7 +532,8 @@ def test_the_tools_of_a_child_run_keep_their_keys(book, host):
 def test_the_table_of_all_calls_has_the_calls_of_the_run(book, host):
     shop = Shop([1, 2], errors={2: LookupError("no such order")})
     run = book.start(shop.agent(host), "pay")
-    run.wait()
+    with suppress(RunHalted):  # some libraries pass a tool's error to their caller
+        run.wait()
     expected = run.calls().to_frame().reset_index(drop=True)
     assert book.calls(values=True)[expected.columns].equals(expected)
     assert list(book.calls(tool="pay", status="failed")["position"]) == ["1.2"]
