@@ -26,7 +26,7 @@ ARGUMENTS = [
 ]  # fmt: skip
 
 _AXE = ROOT / "widgets/node_modules/axe-core/axe.min.js"
-_KERNEL = "window.jupyterapp?.shell?.currentWidget?.sessionContext?.session?.kernel"
+KERNEL = "window.jupyterapp?.shell?.currentWidget?.sessionContext?.session?.kernel"
 _SETTINGS = {
     "@jupyterlab/apputils-extension:notification": {
         "fetchNews": "false", "checkForUpdates": False, "doNotDisturbMode": True,
@@ -160,7 +160,7 @@ class NotebookPage:
 
     def await_kernel(self) -> None:
         """Wait until the kernel is idle."""
-        self.page.wait_for_function(f"{_KERNEL}?.status === 'idle'", timeout=DEADLINE * 1000)
+        self.page.wait_for_function(f"{KERNEL}?.status === 'idle'", timeout=DEADLINE * 1000)
 
     def command(self, name: str, **arguments: object) -> None:
         """What a menu or a button does, without waiting for its end."""
@@ -185,7 +185,7 @@ class NotebookPage:
         self.command("kernelmenu:restart")
         self.page.locator(".jp-Dialog .jp-mod-accept").click()
         self.page.locator(".jp-Dialog").wait_for(state="detached")
-        self.page.wait_for_function(f"{_KERNEL}?.status !== 'idle'", timeout=DEADLINE * 1000)
+        self.page.wait_for_function(f"{KERNEL}?.status !== 'idle'", timeout=DEADLINE * 1000)
         self.await_kernel()
 
     def interrupt(self) -> None:

@@ -111,11 +111,20 @@ class LaboratoryBar {
     this.text.hidden = !isIdle || !this.agent.own;
     this.effects.replaceChildren(`${counter} `, make("b", {}, effects));
     this.status.textContent = status;
-    this.element.dataset.pausedFor = actions.includes("continue") ? actions[0] : "";
+    const pausedFor = actions.includes("continue") ? actions[0] : "";
+    if (pausedFor && !this.element.dataset.pausedFor) this.revealCard();
+    this.element.dataset.pausedFor = pausedFor;
     if (!hasForm) return;
     this.goal.textContent = goal;
     this.plan.hidden = !isIdle;
     this.showPlan();
+  }
+
+  // In a small window, the card has grown past the bottom edge. A card that the user is not watching must not scroll.
+  revealCard() {
+    const { top, bottom } = this.element.getBoundingClientRect();
+    const isWatched = top > 0 && bottom < window.innerHeight;
+    if (isWatched) this.element.parentNode.scrollIntoView({ block: "nearest", behavior: "smooth" });
   }
 
   showPlan() {

@@ -12,6 +12,7 @@ from typing import Any
 
 import agentbook
 from agentbook.agents.authoring import BaseAgent
+from agentbook.agents.authoring.runnables import prepare
 from agentbook.base.errors import AgentbookError, RunNotFound
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run, operations
@@ -28,6 +29,9 @@ _WOKEN_SECONDS = 10.0
 _POLL_SECONDS = 0.05
 _STATUS_POLL_SECONDS = 0.5
 _ACTIVE = ("running", "rolling_back")
+
+_WAIT = "wait"
+"""The only action before a pause. It has no button, so that a kill lands exactly at the failpoint."""
 
 
 class Laboratory:
@@ -208,6 +212,7 @@ class Experiment:
     """
 
     def __init__(self, run: Run, plan: Plan) -> None:
+        prepare(plan.agent, run.book.core.redactor)  # reports a missing API key without a traceback from the child
         self.run = run
         self.plan = plan
         self.is_struck = False
@@ -225,7 +230,7 @@ class Experiment:
 
     def act(self, action: str) -> None:
         """Execute one of `actions`. Ignore any other, such as the second click on a button."""
-        if action not in self.actions():
+        if action == _WAIT or action not in self.actions():
             return
         self._fault = None
         process = self._processes[-1]
@@ -258,7 +263,7 @@ class Experiment:
         if self._processes[-1].state != "running":
             return ["take_over", *wake]
         if self.plan.pauses:
-            return ["kill"]
+            return [_WAIT] if self._fault else ["kill"]
         return ["kill", "freeze", *wake]
 
     def describe(self) -> str:

@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 from deadlines import DEADLINE
-from jupyter_lab import ROOT
+from jupyter_lab import KERNEL, ROOT
 from playwright.sync_api import expect
 
 EXAMPLES = True
@@ -37,10 +37,12 @@ def say(card, text):
 
 
 def test_from_the_lab_to_a_visible_replay_takes_one_cell_and_three_clicks(lab, browser, shoot):
+    # An installed package signs the notebooks that it copies.
+    subprocess.run([sys.executable, "-m", "nbformat.sign", lab.notebooks / NAME], env=lab.environment, check=True)
     with browser.new_page(viewport=LAPTOP) as page:
         page.set_default_timeout(DEADLINE * 1000)
         page.goto(lab.url(""))
-        page.get_by_text("| Idle").wait_for()
+        page.wait_for_function(f"{KERNEL}?.status === 'idle'")
         shoot(page, "start-opened")
         page.locator(".jp-CodeCell .jp-InputArea-editor").first.click()
         page.keyboard.press("Shift+Enter")

@@ -19,6 +19,7 @@ from agentbook.durable.journal.records import Replay
 from agentbook.models.messages import Message, ModelRequest, ToolMessage
 from agentbook.models.model import ModelLike
 from agentbook.models.scripted import words
+from agentbook.views.html import figure
 from agentbook.views.words import plural
 
 if TYPE_CHECKING:
@@ -61,6 +62,9 @@ class Bank:
 
     def __repr__(self) -> str:
         return f"Bank: {self.summary}"
+
+    def _repr_html_(self) -> str:
+        return figure("Bank", f'<div class="ab-head">Bank: <b>{self.summary}</b></div>')
 
     @property
     def refunds(self) -> int:
