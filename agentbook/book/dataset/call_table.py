@@ -21,7 +21,7 @@ from agentbook.book.dataset.progress import reading_progress
 from agentbook.book.runtime import Runtime
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.payloads import filled_to_show
-from agentbook.durable.journal.records import StepValue, decode
+from agentbook.durable.journal.records import decode
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.filters import Named, RunFilter
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -191,7 +191,8 @@ class CallTable:
 
     def _needs_value(self, event: Event) -> bool:
         # An adapter stores in a step's value whether its tool has failed, and what an edited block has replayed.
-        affects_row = isinstance(event.record, StepValue) and (event.of == "tool" or event.hidden)
+        is_step = event.call is not None and event.call.step is not None
+        affects_row = is_step and (event.of == "tool" or event.hidden)
         return self._values or affects_row
 
     def _free_histories(self) -> None:
