@@ -88,15 +88,18 @@ class Definitions:
         run = self._runtime.snapshot_of(root_of(run_id))
         if run is None or run.ended or run.driver != "worker":
             return
+
         started = self._runtime.worker.known.runs.get(run.run)
         what = self._candidate(run, started, resumed=resumed, begin=begin)
         if bulk and not run.by_name and (started is None or what is not started.what):
             what = self._without_guessing(run, what)
+
         unpin = what is None and resumed and not run.suspended and whose(run.origin, here()) != "other"
         if run.fork is not None:  # the original's code has the same name, and must not take the fork
             unpin = False
             if started is None and what is not None and not may_continue(what, run):
                 what = None
+
         new = self._runtime.worker.known.registered.get(run.type) if unpin else what
         if new is not None and kind_of(new) != run.what:
             raise OperationRejected(
@@ -104,6 +107,7 @@ class Definitions:
                 "repeat the recorded calls. Restore the old code for this run, or cancel the run.",
                 "run_conflict",
             )
+
         if bulk and unpin:
             self._runtime.worker.known.release(run.run)  # or the next object started under that name would take the run
         else:
@@ -153,19 +157,23 @@ class Definitions:
             ConfigError: The new agent's API key or dependency is missing.
         """
         run = self._runtime.snapshot_of(run_id)
-        if run is None or run.ended or run.what != "agent" or run.driver != "worker" or run.by_name:
+        if run is None or run.ended:
             return
+        is_python_agent = run.what == "agent" and run.driver == "worker" and not run.by_name
+        if not is_python_agent:
+            return
+
         started = self._runtime.worker.known.runs.get(run_id)
         if started is None:
             self._adopt_conversation(run)
             return
         if run.fork is not None and not run.awaits_message:
             return  # an experiment finishes with the code that it tests
+
         agent = variables_named(run.type).get(started.variable or "", started.what)
         if agent is started.what:
-            self._runtime.service.call(
-                self._runtime.worker.known.schedule, run, started, mode
-            )  # in case an edit was undone
+            # Scheduled again, in case an edit was undone.
+            self._runtime.service.call(self._runtime.worker.known.schedule, run, started, mode)
             warn_of_outdated_tools(agent)
             return
         if not self._is_edit(agent, started, run):
@@ -177,6 +185,7 @@ class Definitions:
                 "Restore the old agent, or start a new run.",
                 "run_conflict",
             )
+
         prepare(agent, self._runtime.redactor)
         warn_of_outdated_tools(agent)
         renewed = replace(started, what=agent)
@@ -301,34 +310,56 @@ class Definitions:
         self._runtime.service.call(self.take_over, run, self.as_started(what), force)
 
     async def take_over(self, run: str, started: Started, force: bool = False) -> None:
-        what = started.what
-        current = await storage.load(self._runtime.connection, run)
+        """Let this process execute a run with the code in `started`, unless the run is pinned or has a live owner."""
+        connection = self._runtime.connection
+        known = self._runtime.worker.known
+        current = await storage.load(connection, run)
         if current is not None:
             await self.adopt_children(current.snapshot)
         if current is None or current.snapshot.ended:
-            self._runtime.worker.known.release(run)
+            known.release(run)
             return
-        now = current.snapshot
-        if not has_version(what, now):
-            if self._runtime.worker.known.own(now) is None:
-                self._runtime.worker.known.release(run)
-            notify(log, f"Run {run} is pinned to version {now.version} of `{now.type}`, so it keeps that code.")
-            return
-        foreign = whose(now.origin, started.origin) == "other" and now.book != self._runtime.id
-        if foreign and not force and (now.finished or await ask_owner(self._runtime.connection, now) != "gone"):
-            self._runtime.worker.known.release(run)
-            return
-        self._runtime.worker.known.bind(run, started)
-        await self.work_on(what)
-        changed = what.code != now.digest
-        stopped = now.status == "halted" or (now.status == "waiting" and changed)
-        if force or stopped or now.book == self._runtime.id or await ask_owner(self._runtime.connection, now) == "gone":
-            if changed or now.book != self._runtime.id:
-                self._runtime.worker.known.report_change(what, now)
-            noted = {"book": self._runtime.id, "exported": started.exported, **_ownership_update(now, started)}
-            await storage.change(
-                self._runtime.connection, run, lambda there: there.with_code(what.pin).model_copy(update=noted)
+
+        snapshot = current.snapshot
+        if not has_version(started.what, snapshot):
+            if known.own(snapshot) is None:
+                known.release(run)
+            notify(
+                log, f"Run {run} is pinned to version {snapshot.version} of `{snapshot.type}`, so it keeps that code."
             )
+            return
+        if not force and await self._belongs_elsewhere(snapshot, started):
+            known.release(run)
+            return
+
+        known.bind(run, started)
+        await self.work_on(started.what)
+        if force or await self._may_replace_code(snapshot, started):
+            await self._record_ownership(snapshot, started)
+
+    async def _belongs_elsewhere(self, run: RunSnapshot, started: Started) -> bool:
+        """Return True if another notebook or script has finished the run, or is still executing it."""
+        if whose(run.origin, started.origin) != "other" or run.book == self._runtime.id:
+            return False
+        if run.finished:
+            return True
+        return await ask_owner(self._runtime.connection, run) != "gone"
+
+    async def _may_replace_code(self, run: RunSnapshot, started: Started) -> bool:
+        if run.status == "halted" or run.book == self._runtime.id:
+            return True
+        if run.status == "waiting" and started.what.code != run.digest:
+            return True
+        return await ask_owner(self._runtime.connection, run) == "gone"
+
+    async def _record_ownership(self, run: RunSnapshot, started: Started) -> None:
+        what = started.what
+        if what.code != run.digest or run.book != self._runtime.id:
+            self._runtime.worker.known.report_change(what, run)
+        update = {"book": self._runtime.id, "exported": started.exported, **_ownership_update(run, started)}
+        await storage.change(
+            self._runtime.connection, run.run, lambda stored: stored.with_code(what.pin).model_copy(update=update)
+        )
 
     async def adopt_children(self, parent: RunSnapshot) -> None:
         """Resume the unfinished descendants of a run, because replaying the parent does not start them again."""

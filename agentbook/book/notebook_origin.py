@@ -121,9 +121,13 @@ def _found(original: Origin, now: Origin) -> Path | None:
     path = Path(original.notebook)
     if original.host != now.host:
         return path  # another host's files cannot be checked
+
     inode = _inode(path)
-    if inode is not None and (inode == original.inode or not original.cell or _contains_cell(path, original.cell)):
-        return path
+    if inode is not None:
+        is_same_notebook = inode == original.inode or not original.cell or _contains_cell(path, original.cell)
+        if is_same_notebook:
+            return path
+
     for folder in {path.parent, Path(now.notebook).parent}:
         for file in folder.glob("*.ipynb"):
             if _inode(file) != original.inode:

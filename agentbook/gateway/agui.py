@@ -198,9 +198,14 @@ class _Thread:
             by = self._caller.name
             await resources.execute(self._book, self.run, operations.answer, id_, value, by=by, reason=reason)
 
+        async def is_own_question() -> bool:
+            if is_approval:
+                return False
+            return is_open or await self._has_answered(id_)
+
         if entry.status != "resolved" and not is_approval:
             self._must_stop |= is_open  # the call that asks cannot continue without an answer
-        elif self._caller.is_customer and (is_approval or not (is_open or await self._has_answered(id_))):
+        elif self._caller.is_customer and not await is_own_question():
             raise Refused(403, "forbidden", f"A chat token cannot answer {id_!r:.200}.")
         elif not is_approval:
             await answer(entry.payload)

@@ -344,7 +344,11 @@ def _is_transient(error: Exception, status: int | None) -> bool:
         return error.provider_retry_hint
     if isinstance(error, ai_errors.ModelQuotaExceededError):
         return False  # even though the status may be 429
-    return isinstance(error, _TRANSIENT) or (status is not None and (status in _TRANSIENT_STATUSES or status >= 500))
+    if isinstance(error, _TRANSIENT):
+        return True
+    if status is None:
+        return False
+    return status in _TRANSIENT_STATUSES or status >= 500
 
 
 def _provider_message(error: Exception) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +14,7 @@ from agentbook.base.ids import CELL_REQUEST
 from agentbook.book import Book, Run
 from agentbook.book.notebook_origin import acting_for
 from agentbook.durable.runs import control, inputs, storage
+from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.notebook.cell_requests import CellRequest
 from agentbook.notebook.widgets import Edit, RunCard
@@ -49,12 +51,17 @@ class CellMessage:
         # Only the receipt remains of a message that was withdrawn a week ago.
         if receipt or message in received:
             return RunCard(run, found="finished", message=message)
+        return self._offer_if_edited(snapshot, received)
 
+    def _offer_if_edited(self, snapshot: RunSnapshot, received: Container[str]) -> RunCard | None:
+        """Return an offer to fork if the cell has sent another text before, and the conversation went on from there."""
         if self.mode == "steer":
             return None
+
         earlier = [message for message in self.request.earlier_results() if message in received]
         origin = snapshot.origin
-        if origin and origin.turn and origin.cell and origin.cell == self.request.origin.cell:
+        opening_cell = origin.cell if origin and origin.turn else None
+        if opening_cell and opening_cell == self.request.origin.cell:
             earlier.append(OPENING)
         if earlier and self._has_continued_after(earlier[0]):
             return self.offer(earlier[0], words.MESSAGE_EDITED)

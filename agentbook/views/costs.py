@@ -178,7 +178,9 @@ def _in_flight(history: History) -> Iterator[Call]:
 
 
 def _is_reply(event: Event) -> bool:
-    return event.of == "model" and not event.resolution and (event.kind == "returned" or event.value is not None)
+    if event.of != "model" or event.resolution:
+        return False
+    return event.kind == "returned" or event.value is not None
 
 
 def _reported(reply: Event) -> RequestCosts:
@@ -211,7 +213,8 @@ def _in_words(total: RequestCosts) -> str:
         pieces.append(f"{_amount(total.input)} tokens in, {_amount(total.output)} out")
     if total.cost is not None:
         pieces.append(f"cost {_money(total.cost)}")
-    if total.requests and total.input is None and total.output is None and total.cost is None and not total.other:
+    has_usage = total.other or any(amount is not None for amount in (total.input, total.output, total.cost))
+    if total.requests and not has_usage:
         pieces.append("the model reports no usage")
     return " · ".join(pieces)
 

@@ -105,6 +105,7 @@ class Tool(Declared, Generic[P, R]):
             )
         if read_only and (replay == "unsafe" or compensate is not None):
             raise ConfigError(f"Tool {self.name}: a read-only tool has no effects. Remove replay= and compensate=.")
+
         self.replay: Replay = replay
         self.read_only = read_only
         self.reconcile = reconcile
@@ -113,6 +114,7 @@ class Tool(Declared, Generic[P, R]):
             description = _docstring(function)
         self.description = inspect.cleandoc(description)
         self.timeout = timeout
+
         self._signature = Signature(function, self.name)
         fault = result_type_error(returns(function))
         if fault:
@@ -120,6 +122,7 @@ class Tool(Declared, Generic[P, R]):
                 f"Tool {self.name}: its return type cannot be stored: {fault}. Change the return value and its "
                 "annotation."
             )
+
         arguments = self._signature.arguments
         self.once = self._checked_once(once)
         self._approve = approve

@@ -177,9 +177,11 @@ def mcp_tools(
         from agentbook.agents.mcp.connecting import McpServer, ServerGone
     except ModuleNotFoundError as missing:
         raise MissingExtra("mcp_tools", "mcp") from missing
+
     if not isinstance(cast("object", once), Mapping | None):
         raise ConfigError(f"Invalid once={once!r:.80}: expected keys by tool name, as in {{'pay': 'pay:{{order}}'}}.")
     keys = once or {}
+
     command: tuple[str, ...] = ()
     url = ""
     if not isinstance(server, str):
@@ -191,12 +193,14 @@ def mcp_tools(
     variables = tuple((env or {}).items())
     stripped_headers = tuple((name, text.strip()) for name, text in (headers or {}).items())
     where = McpServer(command=command, url=url, cwd=cwd, env=variables, headers=stripped_headers)
+
     try:
         # Use a separate thread, because in a notebook this one already runs an event loop.
         with ThreadPoolExecutor(1) as aside:
             found = aside.submit(lambda: asyncio.run(_list_tools(where))).result()
     except ServerGone as gone:
         raise ConfigError(str(gone)) from gone
+
     names = {listed.name for listed in found}
     by_name: Mapping[str, Replay] = replay if isinstance(replay, Mapping) else {}
     need_approval: set[str] = set() if isinstance(approve, bool) else set(approve)
@@ -205,6 +209,7 @@ def mcp_tools(
         raise ConfigError(
             f"Unknown tool {', '.join(unknown)}: {where.name} has {', '.join(sorted(names)) or 'no tools'}."
         )
+
     tools: list[Tool[..., object]] = []
     for remote_tool in found:
         if only is not None and remote_tool.name not in only:

@@ -293,17 +293,23 @@ class ForkInterceptor:
         signature = self._signature(call)
         if place in self._sources:
             self._used[self._sources.pop(place)] -= 1  # the same call, after a wait or a crash
+
         here = self._original.by_place.get(place)
         if here is not None and self._original.calls[here].signature[:2] != signature[:2]:
             here = None
         index = self._before_point(signature, here)
         found = self._after_point(signature) if index is None else self._original.calls[index]
-        if found is not None and index is not None and index == self._ahead:
+
+        is_at_point = index is not None and index == self._ahead
+        is_new = found is None and here is None
+        is_comparable = signature[2] and call.kind not in _WAITS
+        if found is not None and is_at_point:
             self._ahead = None
             if found.signature != signature and signature[0] in ("tool", "step"):
                 warn(f"Fork {root_of(self._run)} calls {call.name} at its point with other arguments than before.")
-        elif found is None and here is None and signature[2] and call.kind not in _WAITS and self._is_early():
+        elif is_new and is_comparable and self._is_early():
             return Halt(ForkDiverged(self._diverged(call)))
+
         if found is None or found.state == "open":
             return None
         self._sources[place] = found.source

@@ -205,8 +205,12 @@ def _find_exception_class(name: JsonValue) -> type[BaseException]:
 def _class_of(stored: Fields) -> type[BaseException]:
     """Return the class of a serialized exception, or a stand-in that derives from its nearest importable classes."""
     name = str(stored["class"])
-    if "bases" not in stored or not (stored["shadowed"] or known_class(_top_level(name)) is None):
+    if "bases" not in stored:
         return _find_exception_class(name)
+    is_importable = not stored["shadowed"] and known_class(_top_level(name)) is not None
+    if is_importable:
+        return _find_exception_class(name)
+
     bases = [_find_exception_class(base) for base in cast("list[JsonValue]", stored["bases"])]
     # Libraries generate and rename classes. A function, however, defines a new class in each execution.
     if "<locals>" not in name:
@@ -215,6 +219,7 @@ def _class_of(stored: Fields) -> type[BaseException]:
         }
         if len(namesakes) == 1:
             return namesakes.pop()
+
     module, _, qualname = name.partition(":")
     names = {"__module__": module, "__qualname__": qualname}
     return type(qualname.rpartition(".")[2], (*bases, _StandIn), names)

@@ -210,7 +210,8 @@ def _check_forkable(was: RunSnapshot, change: ForkChange) -> None:
         raise UsageError(f"Cannot fork run {was.run}: {reason}, so a fork could not stop their effects.")
     if change.value is not NO_VALUE and change.at is None:
         raise UsageError("A value replaces the outcome of one call. Name that call with at=…")
-    if was.driver == "cell" and (change.code is not None or change.input is not NO_VALUE or change.budget):
+    changes_definition = change.code is not None or change.input is not NO_VALUE or change.budget
+    if was.driver == "cell" and changes_definition:
         raise UsageError(
             f"A block of your own code executes run {was.run}, so its fork takes no code, input or budget. Edit the "
             "block, and run it with the fork's id: book.run(fork.id) or Durable(fork.id)."

@@ -211,6 +211,7 @@ async def _read(connection: Connection, root: str, seal: Seal | None) -> _RunTre
         snapshot = (await storage.require(connection, root)).snapshot
     if snapshot.status == "purged":
         raise RunEnded(f"Run {root} was purged with its seal. Proofs that were saved earlier remain valid.")
+
     journals: Journals = {}
     runs = [root]
     if seal:

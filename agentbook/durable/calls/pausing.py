@@ -129,7 +129,10 @@ class PauseCoordinator:
     @property
     def is_active(self) -> bool:
         """True while the worker is not stopping the run, so a cancellation can only come from the code itself."""
-        return self.journal.host is not None and not (self._closed or self.journal.stopped or self.journal.host.gone)
+        host = self.journal.host
+        if host is None or host.gone:
+            return False
+        return not self._closed and not self.journal.stopped
 
     @property
     def quiet(self) -> bool:

@@ -111,6 +111,7 @@ class QuestionsAndSleeps:
         json_schema = question_schema(name, schema)
         caller = step.caller if step and step.caller else self._caller()
         execution = execution_of(caller)
+
         asked = name if raw else self._context.prefix + check_name("question", name)
         # One answer must not release two tasks, unless both wait for the approval of one call.
         count = execution.current_task.count if raw else execution.count
@@ -118,9 +119,11 @@ class QuestionsAndSleeps:
         refuse_secret(name, schema)
         if not raw:
             caller.waited = logical_time()
+
         metadata = {**caller_fields(id_, asked, caller), "after": execution.errors_to_pin(self._named.facts)}
         if step is not None:
             metadata["digest"] = step.digest
+
         activity = self._pausing.active_call() if step is None else nullcontext()
         async with activity:
             self._journal.check()
@@ -132,6 +135,7 @@ class QuestionsAndSleeps:
                 due = execution.timers.due_for(caller)
                 if due is not None:
                     metadata["until"] = timestamp(due)
+
             self._askers.append(id_)
             execution.awaited[id_] = None
             execution.unmatched.match(id_)

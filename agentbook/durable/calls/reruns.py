@@ -19,8 +19,14 @@ def replaceable_value(call: StepCall, step: NamedStep) -> StepValue | None:
     value = step.value
     if value is None or call.made_by is None or not call.made_by.changes(value.made_by):
         return None
-    is_plain = call.replay == "safe" and not (step.marker or step.saga or call.saga or call.attached or value.source)
-    return value if is_plain and value.seq <= execution_behind(call).began else None
+
+    is_in_saga = step.saga or call.saga
+    if call.replay != "safe" or step.marker or is_in_saga:
+        return None
+    if call.attached or value.source:
+        return None
+    is_of_earlier_block = value.seq <= execution_behind(call).began
+    return value if is_of_earlier_block else None
 
 
 def call_after(value: StepValue, call: StepCall, facts: Facts) -> str | None:

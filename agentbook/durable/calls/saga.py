@@ -329,8 +329,10 @@ class Sagas:
         facts = self.named.facts
         if call.name == saga:
             raise ConfigError(f"Step {call.name!r} has the same name as its saga. Give the step another name.")
+
         step = facts.steps.get(call.name)
-        if step is not None and (step.final_record is not None or step.outcome_unknown) and step.saga != saga:
+        may_have_effect = step is not None and (step.final_record is not None or step.outcome_unknown)
+        if step is not None and may_have_effect and step.saga != saga:
             if self.context.undoing is not None:
                 raise RollingBack(f"Step {call.name!r} is recorded outside of saga {saga!r}.")
             where = f"in saga {step.saga!r}" if step.saga is not None else "outside of a saga"
@@ -341,6 +343,7 @@ class Sagas:
             )
             execution_behind(call).withhold(facts, call, error)
             raise error
+
         if step is None and saga in facts.failed and self._replaces_step(call):
             warn(
                 f"Step {call.asked!r} is recorded with other arguments in saga {saga!r}, which has failed. It is not "

@@ -105,7 +105,11 @@ def is_failed_request(facts: Facts, name: str) -> bool:
     """Return True if a step is a try of a block's request that has ended with an error."""
     request = _REQUEST.fullmatch(name)
     step = facts.steps.get(name)
-    if request is None or step is None or step.error is None or step.final_record or step.outcome_unknown:
+    if request is None or step is None:
+        return False
+
+    has_failed = step.error is not None and not step.final_record
+    if not has_failed or step.outcome_unknown:
         return False
     return f"{request['scope']}{SENT}{request['turn']}" in facts.steps
 

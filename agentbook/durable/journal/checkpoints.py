@@ -117,7 +117,10 @@ def _find_append(old: JsonValue, new: JsonValue) -> tuple[str, list[JsonValue]] 
 
 
 def _is_same(old: JsonValue, new: JsonValue) -> bool:
-    # User code never receives the objects of the old state, so identical ones are unchanged.
-    if isinstance(old, list) and isinstance(new, list) and (len(old) != len(new) or all(map(is_, old, new))):
-        return len(old) == len(new)
+    if isinstance(old, list) and isinstance(new, list):
+        if len(old) != len(new):
+            return False
+        # User code never receives the objects of the old state, so identical ones are unchanged.
+        if all(map(is_, old, new)):
+            return True
     return to_json(old) == to_json(new)  # `==` would confuse 1, 1.0 and True

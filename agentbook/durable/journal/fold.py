@@ -664,7 +664,11 @@ class NamedStep:
 
     @property
     def saga(self) -> str | None:
-        return (self.value and self.value.saga) or (self.marker and self.marker.saga) or None
+        if self.value and self.value.saga:
+            return self.value.saga
+        if self.marker and self.marker.saga:
+            return self.marker.saga
+        return None
 
     @property
     def sagas(self) -> list[str]:

@@ -94,21 +94,30 @@ async def resolve(
     """
     run, step = place
     stated = replace(stated, value=redactor.value(stated.value))  # redact first, so that a repeat compares equal
+
+    async def is_at_rest(fold: Fold) -> bool:
+        if fold.closed_by:
+            return True
+        return is_idle is not None and await is_idle()
+
     while True:
         fold = await read_fold(connection, run, step, head, FoldCache())
         calls = _calls(fold, subject)
         halts_run = subject in [halt.subject for halt in open_halts(fold)]
-        if not halts_run and not (_is_unknown(calls) and (fold.closed_by or (is_idle and await is_idle()))):
+        is_resolvable = halts_run or (_is_unknown(calls) and await is_at_rest(fold))
+        if not is_resolvable:
             recorded = _last_resolution(calls) or await _older_resolution(connection, place, subject, calls)
             if recorded is None:
                 raise _rejection(fold, run, subject, calls)
             if not stated.same_as(recorded):
                 raise _already_resolved(subject, recorded)
             return await _resuming_resolution(connection, place, fold)
+
         if ended is not None:
             raise RunEnded(f"Cannot resolve the call: run {run} is already {ended}.")
         start = start_of(next(call for call in reversed(calls) if call.outcome_unknown))
         check_age(subject, start.at, min_age, connection.clock)
+
         assert fold.holder is not None, "a call has a claim"
         at = Place(run, step, fold.holder.iteration, fold.holder.attempt)
         writer = Writer(connection, at, new_claim_id(), fold, deadline=deadline, redactor=redactor)

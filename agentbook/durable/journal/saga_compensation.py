@@ -203,11 +203,13 @@ def _status(
 
 def _of_step(step: NamedStep, facts: Facts, undoable: Undoable) -> CallToUndo:
     start = step.start_record
+    has_happened = step.value or not step.resolution or step.resolution.outcome == "happened"
     ending: Ending = "nothing"
     if step.outcome_unknown and step.interruption is None:
         ending = "unknown"
-    elif step.final_record is not None and (step.value or not step.resolution or step.resolution.outcome == "happened"):
+    elif step.final_record is not None and has_happened:
         ending = "returned"
+
     if any(ruling.ruling == "undone" and ruling.was == start.name for ruling in facts.rulings):
         return CallToUndo(step, "skip")
     if isinstance(start, StepAttempt) and start.child is not None:
@@ -215,6 +217,7 @@ def _of_step(step: NamedStep, facts: Facts, undoable: Undoable) -> CallToUndo:
         if undo is None or undo.error is not None:
             return CallToUndo(step, "child")
         return CallToUndo(step, "done")
+
     # Prompt and internal steps have an intent and no effect, unless they stand for another run.
     is_marker = start.role is not None and start.role.kind in ("prompt", "internal") and OTHER_RUN not in step.asked
     safe = isinstance(start, StepValue) or is_marker

@@ -374,7 +374,9 @@ async def rule(connection: Connection, run: str, ruling: StepRuling, *, redactor
 async def _resume_root(connection: Connection, run: str) -> None:
     """Resume the root run once no sub-agent call halts it. Only root runs are dispatched."""
     root = await storage.load(connection, run)
-    if root is not None and root.snapshot.status == "halted" and await halts_of(connection, root.snapshot) is None:
+    if root is None or root.snapshot.status != "halted":
+        return
+    if await halts_of(connection, root.snapshot) is None:
         await resume(connection, run)
 
 

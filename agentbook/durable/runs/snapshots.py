@@ -367,7 +367,9 @@ class RunSnapshot(_SnapshotPart):
     @property
     def stoppable(self) -> bool:
         """True if the run's answers can be stopped. A saga is all or nothing, and a remote worker has its own loop."""
-        return self.conversation and self.what == "agent" and not (self.undoes or self.by_name or self.ended)
+        if self.undoes or self.by_name or self.ended:
+            return False
+        return self.conversation and self.what == "agent"
 
     @property
     def awaits_message(self) -> bool:

@@ -203,7 +203,8 @@ async def arm_all(connection: Connection) -> None:
 
 async def cancel_timers(connection: Connection, run: RunSnapshot) -> None:
     step = run.step
-    if step.waited or step.timeout is not None or (step.loop is not None and step.loop.max_duration is not None):
+    has_max_duration = step.loop is not None and step.loop.max_duration is not None
+    if step.waited or step.timeout is not None or has_max_duration:
         await waker_of(connection).disarm(connection, run.run)
 
 

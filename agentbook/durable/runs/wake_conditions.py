@@ -93,11 +93,14 @@ def timers_of(run: RunSnapshot, *, earlier: bool = False) -> Iterator[Wake]:
         yield Wake(run=run.run, step=name, purpose=step.waits_for, dispatch=step.dispatch, until=step.wait.until)
     if step.status not in ("running", "waiting"):
         return
+
     clock = step.times_out
     if clock is not None and (earlier or clock.dispatch >= step.dispatch):
         yield Wake(run=run.run, step=name, purpose="timeout", dispatch=clock.dispatch, until=clock.until)
+
     until = lasts_until(step)
-    if until is not None and not run.rolling_back and (earlier or step.dispatch == 1 or run.finishes):
+    arms_duration = earlier or step.dispatch == 1 or run.finishes
+    if until is not None and arms_duration and not run.rolling_back:
         yield Wake(run=run.run, step=name, purpose="duration", dispatch=1, until=until)
 
 

@@ -214,7 +214,8 @@ class RemoteExecution(Execution):
         return await super()._code_for(current, handed)
 
     def _is_done(self, snapshot: RunSnapshot) -> bool:
-        if self._adopted and snapshot.step.status == "running" and not (snapshot.ended or snapshot.suspended):
+        is_running = snapshot.step.status == "running" and not snapshot.ended and not snapshot.suspended
+        if self._adopted and is_running:
             return False  # the worker may bring a result, and a later dispatch stops it only by its claim
         return super()._is_done(snapshot)
 

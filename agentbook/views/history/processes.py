@@ -243,11 +243,9 @@ class ProcessLog:
 
     def _replayed(self, call: Call, before: Event, holding: _Holding) -> Origin | None:
         """Return the origin in a process that has recorded nothing for a call, or None if it has not met the call."""
-        seq = holding.claim.seq
-        if before.kind in ("skipped", "did_not_happen") or before.seq < self._removed.get(call.step or "", 0) < seq:
+        if not self._is_met_again(call, before, holding):
             return None
-        if _is_inside_finished_tool(call, seq) or is_of_earlier_try(self.tries, call, before, holding.until):
-            return None
+
         if before.kind in ("unknown", "interrupted"):
             return "outcome unknown"
         if before.is_outcome:
@@ -259,6 +257,8 @@ class ProcessLog:
             if self.process_of(before.claim) is holding.process:
                 return None
             return "from the journal"
+
+        # The call was in flight when the earlier process ended.
         if call.replay == "unsafe" and call.child is None:
             return "outcome unknown"
         if holding.stopped:
@@ -266,6 +266,18 @@ class ProcessLog:
         if holding.ended in ("lost", "abandoned"):
             return "interrupted"
         return "ran again" if call.child is None else "continued"
+
+    def _is_met_again(self, call: Call, before: Event, holding: _Holding) -> bool:
+        """Return True if the replay of a later holder comes across a call whose last event is `before`."""
+        if before.kind in ("skipped", "did_not_happen"):
+            return False
+        claimed_at = holding.claim.seq
+        removed_at = self._removed.get(call.step or "", 0)
+        if before.seq < removed_at < claimed_at:
+            return False
+        if _is_inside_finished_tool(call, claimed_at):
+            return False
+        return not is_of_earlier_try(self.tries, call, before, holding.until)
 
     def _is_retried(self, outcome: Event, claim: Claim) -> bool:
         """Return whether a claim runs a failed step again, if it gets that far. See `Facts.seen_error`."""
