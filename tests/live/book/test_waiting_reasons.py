@@ -244,7 +244,7 @@ def test_starting_a_held_run_reports_the_holder_and_how_to_take_over(book, new_b
     book.start(slow, run_id="r")
     assert began.wait(DEADLINE)
     late = new_book()
-    late.name = "another process"
+    late.core.name = "another process"
     waiting(late.start(slow, run_id="r"))
     wait_until(told)
     go.set()

@@ -332,7 +332,7 @@ def test_no_program_causes_a_real_effect(name, of_nothing, book, ledger):
 
 @pytest.mark.slow
 @pytest.mark.anyio
-@pytest.mark.filterwarnings("ignore:The averages omit")
+@pytest.mark.filterwarnings("ignore:The averages omit", "ignore:No model request was recorded")
 async def test_no_program_causes_a_real_effect_in_an_evaluation(book, ledger):
     @workflow("program")
     async def code(run, name):

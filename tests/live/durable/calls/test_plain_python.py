@@ -629,7 +629,7 @@ def test_fixed_code_continues_and_the_old_coroutine_never_wakes(new_book):
     run.answer("ok", True)
     assert run.wait() == "new"
     assert expire_timeouts(executions["old"])
-    here.user.call(asyncio.sleep, 0.1)  # the timeout must have no effect, so there is nothing to await
+    here.core.user.call(asyncio.sleep, 0.1)  # the timeout must have no effect, so there is nothing to await
     assert woke == ["new"]
 
 
