@@ -132,6 +132,6 @@ def test_binders_workspace_opens_the_same_notebook(lab, browser):
     command = [sys.executable, "-m", "jupyterlab", "workspaces", "import", ROOT / "binder/workspace.json"]
     subprocess.run(command, env=lab.environment, check=True)
     with browser.new_page() as page:
-        page.goto(lab.url("lab"))
+        page.goto(lab.url("lab"), timeout=DEADLINE * 1000)
         expect(page.get_by_role("heading", name="agentbook: start here")).to_be_visible()
         assert page.evaluate("jupyterapp.shell.currentWidget.context.path") == f"notebooks/{NAME}"

@@ -22,6 +22,13 @@ def test_the_index_lists_every_notebook_in_order():
     assert listed == [path.name for path in others]
 
 
+def test_the_first_notebook_shows_the_refunds_that_its_text_promises():
+    """nbval cannot compare these cards, because it ignores the update that adds a card's graph."""
+    shown = [output.data["text/plain"] for output in outputs(nbformat.read(NOTEBOOKS[0], 4)) if "data" in output]
+    banks = re.findall(r"Bank: (.*)", "\n".join(shown))
+    assert banks == ["1 refund, $60", "1 refund, $30", "2 refunds, $120", "1 refund, $60"]
+
+
 @pytest.fixture(params=[*NOTEBOOKS, ROOT / "notebooks/support_agent/support.ipynb"], ids=lambda path: path.name)
 def path(request):
     return request.param
