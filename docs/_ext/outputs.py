@@ -22,6 +22,7 @@ from sphinx.util import logging
 
 from agentbook import Settings
 from agentbook.jetstream.server import embedded
+from agentbook.views.words import SAVED_BEFORE_END
 
 BLOCK = re.compile(
     r"(?:^<!-- (?P<directive>file|skip|show)(?:: (?P<argument>.*?))? -->\n)?"
@@ -29,6 +30,8 @@ BLOCK = re.compile(
     re.MULTILINE,
 )
 CELL_SECONDS = 300
+# This notice tells the reader to run the cell again, which is wrong on a page whose next block continues the run.
+RERUN_NOTICE = f'<div class="ab-news">{SAVED_BEFORE_END}</div>'
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +64,7 @@ def to_html(bundle: dict[str, str]) -> str:
     if WIDGET in bundle:
         return ""  # it needs a kernel, and its saved copy follows
     if "text/html" in bundle:
-        return bundle["text/html"]
+        return bundle["text/html"].replace(RERUN_NOTICE, "")
     if "image/png" in bundle:
         return f'<img alt="The plot that the code above draws" src="data:image/png;base64,{bundle["image/png"]}">'
     return f"<pre>{escape(bundle['text/plain'])}</pre>"

@@ -15,8 +15,8 @@ from distributions import ROOT
 
 import agentbook
 
-# The build is CPU-bound, so it is slow beside other tests. test_site_sources.py has the checks that need no build.
-pytestmark = [pytest.mark.timeout(400)]
+# The build executes the guides, so it is slow. test_site_sources.py has the checks that need no build.
+pytestmark = [pytest.mark.timeout(900)]
 
 
 class Page(HTMLParser):
@@ -69,6 +69,19 @@ def test_no_link_is_broken(pages):
             if not target.exists() or (address.fragment and unquote(address.fragment) not in pages[target].ids):
                 broken.append(f"{path.name}: {link}")
     assert broken == []
+
+
+@pytest.mark.parametrize(
+    ("page", "words"),
+    [
+        ("steering", "read at turn 2"),
+        ("edit-loop", "Group before you compare.</ins>"),
+        ("human-in-the-loop", "May pay(cents=25000) run?"),  # a later block approves the call
+    ],
+)
+def test_a_guide_shows_the_card_as_its_block_left_it(site, page, words):
+    assert words not in (ROOT / f"docs/how-to/{page}.md").read_text("utf-8")
+    assert words in (site / f"docs/how-to/{page}.html").read_text("utf-8")
 
 
 def test_llms_txt_links_to_every_guide(site):
