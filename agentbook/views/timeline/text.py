@@ -13,6 +13,7 @@ from agentbook.views.words import ORIGINS
 
 _WIDTH = 100
 _NARROWEST_CALL = 28
+_TIME_WIDTH = len("under 1 ms")
 
 
 def render(sections: Sequence[Section], *, commands: bool = False) -> str:
@@ -30,6 +31,8 @@ def _section(section: Section, commands: bool) -> Iterator[str]:
     heading = ["position", "call", *map(_heading, section.columns), "time"]
     cells = [_cells(row, section.columns) for row in section.rows]
     widths = [max(map(cell_len, column)) for column in zip(heading, *cells, strict=True)]
+    # Otherwise the speed of a run would decide where its calls are clipped.
+    widths[-1] = max(widths[-1], _TIME_WIDTH)
     others = sum(widths) - widths[1] + 2 * (len(widths) - 1)
     widths[1] = min(widths[1], max(_WIDTH - others, _NARROWEST_CALL))
     yield _line(heading, widths)

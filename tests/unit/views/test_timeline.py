@@ -295,3 +295,12 @@ def test_a_long_call_is_shortened_and_keeps_its_unsafe_mark():
     line = str(build(story.records)).splitlines()[-1]
     assert cell_len(line) <= 100
     assert "… [unsafe]" in line
+
+
+def test_the_duration_of_a_call_does_not_change_where_its_text_is_clipped():
+    def table(ms: float) -> str:
+        story = claimed()
+        story.result(story.intent(1, "search", value={"query": "q" * 80}), "r" * 80, ms=ms)
+        return str(build(story.records))
+
+    assert table(0.1).replace("under 1 ms", "2 ms") == table(2)
