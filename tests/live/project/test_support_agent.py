@@ -42,7 +42,7 @@ def test_the_page_quotes_the_files():
         assert code in (EXAMPLE / name).read_text("utf-8")
 
 
-@pytest.mark.parametrize("selection", ["two_tickets", slow("not two_tickets")])
+@pytest.mark.parametrize("selection", ["two_tickets", slow("any_point"), slow("not two_tickets and not any_point")])
 def test_its_own_tests_pass(copy, selection):
     python(*PYTEST, "-k", selection)
 
