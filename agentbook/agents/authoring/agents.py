@@ -127,7 +127,9 @@ class BaseAgent(Declared):
             return views.agent_outline.ToolOutline(name, replay)
         key = f"{function_name(entry.once)}(…)" if callable(entry.once) else entry.once
         below = entry.agent._outline() if isinstance(entry, SubAgent) else None
-        return views.agent_outline.ToolOutline(name, replay, key or "", entry.description, below, entry.read_only)
+        return views.agent_outline.ToolOutline(
+            name, replay, key or "", entry.description, below, entry.read_only, has_approval=bool(entry.approve)
+        )
 
 
 class WrappedAgent(BaseAgent):

@@ -23,6 +23,7 @@ class ToolOutline(NamedTuple):
     description: str = ""
     agent: AgentOutline | None = None
     read_only: bool = False
+    has_approval: bool = False
 
     @property
     def policy(self) -> str:
@@ -66,6 +67,8 @@ def _tool(tool: ToolOutline) -> str:
     policy = '<span class="ab-unsafe">unsafe</span>' if tool.replay == "unsafe" else tool.policy
     if tool.key:
         policy += f" effect key <code>{escape(visible(tool.key))}</code>"
+    if tool.has_approval:
+        policy += " with an approval rule"
     return f"{name} {policy}{description}"
 
 
