@@ -236,7 +236,7 @@ def _with_bar(card: Mapping[str, object], bar: _Bar) -> dict[str, object]:
     status = f"In the crash laboratory: {bar.status}"
     count = f"{bar.counter} {bar.effects}".strip()
     hint = '<br><span class="ab-dim">This is a saved copy. Run the cell to get the buttons.</span>'
-    row = f'<div class="ab-head"><span class="ab-push">{escape(status)}{hint}</span> <b>{escape(count)}</b></div>'
+    row = f'<div class="ab-head"><span>{escape(status)}{hint}</span> <b>{escape(count)}</b></div>'
     return {
         "text/html": f"{figure('Crash laboratory', row)}{card.get('text/html', '')}",
         "text/plain": f"{card.get('text/plain', '')}\n\n{status} {count}".strip(),
