@@ -6,9 +6,22 @@ import { inert, make, plural } from "./dom.js";
 
 const STUCK = 24; // within this many pixels of the end, the transcript scrolls automatically
 const REPLAY_STEP = 350; // milliseconds
-const LONGEST_REPLAY = 2000;
+const REPLAY_ROWS = 6; // later rows light up together
 
 const isReplayed = (node) => node.querySelector(".ab-how.ab-replayed") !== null;
+
+// A replay takes milliseconds, so the rows of its turn light up one after another for the eye to follow.
+// A row that is drawn again continues its animation.
+function highlightReplay(held, old) {
+  held.replayedAt = isReplayed(old.node) ? old.replayedAt : Date.now();
+  if (!held.replayedAt) return;
+  const { entry, node, replayedAt } = held;
+  const row = Number(String(entry.position).split(".")[1]) || 0;
+  const start = replayedAt + Math.min(row, REPLAY_ROWS) * REPLAY_STEP;
+  node.style.setProperty("--ab-replay-delay", `${start - Date.now()}ms`);
+  node.classList.add("ab-replaying");
+  node.addEventListener("animationend", () => node.classList.remove("ab-replaying"));
+}
 
 export function copyButton(what, text) {
   const onclick = async () => {
@@ -48,7 +61,6 @@ export class Transcript {
     this.follows = true;
     this.top = 0;
     this.end = 0;
-    this.nextReplay = 0; // when the next replayed row may light up
     this.isHandled = false; // whether the user has touched the transcript since it was last at its end
     this.root.addEventListener("scroll", () => this.scrolled());
     for (const type of ["wheel", "touchmove", "pointerdown", "keydown"]) {
@@ -139,7 +151,7 @@ export class Transcript {
     if (stays && old.entry.html === entry.html) return;
     const focused = old?.node.contains(document.activeElement);
     const node = this.node(entry, old);
-    if (old && !isReplayed(old.node) && isReplayed(node)) this.highlightReplay(node);
+    if (old && isReplayed(node)) highlightReplay(this.entries.get(entry.id), old);
     if (stays) {
       old.node.replaceWith(node);
     } else {
@@ -150,16 +162,6 @@ export class Transcript {
       else this.list.prepend(node);
     }
     if (focused) node.querySelector("summary")?.focus();
-  }
-
-  // A replay takes milliseconds, so its rows light up one after another for the eye to follow.
-  highlightReplay(node) {
-    const now = Date.now();
-    const delay = Math.min(Math.max(this.nextReplay - now, 0), LONGEST_REPLAY);
-    this.nextReplay = now + delay + REPLAY_STEP;
-    node.style.setProperty("--ab-replay-delay", `${delay}ms`);
-    node.classList.add("ab-replaying");
-    node.addEventListener("animationend", () => node.classList.remove("ab-replaying"));
   }
 
   node(entry, old) {

@@ -20,6 +20,7 @@ class LaboratoryBar {
   constructor(host, element) {
     this.host = host;
     this.element = element;
+    this.wasWorking = true;
     element.append(make("div", { class: "ab-bar" }, "Loading the crash laboratory…"));
     host.send({ type: "snapshot" });
   }
@@ -112,7 +113,9 @@ class LaboratoryBar {
     this.effects.replaceChildren(`${counter} `, make("b", {}, effects));
     this.status.textContent = status;
     const pausedFor = actions.includes("continue") ? actions[0] : "";
-    if (pausedFor && !this.element.dataset.pausedFor) this.revealCard();
+    const isWorking = actions.length > 0 && !pausedFor;
+    if (!hasForm && !isWorking && this.wasWorking) this.revealCard();
+    this.wasWorking = isWorking;
     this.element.dataset.pausedFor = pausedFor;
     if (!hasForm) return;
     this.goal.textContent = goal;

@@ -25,7 +25,7 @@ def example_clerk(declaration: str = "unsafe", *, is_slow: bool = False) -> Cler
     """Return the clerk with one of the `DECLARATIONS`. A slow one leaves the user time to press a button."""
     replay = "unsafe" if declaration == "unsafe" else "safe"
     bank = Bank(deduplicates=declaration == "keyed")
-    delay = 0.25 if is_slow else 0.02
+    delay = 0.15 if is_slow else 0.02
     return Clerk(EXAMPLE, replay=replay, bank=bank, delay=delay)
 
 

@@ -74,9 +74,13 @@ class ExperimentWidget(CardWidget):
     def _frame(self) -> Frame:
         frame = super()._frame()
         is_its_run = self.experiment is not None and self.experiment.run.id == self._card.run.id
-        if is_its_run and "continue" in self._bar.actions:
-            # To the book, a paused process is one that has stopped responding.
+        if not is_its_run:
+            return frame
+        # The book sees only that a process has stopped responding. The laboratory knows why.
+        if "continue" in self._bar.actions:
             return replace(frame, state="paused", tone="you", since=None)
+        if self._bar.actions == ("take_over",):
+            return replace(frame, state="interrupted", tone="bad", since=None)
         return frame
 
     async def _answer(self, message: dict[str, object]) -> None:

@@ -23,7 +23,12 @@ FRAME_SECONDS = 0.08
 LONGEST_FRAME_MS = 2000
 LAST_FRAME_MS = 4000
 
-ONLY_THE_FIRST_CELL = ".jp-CodeCell ~ .jp-Cell, .jp-cell-toolbar, .jp-Notebook-footer { display: none !important; }"
+ONLY_THE_FIRST_CELL = """
+.jp-CodeCell ~ .jp-Cell, .jp-cell-toolbar, .jp-Notebook-footer, .jp-OutputArea-child:has(.jp-RenderedText) {
+  display: none !important;
+}
+.jp-Cell { outline: none !important; box-shadow: none !important; }
+"""
 POINTER = """() => {
   const pointer = document.body.appendChild(document.createElement("div"));
   pointer.style = `position: fixed; z-index: 9999; left: 500px; top: 1100px; width: 22px; height: 22px; margin: -11px;
@@ -83,9 +88,15 @@ def test_record_the_first_cell(open_notebook):
     notebook.run_cell("%load_ext")
     card = notebook.chat("%load_ext")
     page.evaluate(POINTER)
-    card.get_by_text("Bank:").wait_for()
+    # The second execution is filmed, because the first loads the browser's modules while the agent already works.
+    expect(card.locator(".ab-top")).to_contain_text("paused")
+    notebook.command("notebook:clear-all-cell-outputs")
+    card.wait_for(state="detached")
 
     frames = start_filming(page)
+    notebook.command("notebook:run-cell")
+    card.wait_for()
+    del frames[:-1]
     expect(card.locator(".ab-top")).to_contain_text("paused")
     press_slowly(card.get_by_role("button", name="Kill the process"))
     press_slowly(card.get_by_role("button", name="Take over in another process"))

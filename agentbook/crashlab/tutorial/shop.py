@@ -98,7 +98,7 @@ class Clerk(Agent):
         replay: How its tool ``refund`` is declared. See `tool`.
         once: The effect key of ``refund``, such as ``refund:{order}``.
         bank: The bank that pays. Defaults to a new one.
-        delay: Seconds per streamed word. A payment takes as long as ten words.
+        delay: Seconds per streamed word. The wait for a reply and for a payment scale with it.
     """
 
     def __init__(
@@ -122,6 +122,7 @@ class Clerk(Agent):
 
         async def scripted(request: ModelRequest) -> AsyncGenerator[str | list[ToolCall], None]:
             text, calls = _reply(request.messages)
+            await asyncio.sleep(15 * delay)  # time for the card to appear, or for a replay to be seen
             for word in words(text):
                 await asyncio.sleep(delay)
                 yield word
