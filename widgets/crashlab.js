@@ -42,7 +42,7 @@ class LaboratoryBar {
     this.buttons = Object.entries(LABORATORY_BUTTONS).map(([name, [label, style]]) => {
       // After the first click of a double click, another button may be under the pointer.
       const onclick = (event) => event.detail > 1 || this.press(name);
-      return make("button", { type: "button", name, class: style, onclick }, label);
+      return make("button", { type: "button", name, class: style, hidden: true, onclick }, label);
     });
     this.effects = make("span", { class: "ab-effects", role: "status", title: "Counted outside the journal" });
     this.status = make("div", { class: "ab-told", role: "status" });

@@ -95,7 +95,7 @@ def test_record_the_first_cell(open_notebook):
 
     frames = start_filming(page)
     notebook.command("notebook:run-cell")
-    card.wait_for()
+    card.get_by_text("Bank:").wait_for()
     del frames[:-1]
     expect(card.locator(".ab-top")).to_contain_text("paused")
     press_slowly(card.get_by_role("button", name="Kill the process"))
