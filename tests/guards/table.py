@@ -341,7 +341,7 @@ GUARDS = (
         "agents/worker/task_delivery.py",
         "        if has_continued:\n",
         "        if False:\n",
-        "live/agents/worker/test_continuing.py::test_a_redelivery_resumes_a_later_turn_of_its_dispatch_and_loses_no_event[after_save]",
+        "live/agents/worker/test_continuing.py::test_a_holder_that_finds_a_later_turn_of_its_dispatch_leaves_the_task",
     ),
     Guard(
         "continue: a successor publishes a missing event",

@@ -151,9 +151,10 @@ def test_a_heartbeat_does_not_mistake_the_next_turn_for_a_takeover(new_book):
 def test_a_limit_that_is_set_between_turns_halts_the_run(book):
     with held(book, "after_commit", 1) as run:
         book.core.service.call(control.allow, book.core.connection, run.id, {"max_iterations": 4})
+    wait_until(lambda: run.status == "halted" or len(claims(run)) == TURNS)
+    assert claims(run)[-1].iteration == 3
     with pytest.raises(LimitReached):
         run.wait()
-    assert claims(run)[-1].iteration == 3
 
 
 def test_a_cancellation_between_turns_starts_no_further_turn(book):
@@ -203,16 +204,15 @@ def test_a_worker_that_takes_no_more_tasks_releases_the_run_after_its_turn(book,
 
 
 def test_the_next_turn_uses_the_agent_that_has_replaced_the_first(book):
-    def agent_with(answers):
-        async def model(request):
-            return ToolCall("look", {"number": 0}) if request.replies < 2 else answers[0]
+    async def edited_model(_):
+        return "Edited."
 
-        return Agent("looker", model=model, tools=[look])
-
-    # The two have the same fingerprint, so the snapshot does not change.
-    with held(book, "after_model", 1, agent_with(["old"])) as run:
-        book.start(agent_with(["new"]), "Go.", run_id="r")
-    assert run.wait() == "new"
+    edited = book.core.definitions.as_started(Agent("looker", model=edited_model, tools=[look]))
+    with held(book, "after_model", 1) as run:
+        # As a notebook does for a steer after an edit. The snapshot does not change.
+        book.core.service.call(book.core.worker.known.schedule, run._snapshot(), edited, "steer")
+    assert run.wait() == "Edited."
+    assert run.info.turns == 3
 
 
 def test_a_waiter_gets_the_snapshot_that_its_book_is_saving_only_if_that_is_stored(book):
@@ -257,7 +257,7 @@ def test_the_next_turn_does_not_wait_for_a_handler_that_never_returns(new_book):
     assert new_book(ack_wait=NEVER, heartbeat=0.01).start(lingering).wait(DEADLINE) == "Done."
 
 
-def test_a_holder_that_finds_a_later_turn_of_its_dispatch_leaves_the_task(book):
+def test_a_holder_that_finds_a_later_turn_of_its_dispatch_leaves_the_task(book, caplog):
     async def overtake():
         current = await storage.require(book.core.connection, "r")
         event = await storage.unaccepted_event(book.core.connection, current.snapshot)
@@ -268,8 +268,10 @@ def test_a_holder_that_finds_a_later_turn_of_its_dispatch_leaves_the_task(book):
     with held(book, "after_commit", 1) as run:
         book.core.service.call(overtake)
     wait_until(lambda: not book.core.worker.holding)
+    caplog.set_level("INFO", "agentbook.agents.worker.task_delivery")
     book.core.service.call(redeliver, book.core.connection)
-    wait_until(lambda: len(commits(run)) == TURNS)
+    wait_until(lambda: len(commits(run)) == TURNS or "the holder has stopped" in caplog.text)
+    assert len(commits(run)) == TURNS
     assert claims(run)[2].delivery > 1
 
 
@@ -285,7 +287,6 @@ def test_a_redelivery_resumes_a_later_turn_of_its_dispatch_and_loses_no_event(fa
     book.core.service.call(redeliver, book.core.connection)
     run = book.get("r")
     with crashlab.holder(looker, settings=book.settings):
-        wait_until(lambda: run.status == "completed")
         assert run.wait(DEADLINE) == "Done."
     assert [claim.iteration for claim in claims(run)] == list(range(TURNS))
     assert announced(book, run) == commits(run)
