@@ -68,14 +68,16 @@ def save(frames, area):
     durations = [min(gap, LONGEST_FRAME_MS) for gap in gaps]
 
     # With one palette for all frames, the file stores only the pixels that change.
-    samples = pictures[::4]
+    samples = pictures[::-4]
     width, height = pictures[0].size
     strip = Image.new("RGB", (width, height * len(samples)))
     for number, picture in enumerate(samples):
         strip.paste(picture, (0, number * height))
-    palette = strip.quantize(255)
-    first, *others = [picture.quantize(palette=palette, dither=Image.Dither.NONE) for picture in pictures]
-    first.save(RECORDING, save_all=True, append_images=others, duration=[*durations, LAST_FRAME_MS], loop=0)
+    palette = strip.quantize(255, Image.Quantize.MAXCOVERAGE, kmeans=1)
+    reduced = [picture.quantize(palette=palette, dither=Image.Dither.NONE) for picture in pictures]
+    # Where animations are turned off, only the first frame is shown, so that is a copy of the last.
+    durations = [100, *durations, LAST_FRAME_MS]
+    reduced[-1].copy().save(RECORDING, save_all=True, append_images=reduced, duration=durations, loop=0)
 
 
 def test_record_the_first_cell(open_notebook):
@@ -96,6 +98,7 @@ def test_record_the_first_cell(open_notebook):
     frames = start_filming(page)
     notebook.command("notebook:run-cell")
     card.get_by_text("Bank:").wait_for()
+    page.wait_for_timeout(200)  # until that is painted
     del frames[:-1]
     expect(card.locator(".ab-top")).to_contain_text("paused")
     press_slowly(card.get_by_role("button", name="Kill the process"))

@@ -384,6 +384,10 @@ class LiveRun:
         else:
             self._asking.add_done_callback(lambda _: self._changed.set())
             self._at_work = replace(self._at_work, no_holder=False)  # without a holder, the reply is immediate
+        if self._at_work.silent and len(self.records) > self._records_when_asked:
+            # A process has written since the probe was sent, so the silence may be its predecessor's.
+            self._at_work = replace(self._at_work, silent=False)
+            self.mark_changed()
         return self._at_work
 
     def _is_saved(self) -> bool:
