@@ -268,9 +268,8 @@ def test_a_holder_that_finds_a_later_turn_of_its_dispatch_leaves_the_task(book, 
     with held(book, "after_commit", 1) as run:
         book.core.service.call(overtake)
     wait_until(lambda: not book.core.worker.holding)
-    caplog.set_level("INFO", "agentbook.agents.worker.task_delivery")
     book.core.service.call(redeliver, book.core.connection)
-    wait_until(lambda: len(commits(run)) == TURNS or "the holder has stopped" in caplog.text)
+    wait_until(lambda: len(commits(run)) == TURNS or "Run r is halted" in caplog.text)
     assert len(commits(run)) == TURNS
     assert claims(run)[2].delivery > 1
 
