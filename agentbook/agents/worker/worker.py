@@ -41,6 +41,12 @@ _STOP_SECONDS = 2.0
 _TIME_SLICE = 1.0
 """Seconds after which a run on a full worker goes to the back of the queue, once its turn has ended."""
 
+_MAX_TASK_SECONDS = 60.0
+"""Seconds after which a run gets a new task, once its turn has ended.
+
+An unacknowledged task holds back its queue's ack floor, and the reconciler detects a lost task only below that floor.
+"""
+
 _MAX_BATCH = 16
 _MORE_SECONDS = 0.05
 _OVERDUE = 10.0
@@ -241,7 +247,10 @@ class Worker:
         """Return True if an execution may keep its run for another turn. The user loop calls this, so it only reads."""
         if self._drained or run.type not in self._pulling or execution in self._without_slot:
             return False
-        has_used_slice = time.monotonic() - taken_at > _TIME_SLICE
+        held_for = time.monotonic() - taken_at
+        if held_for > _MAX_TASK_SECONDS:
+            return False
+        has_used_slice = held_for > _TIME_SLICE
         if has_used_slice and self._slots.locked() and await self._has_other_tasks():
             return False
         return self.known.is_current(code, run)

@@ -244,6 +244,16 @@ def test_a_long_run_lets_a_queued_run_have_the_only_slot(new_book, monkeypatch):
     assert dispatches(alone) == [1] * TURNS
 
 
+def test_a_long_run_does_not_hold_back_the_ack_floor_that_reveals_lost_tasks(book, monkeypatch):
+    monkeypatch.setattr(worker, "_MAX_TASK_SECONDS", -1)
+
+    with held(book, "after_commit", 2) as run:
+        assert dispatches(run) == [1, 2, 3]
+        wait_until(lambda: book.core.service.call(book.core.connection.ack_floor, TASKS, "w-looker") > 0)
+
+    assert run.wait() == "Done."
+
+
 def test_the_next_turn_does_not_wait_for_a_handler_that_never_returns(new_book):
     @handler("lingering")
     async def lingering(ctx):
