@@ -534,6 +534,7 @@ class Execution:
         following = continued_in_place(current.snapshot, event, now_of(self._loops.user))
         if following is None or not await self._may_continue(self, self._code, following):
             return None
+        self._stopwatch = Stopwatch(self._loops.user)  # a heartbeat must not charge this turn's time to the next
         # Before the save: once that is stored, a heartbeat that reads the next turn must not supersede this delivery.
         self.dispatch = dispatch_of(following)
         return await save_next_turn(self._loops.user, current, following)

@@ -131,7 +131,9 @@ async def end_if_overdue(connection: Connection, run: RunSnapshot, dispatch: Dis
         return
 
     def timed_out(run: RunSnapshot) -> RunSnapshot:
-        if (run.step.status, run.step.dispatch, time_limit(run, claimed)) != ("running", dispatch.dispatch, limit):
+        step = run.step
+        is_same_turn = (step.dispatch, step.iteration) == (dispatch.dispatch, dispatch.iteration)
+        if step.status != "running" or not is_same_turn or time_limit(run, claimed) != limit:
             return run
         return out_of_time(run, name, now_of(connection))
 

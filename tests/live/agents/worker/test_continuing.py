@@ -14,13 +14,16 @@ from processes import wait_until
 from agentbook import Agent, ToolCall, crashlab, handler, tool
 from agentbook.agents.worker import worker
 from agentbook.agents.worker.forks import ForkChange
+from agentbook.agents.worker.time_limits import Stopwatch, end_if_overdue
 from agentbook.base import failpoints
 from agentbook.base.errors import LimitReached, RunCancelledError
 from agentbook.book import operations
 from agentbook.durable.runs import control, inputs, storage
+from agentbook.durable.runs.dispatching import dispatch_of
 from agentbook.durable.runs.events import decode
 from agentbook.durable.runs.timers import now_of
 from agentbook.durable.runs.transitions import continued_in_place
+from agentbook.durable.runs.wake_conditions import later
 from agentbook.jetstream.client.streams import HISTORY, TASKS
 
 TURNS = 6
@@ -146,6 +149,21 @@ def test_a_heartbeat_does_not_mistake_the_next_turn_for_a_takeover(new_book):
     run = new_book(ack_wait=NEVER, heartbeat=0.0001).start(looker, "Go.")
     assert run.wait() == "Done."
     assert {(claim.dispatch, claim.delivery) for claim in claims(run)} == {(1, 1)}
+
+
+def test_an_overdue_turn_that_has_committed_does_not_time_out_the_next(book):
+    connection = book.core.connection
+    timed = Agent("looker", model=model, tools=[look], timeout=NEVER)
+    overdue = Stopwatch(connection)
+    overdue._started = later(overdue.started, -10 * NEVER)
+
+    with held(book, "after_claim", 1, timed) as run:
+        current = book.core.service.call(storage.require, connection, "r")
+        seen = current.snapshot.with_step(iteration=0)  # by a heartbeat, just before the first turn's commit
+        book.core.service.call(end_if_overdue, connection, seen, dispatch_of(seen), overdue)
+        assert book.core.service.call(storage.require, connection, "r").seq == current.seq
+
+    assert run.wait() == "Done."
 
 
 def test_a_limit_that_is_set_between_turns_halts_the_run(book):
