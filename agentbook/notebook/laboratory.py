@@ -319,7 +319,7 @@ class Experiment:
     def effects(self) -> str:
         """List the calls that the processes have started, except read-only ones. The journal is not consulted."""
         started = Counter(self._effects.read_text("utf-8").splitlines())
-        return ", ".join(f"{visible(name)} ×{count}" for name, count in started.items()) or "nothing"
+        return ", ".join(f"{visible(name)} ×{count}" for name, count in started.items()) or "no effects"
 
     def end(self) -> None:
         self._has_ended = True
