@@ -37,12 +37,16 @@ def parse_time(value: When, name: str, now: datetime) -> datetime:
     except (ValueError, OverflowError, OSError):
         raise UsageError(
             f"Invalid {name}={value!r}: expected an age such as '7d' (s, m, h, d or w), a date such as '2026-03-01', "
-            "or a time such as '2026-03-01T09:30Z'."
+            "'today', 'yesterday', or a time such as '2026-03-01T09:30Z'."
         ) from None
 
 
 def _instant(value: object, now: datetime) -> datetime:
     match value:
+        case "today":
+            return datetime.combine(now.astimezone().date(), time())
+        case "yesterday":
+            return _instant("today", now) - timedelta(days=1)
         case str() if _DURATION.fullmatch(value.strip()):
             return now - parse_duration(value)
         case str():

@@ -366,8 +366,10 @@ class RunMagics(AgentbookMagics):
         limit = args.limit
         if limit is None and not args.all:
             limit = DEFAULT_LIMIT
+        variable = declared_in(self.user_namespace).get(args.agent)
+        agent = variable.name if isinstance(variable, BaseAgent) else args.agent
         found = agentbook.current().runs(
-            args.status, args.label, limit, agent=args.agent, batch=args.batch, since=args.since, until=args.until
+            args.status, args.label, limit, agent=agent, batch=args.batch, since=args.since, until=args.until
         )
         return self.assign(found, args.o)
 

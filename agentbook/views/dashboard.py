@@ -37,6 +37,8 @@ from agentbook.views.words import Tone, instant, left_to_check, plural, waiting
 
 NO_RUNS = "no runs yet · start one with %%turn AGENT in a cell"
 
+NO_MATCH = "no run matches these filters"
+
 NOTHING_PENDING = "nothing is waiting for you"
 
 SIGNS: dict[str, str] = {

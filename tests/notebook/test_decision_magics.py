@@ -129,6 +129,8 @@ def test_runs_are_a_table_and_a_list(asking, name):
     assert f"<bdi>{name}</bdi>" in cell.result["text/html"]
     assert asking.value("found[0].id, len(found) <= 3") == f"('{name}', True)"
     assert "Invalid status 'sleepy'" in asking.execute("%runs --status sleepy").text
+    asking.execute("renamed = holder\n%runs --agent renamed -o found\ndel renamed")
+    assert asking.value("[info.id for info in found[:1]]") == repr([name])
 
 
 def test_agents_runs_and_options_complete(completer, name):

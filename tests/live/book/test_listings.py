@@ -122,6 +122,13 @@ def test_a_truncated_list_says_so(unaudited):
     assert len(json.loads(cli(book, "--all").stdout)) == 51
 
 
+def test_an_empty_list_says_whether_it_was_filtered(book):
+    assert "no runs yet" in book.runs()._repr_mimebundle_()["text/plain"]
+    book.start(echo, 1).wait()
+    for text in book.runs(agent="misspelled")._repr_mimebundle_().values():
+        assert "no run matches" in text
+
+
 def cli(book, *options):
     environment = {"AGENTBOOK_NAMESPACE": book.settings.namespace, "AGENTBOOK_DURABILITY": "process"}
     return CliRunner().invoke(app, ["runs", "--json", "--dir", str(book.settings.dir), *options], env=environment)
