@@ -12,8 +12,9 @@ from typing import Any
 
 import agentbook
 from agentbook.agents.authoring import BaseAgent
+from agentbook.agents.authoring.agents import Agent, SubAgent
 from agentbook.agents.authoring.runnables import prepare
-from agentbook.base.errors import AgentbookError, RunNotFound
+from agentbook.base.errors import AgentbookError, RunNotFound, UsageError
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run, operations
 from agentbook.book.notebook_origin import acting_for
@@ -29,6 +30,7 @@ _WOKEN_SECONDS = 10.0
 _POLL_SECONDS = 0.05
 _STATUS_POLL_SECONDS = 0.5
 _ACTIVE = ("running", "rolling_back")
+_TOOL_FAILPOINTS = ("after_intent", "inside_tool", "after_result")
 
 _WAIT = "wait"
 """The only action before a pause. It has no button, so that a kill lands exactly at the failpoint."""
@@ -50,6 +52,7 @@ class Laboratory:
         Raises:
             AgentbookError: The child did not take the run. The message includes its last error.
         """
+        _check_tool(agent, fault)
         self.end(run_id)
         # Otherwise this kernel might execute a turn itself, and the child would never reach the failpoint.
         book.core.service.call(_release, book, run_id, agent.name)
@@ -117,6 +120,17 @@ class Laboratory:
 
 
 laboratory = Laboratory()
+
+
+def _check_tool(agent: BaseAgent, fault: Fault) -> None:
+    """Reject a fault at a tool that the agent lacks, because the run would have all its effects without stopping."""
+    if fault.tool is None or fault.failpoint not in _TOOL_FAILPOINTS:
+        return
+    has_sub_agents = any(isinstance(tool, SubAgent) for tool in agent.toolbox.values())
+    lists_all_tools = isinstance(agent, Agent) and not has_sub_agents
+    if lists_all_tools and fault.tool not in agent.toolbox:
+        tools = ", ".join(agent.toolbox) or "none"
+        raise UsageError(f"Agent {agent.name} has no tool {fault.tool!r}, so nothing was started. Its tools: {tools}.")
 
 
 def _is_under_way(run: Run, *, through_waits: bool) -> bool:
@@ -202,6 +216,10 @@ class Plan:
     fault: Fault | None
     pauses: bool = False
     steer: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.fault is not None:
+            _check_tool(self.agent, self.fault)
 
 
 class Experiment:

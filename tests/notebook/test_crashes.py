@@ -148,3 +148,10 @@ def test_crash_run_repeats_its_effects_only_with_again(kernel, ledger):
     output(kernel.execute(f"{line} --again", cellId="pauses"))
     assert kernel.value("paused.id") != first
     wait_until(lambda: ledger.count("pay") == before + 2)
+
+
+def test_crash_run_rejects_a_misspelled_tool_before_it_starts(kernel):
+    line = 'run holder "misspelled" --pause inside_tool:pya'
+    code = f"problem = ''\ntry:\n    %crash {line}\nexcept Exception as error:\n    problem = str(error)"
+    output(kernel.execute(code))
+    assert "Agent holder has no tool 'pya'" in kernel.value("problem")

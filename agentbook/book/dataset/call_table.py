@@ -126,6 +126,7 @@ class CallTable:
         self._garbage_bytes = 0
         self._roots: dict[str, _Root] = {}
         self._agents: dict[str, str] = {}
+        self._tools: set[str | None] = set()
 
     def to_frame(self) -> pd.DataFrame:
         """Return all rows, with the oldest run first."""
@@ -148,6 +149,10 @@ class CallTable:
                 report(done, len(trees))
                 if rows:
                     yield tree.root, rows
+        tool = self._wanted.tool
+        if trees and tool is not None and tool not in self._tools:
+            # An empty table of failed calls would otherwise read as good news.
+            warn(f"No selected run has called {tool!r:.80}, so the table is empty. Check the name.")
         if self.unreadable:
             run, error = next(iter(self.unreadable.items()))
             warn(f"The table omits {plural(len(self.unreadable), 'unreadable run')}. Run {run}: {error}")
@@ -184,6 +189,7 @@ class CallTable:
         root = self._roots[run]
         rows: list[Row] = []
         for call in call_tree(histories[run], histories.get):
+            self._tools.add(call_rows.tool_of(call))
             if self._wanted.matches(call) and self._is_of_agent(call):
                 cells = call_rows.row_of(call, values=self._values)
                 rows.append((run, self._agents.get(call.run), *cells, root.batch, root.is_fork))

@@ -119,7 +119,8 @@ def test_filters_select_calls(new_book, clock):
     assert set(book.calls(until="7d")["root"]) == {"old"}
     assert book.calls(agent=boss)["agent"].value_counts().to_dict() == {"boss": 3, "clerk": 3}
     assert list(book.calls(agent="clerk")["agent"]) == ["clerk"] * 9
-    assert book.calls(tool="other").dtypes.equals(failed.dtypes)
+    with pytest.warns(AgentbookWarning, match="No selected run has called 'refun'"):
+        assert book.calls(tool="refun").dtypes.equals(failed.dtypes)
     for invalid in ({"status": "halted"}, {"tool": ["refund"]}, {"since": "lately"}):
         with pytest.raises(UsageError, match="Invalid"):
             book.calls(**invalid)
