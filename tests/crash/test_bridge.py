@@ -147,7 +147,7 @@ class Order(ExitStack):
         if failpoint == "after_commit":  # a gateway that lives goes on from there
             assert committed(standing, turn)
         else:
-            prove_inside(standing, failpoint, turn, self.ledger)
+            prove_inside(standing, failpoint, turn, self.ledger, remote=True)
         return standing
 
     def ends_as_in_python(self, before, failpoint: str, turn: int, *, woken: bool = False) -> None:

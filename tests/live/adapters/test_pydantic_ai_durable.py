@@ -648,7 +648,7 @@ async def test_one_models_answer_is_not_returned_for_another(book, run_id, is_pa
         return result.response.model_name
 
     assert await ask("small") == await ask("small")
-    with raises_reason(OperationRejected, "run_conflict", match="from test:small.*for test:large"):
+    with raises_reason(OperationRejected, "run_conflict", match="from the model test:small.*for test:large"):
         await ask("large")
     assert await ask("large", check_deps=False) == "small"
 

@@ -65,7 +65,7 @@ def test_a_tool_is_handed_its_call():
 def test_there_is_no_default_for_replay(given):
     with pytest.raises(ConfigError, match="after a crash") as caught:
         tool(**given)
-    assert len(str(caught.value).splitlines()) == 2
+    assert "@tool(read_only=True)" in str(caught.value)
 
 
 def test_a_bare_tool_decorator_explains_the_choice():
@@ -74,7 +74,7 @@ def test_a_bare_tool_decorator_explains_the_choice():
         @tool
         def pay(): ...
 
-    assert len(str(caught.value).splitlines()) == 2
+    assert "@tool(read_only=True)" in str(caught.value)
 
 
 def test_a_tool_decorator_on_no_function_says_so():
