@@ -22,12 +22,13 @@ from agentbook.jetstream.client.streams import JOURNAL
 
 
 async def start(
-    connection: Connection, snapshot: RunSnapshot, redactor: Redactor | None = None
+    connection: Connection, snapshot: RunSnapshot, redactor: Redactor | None = None, *, is_fresh_id: bool = False
 ) -> tuple[Versioned, bool]:
     """Create and dispatch a run, or attach to the existing run with the same id.
 
     Args:
         redactor: the redactor applied to the input. It may know more secrets than the one that started the run.
+        is_fresh_id: the caller has just generated the id, so no earlier run can have left a journal under it.
 
     Returns:
         The current snapshot, and True if this call created the run.
@@ -41,7 +42,9 @@ async def start(
     check_any_run_id(snapshot.run)
     check_name(snapshot.what, snapshot.type)
     while True:
-        leftover = await _leftover_journal(connection, snapshot)
+        leftover = None
+        if not is_fresh_id:
+            leftover = await _leftover_journal(connection, snapshot)
         if leftover is None:
             # This create-only write reserves the id, so exactly one of several concurrent callers creates the run.
             created = await storage.create(connection, with_clocks_started(snapshot))

@@ -24,7 +24,7 @@ from agentbook.durable.runs.events import decode
 from agentbook.durable.runs.timers import now_of
 from agentbook.durable.runs.transitions import continued_in_place
 from agentbook.durable.runs.wake_conditions import later
-from agentbook.jetstream.client.streams import HISTORY, TASKS
+from agentbook.jetstream.client.streams import HISTORY, JOURNAL, TASKS
 
 TURNS = 6
 
@@ -127,6 +127,27 @@ def test_a_turn_writes_only_its_records_a_snapshot_and_an_event(new_book):
     task_ack = rf"\$JS\.ACK\.{names.stream(TASKS)}"
     sent = [subject for subject in subjects if subject in turn or re.match(task_ack, subject)]
     assert sent[: 4 * len(turn)] == 4 * turn
+
+
+def requests_to(book, subject):
+    """Return a list that collects the bodies of the JetStream API requests on `subject`."""
+    bodies = []
+
+    async def note(message):
+        bodies.append(message.data.decode())
+
+    book.core.service.call(book.core.connection.subscribe, f"$JS.API.{subject}", note)
+    return bodies
+
+
+def test_only_a_chosen_id_is_checked_for_a_leftover_journal(book):
+    lookups = requests_to(book, f"STREAM.INFO.{book.core.connection.names.stream(JOURNAL)}")
+
+    generated = book.start(looker, "Go.")
+    book.start(looker, "Go.", run_id="chosen")
+
+    wait_until(lambda: any("chosen" in lookup for lookup in lookups))
+    assert not any(generated.id in lookup for lookup in lookups)
 
 
 def test_a_waiter_decodes_no_snapshot_between_turns(book):
