@@ -521,12 +521,19 @@ class Execution:
             await asyncio.shield(self._publishing)  # a successor republishes only the latest event
         self._next_turn = await self._save_next_turn(current, event)
         if self._next_turn is None:
+            self._share_with_engine(current)
             return False
         # The event leaves now, but the next claim does not wait for its confirmation.
         self._publishing = asyncio.create_task(publish_applied(self._loops.user, event, tracing.carried()))
         self._publishing.add_done_callback(_take_exception)
         await asyncio.sleep(0)
         return True
+
+    def _share_with_engine(self, current: Versioned) -> None:
+        """Spare the engine a read of the snapshot that this holder has saved. If it is outdated, its save fails."""
+        has_saved = self._publishing is not None
+        if has_saved and self._loops.share_snapshot is not None:
+            self._loops.share_snapshot(current)
 
     async def _save_next_turn(self, current: Versioned, event: StepEvent) -> Versioned | None:
         if self._may_continue is None or self._signal is not None or self._stopping:

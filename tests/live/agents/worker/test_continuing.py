@@ -24,7 +24,7 @@ from agentbook.durable.runs.events import decode
 from agentbook.durable.runs.timers import now_of
 from agentbook.durable.runs.transitions import continued_in_place
 from agentbook.durable.runs.wake_conditions import later
-from agentbook.jetstream.client.streams import HISTORY, JOURNAL, TASKS
+from agentbook.jetstream.client.streams import HISTORY, JOURNAL, RUNS, TASKS
 
 TURNS = 6
 
@@ -148,6 +148,25 @@ def test_only_a_chosen_id_is_checked_for_a_leftover_journal(book):
 
     wait_until(lambda: any("chosen" in lookup for lookup in lookups))
     assert not any(generated.id in lookup for lookup in lookups)
+
+
+def test_the_engine_does_not_read_the_snapshot_that_its_own_holder_has_saved(new_book):
+    book = new_book(ack_wait=NEVER)
+    reads_at_save = []
+
+    def hook(point):
+        if (point.name, point.iteration) == ("after_save", TURNS - 1):
+            reads_at_save.append(len(reads))
+
+    reads = requests_to(book, f"DIRECT.GET.{book.core.connection.names.stream(RUNS)}")
+    failpoints.set_hook(hook)
+    try:
+        book.start(looker, "Go.")
+        wait_until(lambda: reads_at_save)
+    finally:
+        failpoints.set_hook(None)
+
+    assert reads_at_save == [1], "only the worker reads it, when it takes the task"
 
 
 def test_a_waiter_decodes_no_snapshot_between_turns(book):
