@@ -242,16 +242,16 @@ def test_a_full_book_is_searched_and_shows_all_pending_requests_on_demand(open_c
         "    last = book.start(quick, f'Where is order {number}?')\n"
         "last.wait()\n"
         "fork = last.fork()\n"
-        "payments = [book.start(payer, f'Refund order {number}') for number in range(27)]\n"
+        "payments = [book.start(payer, f'Pay invoice {number}') for number in range(27)]\n"
         "display(book, book.pending())",
     )
     page.run_all()
     page.await_all()
     board = page.page.locator(".ab-dashboard").first
     pending = page.page.locator(".ab-dashboard").nth(1)
-    expect(pending.get_by_role("group", name="Refund order").first).to_be_visible()
+    expect(pending.get_by_role("group", name="Pay invoice").first).to_be_visible()
     pending.get_by_role("button", name="Show more").click()
-    expect(pending.get_by_role("group", name="Refund order")).to_have_count(27)
+    expect(pending.get_by_role("group", name="Pay invoice")).to_have_count(27)
     board.get_by_role("searchbox").fill("oldest question")
     board.locator(".ab-line", has_text="full-oldest").wait_for()
     board.get_by_role("searchbox").fill("order 129")

@@ -161,6 +161,7 @@ class Calls:
             "runs": book.runs,
             "fork": lambda: book.fork(run),
             "agents": book.agents,
+            "calls": book.calls,
             "costs": book.costs,
             "purge": lambda: book.purge(run.id),
             "prune": lambda: book.prune(60),

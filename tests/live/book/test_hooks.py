@@ -18,6 +18,7 @@ from processes import wait_until
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow
 from agentbook.base.errors import ConfigError, OutcomeUnknown
 from agentbook.hooks import Webhook
+from agentbook.jetstream.client.consumers import DurableConsumer
 from agentbook.jetstream.client.streams import RUNS
 
 KEY = b"0123456789abcdef0123456789abcdef"
@@ -46,7 +47,9 @@ def agent(wanted, name, **arguments):
 
 def consumer(book, name):
     """The server's information about a hook's consumer, or nothing before it exists."""
-    return book.core.service.call(book.core.connection._consumer, RUNS, f"hook-{name}") or {}
+    connection = book.core.connection
+    durable = DurableConsumer(connection.api, connection.names.stream(RUNS), connection.names.consumer(f"hook-{name}"))
+    return book.core.service.call(durable.info) or {}
 
 
 def drained(book, name):

@@ -346,9 +346,10 @@ async def test_no_program_causes_a_real_effect_in_an_evaluation(book, ledger):
     expected = {name: calls[0] for name, calls in STOPPED_AT.items()}
     expected |= {"relies_on_the_originals_yes": "to ask: Pay?", "compensates_the_originals_steps": "booked()"}
     assert [case.error_message for case in report.failures if expected[case.name] not in case.error_message] == []
-    assert {case.name for case in report.cases} == {"starts_a_detached_run", "starts_a_run_from_a_thread"}
+    starters = {"starts_a_detached_run", "starts_a_run_from_a_thread", "starts_a_run_from_a_function_agent"}
+    assert {case.name for case in report.cases} == starters
     started = [book.get(run.id).pending(DEADLINE) for run in book.runs() if "-fork-" in run.id]
-    assert ["pay()" in held.prompt for (held,) in started] == [True, True]
+    assert ["pay()" in held.prompt for (held,) in started] == [True, True, True]
     assert (ledger(), book.get("real").inputs()) == ({}, [])
 
 
