@@ -48,7 +48,7 @@ def agent(wanted, name, **arguments):
 def consumer(book, name):
     """The server's information about a hook's consumer, or nothing before it exists."""
     connection = book.core.connection
-    durable = DurableConsumer(connection.api, connection.names.stream(RUNS), connection.names.consumer(f"hook-{name}"))
+    durable = DurableConsumer(connection.api, connection.names.stream(RUNS), connection.names.stream(f"hook-{name}"))
     return book.core.service.call(durable.info) or {}
 
 
