@@ -8,6 +8,7 @@ from io import BytesIO
 from pathlib import Path
 
 import pytest
+from deadlines import DEADLINE
 from jupyter_lab import choose
 from nbconvert import HTMLExporter
 from playwright.sync_api import expect
@@ -394,6 +395,7 @@ def test_what_was_said_stands_once_live_reopened_as_html_as_pdf_and_without_styl
     html, _ = HTMLExporter(exclude_input=True).from_filename(str(lab.notebooks / page.name))
     with browser.new_context(offline=True) as context:
         shown = context.new_page()
+        shown.set_default_timeout(DEADLINE * 1000)
         shown.set_content(html, wait_until="domcontentloaded")
         once(shown.inner_text("body"))
         shoot(shown, "08-chat-html")

@@ -10,6 +10,7 @@ from functools import partial
 
 import graph_runs
 import pytest
+from deadlines import DEADLINE
 from jupyter_lab import ROOT
 from playwright.sync_api import expect
 from prerequisites import require_node
@@ -76,6 +77,7 @@ _MEASURE = """() => {
 def page(browser):
     require_node()
     page = browser.new_page(viewport={"width": 900, "height": 900}, permissions=["clipboard-read", "clipboard-write"])
+    page.set_default_timeout(DEADLINE * 1000)
     body = f'<!doctype html><style>body{{margin:0}}{stylesheet("graph")}</style><div id="cell" class="agentbook-run">'
     page.route("**/*", lambda route: route.fulfill(body=body, content_type="text/html; charset=utf-8"))
     page.goto("http://localhost/")

@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from deadlines import DEADLINE
 from fastapi import FastAPI
 from gateways import serve_command, serving
 from jupyter_lab import choose
@@ -68,6 +69,7 @@ def visit(browser):
 
     def opened(link, width=1400, **options):
         page = browser.new_page(viewport={"width": width, "height": 800}, **options)
+        page.set_default_timeout(DEADLINE * 1000)
         base = link.partition("#")[0]
         page.on("pageerror", lambda error: wrong.append(str(error)))
         page.on("console", lambda said: "Content Security Policy" in said.text and wrong.append(said.text))

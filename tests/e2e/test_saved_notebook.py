@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from deadlines import DEADLINE
 from jupyter_lab import ROOT
 from playwright.sync_api import expect
 
@@ -17,6 +18,7 @@ def test_the_static_timeline_shows_without_a_network(tmp_path, browser, shoot, s
     subprocess.run(command, check=True, capture_output=True)
     context = browser.new_context(offline=True, color_scheme=scheme, viewport={"width": 1200, "height": 900})
     page = context.new_page()
+    page.set_default_timeout(DEADLINE * 1000)
     page.goto((tmp_path / "01_first_agent.html").as_uri(), wait_until="domcontentloaded")
     saved = page.locator(".agentbook-saved .agentbook-chat")
     expect(saved).to_have_count(2)
