@@ -20,7 +20,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 import tiers
-from deadlines import NEVER
+from deadlines import DEADLINE, NEVER
 from nats_servers import NatsServer
 from providers.server import ModelServer
 
@@ -59,9 +59,17 @@ def pytest_generate_tests(metafunc):
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config, items):
     tiers.mark_slow(items)
+    _extend_browser_timeouts(items)
     yield  # pytest applies -m and -k
     if hasattr(config, "workerinput"):
         _interleave_folders(config, items)
+
+
+def _extend_browser_timeouts(items):
+    """A browser test is a long series of waits, each with its own deadline. Their sum does not indicate a hang."""
+    for item in items:
+        if "browser" in getattr(item, "fixturenames", ()) and item.get_closest_marker("timeout") is None:
+            item.add_marker(pytest.mark.timeout(5 * DEADLINE))
 
 
 def _interleave_folders(config, items):

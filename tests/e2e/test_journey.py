@@ -114,7 +114,6 @@ class Reader:
 
 
 @pytest.mark.rule("a-kernel-restart-is-survived")
-@pytest.mark.timeout(600)
 def test_a_conversation_stays_in_sight_through_a_restart_a_reload_and_a_fork(open_cells, lab, provider, shoot):
     gates = Path(lab.environment["GATES"])
     notebook = open_cells(f"os.environ.update({provider.environment})\n{ANALYST}", f"{TURN}\n{QUESTION}")

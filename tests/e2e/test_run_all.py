@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 
 import nbformat
-import pytest
 from deadlines import DEADLINE
 from nbclient import NotebookClient
 from playwright.sync_api import expect
@@ -83,7 +82,6 @@ def test_the_notebook_uses_every_magic():
     assert set(re.findall(r"%(\w+)", " ".join(CELLS))) == magics
 
 
-@pytest.mark.timeout(400)
 def test_run_all_twice_and_after_a_restart_in_jupyterlab(open_cells, lab):
     page = open_cells(*CELLS)
     for passes in (1, 2, 3):
