@@ -89,7 +89,8 @@ def test_run_all_twice_and_after_a_restart_in_jupyterlab(open_cells, lab):
             page.restart()
         page.run_all()
         executed = (len(CELLS) + 1) * (2 if passes == 2 else 1)
-        expect(page.cell('count("pass")').locator(".jp-InputPrompt")).to_have_text(f"[{executed}]:")
+        last_prompt = page.cell('count("pass")').locator(".jp-InputPrompt")
+        expect(last_prompt).to_have_text(f"[{executed}]:", timeout=3 * DEADLINE * 1000)  # one wait for all cells
         check_passes(lab.notebooks, passes)
         expect(page.chat("Refund order 3").locator(".ab-agent .ab-md")).to_have_text(["Order 3 is refunded."])
 
