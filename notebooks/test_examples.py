@@ -57,6 +57,7 @@ def folder(tmp_path_factory):
     embedded.down(Settings(dir=folder / ".agentbook"), force=True)
 
 
+@pytest.mark.timeout(5 * DEADLINE)  # each cell has its own deadline
 @pytest.mark.rule("a-started-call-outlives-the-fence")  # notebook 12 asserts it
 @pytest.mark.parametrize("name", sorted(path.name for path in HERE.glob("*.ipynb")) * ROUNDS)
 def test_run_all_shows_what_is_saved_the_first_and_the_second_time(folder, name):

@@ -41,6 +41,7 @@ class Forked:
         self.stdin = stdin
         self.returncode: int | None = None
         self._status = status
+        self._reading = threading.Lock()
         self.pid = _NUMBER.unpack(os.read(status, _NUMBER.size))[0]
 
     def poll(self) -> int | None:
@@ -54,22 +55,33 @@ class Forked:
 
     def send_signal(self, signum: int) -> None:
         if self.poll() is None:
-            os.kill(self.pid, signum)
+            with contextlib.suppress(ProcessLookupError):  # it has just exited
+                os.kill(self.pid, signum)
 
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
 
     def _ended(self, timeout: float | None) -> int | None:
-        if self.returncode is None:
-            ready = select.poll()
-            ready.register(self._status, select.POLLIN)
-            milliseconds = None if timeout is None else timeout * 1000
-            if ready.poll(milliseconds):
-                data = os.read(self._status, _NUMBER.size)
-                os.close(self._status)
-                # EOF means that the fork server was killed, so the exit code will never arrive.
-                self.returncode = _NUMBER.unpack(data)[0] if data else system.KILLED
-        return self.returncode
+        # A cell and its card may both ask, but the status can be read only once.
+        if not self._reading.acquire(timeout=-1 if timeout is None else timeout):
+            return self.returncode
+        try:
+            if self.returncode is None:
+                self.returncode = self._read_status(timeout)
+            return self.returncode
+        finally:
+            self._reading.release()
+
+    def _read_status(self, timeout: float | None) -> int | None:
+        ready = select.poll()
+        ready.register(self._status, select.POLLIN)
+        milliseconds = None if timeout is None else timeout * 1000
+        if not ready.poll(milliseconds):
+            return None
+        data = os.read(self._status, _NUMBER.size)
+        os.close(self._status)
+        # EOF means that the fork server was killed, so the exit code will never arrive.
+        return _NUMBER.unpack(data)[0] if data else system.KILLED
 
 
 def preload(*modules: str) -> None:
