@@ -32,7 +32,10 @@ smartquotes = False  # it would turn --all into a dash
 myst_heading_anchors = 4
 nb_execution_mode = "off"  # the notebooks are committed with their outputs
 nb_merge_streams = True
-suppress_warnings = ["misc.highlighting_failure"]  # the body of a %%turn cell is prose
+suppress_warnings = [
+    "misc.highlighting_failure",  # the body of a %%turn cell is prose
+    "mystnb.unknown_mime_type",  # JupyterLab draws a Mermaid output, and the site shows its plain text
+]
 
 default_role = "py:obj"
 add_module_names = False
