@@ -15,6 +15,7 @@ from agentbook.jetstream.client.requests import json_object
 _CHUNK = 128 * 1024
 _CHUNK_TIMEOUT = 120.0  # The timeout per chunk, in seconds. After the last chunk, the server loads the whole stream.
 _POLL_SECONDS = 0.1
+_SUBSCRIPTION_SECONDS = 5.0
 
 
 async def download(connection: Connection, stream: str, file: IO[bytes]) -> Json:
@@ -51,7 +52,7 @@ async def upload(connection: Connection, config: Json, state: Json, file: IO[byt
     answer = await connection.api.once(f"STREAM.RESTORE.{stream}", {"config": config, "state": state}, _CHUNK_TIMEOUT)
     while True:
         chunk = file.read(min(_CHUNK, connection.max_payload))
-        reply = await connection.request(str(answer["deliver_subject"]), chunk, _CHUNK_TIMEOUT)
+        reply = await _send_chunk(connection, str(answer["deliver_subject"]), chunk)
         if reply is None or reply.startswith(b"-ERR"):
             raise ServerError(f"The server aborted the restore of stream {stream}. Check its log.")
         response = json_object(reply) if reply else {}
@@ -63,6 +64,17 @@ async def upload(connection: Connection, config: Json, state: Json, file: IO[byt
     async with asyncio.timeout(_CHUNK_TIMEOUT):
         while not _replicated(await connection.api.call(f"STREAM.INFO.{stream}")):  # noqa: ASYNC110 - no event exists
             await asyncio.sleep(_POLL_SECONDS)
+
+
+async def _send_chunk(connection: Connection, subject: str, chunk: bytes) -> bytes | None:
+    """Send a chunk again while nobody listens: in a cluster, a subscription reaches the other servers with a delay."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + _SUBSCRIPTION_SECONDS
+    while True:
+        reply = await connection.request(subject, chunk, _CHUNK_TIMEOUT)
+        if reply is not None or loop.time() > deadline:
+            return reply
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 def _replicated(info: Json) -> bool:
