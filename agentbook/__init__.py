@@ -12,8 +12,8 @@ Example:
     Run it with ``agentbook.open().start(agent, "Where is order 42?", run_id="order-42").wait()``.
 
 The public API is what ``dir(agentbook)`` lists, and the modules `agentbook.adapters`, `agentbook.crashlab`,
-`agentbook.gateway`, `agentbook.hooks` and `agentbook.testing`. All other modules are internal, and may change in any
-release.
+`agentbook.gateway` and `agentbook.testing`, and ``from agentbook import hooks``. All other modules are internal, and
+may change in any release.
 
 Names are loaded on first use, so ``import agentbook`` takes a few milliseconds.
 """
@@ -27,11 +27,11 @@ from agentbook.base.errors import *
 
 TYPE_CHECKING = False  # importing `typing` would take most of the time of ``import agentbook``
 if TYPE_CHECKING:
-    from agentbook import hooks as hooks
     from agentbook.adapters.any_library.block import FunctionAgent, journaled
     from agentbook.adapters.any_library.tools import journaled_tools
     from agentbook.adapters.pydantic_ai.agent import PydanticAgent as PydanticAgent
     from agentbook.adapters.pydantic_ai.durable import Durable as Durable
+    from agentbook.agents import hooks as hooks
     from agentbook.agents.authoring import Agent, Tool, handler, sub_agent, tool, workflow
     from agentbook.agents.mcp import mcp_tools
     from agentbook.agents.worker.task_context import Journal, TaskContext
@@ -135,7 +135,7 @@ _NAMES = {
     "agentbook.agents.worker.task_context": ["Journal", "TaskContext"],
 }
 _HOME = {name: module for module, names in _NAMES.items() for name in names}
-_MODULES = ("gateway", "hooks")  # public, but not listed
+_MODULES = {"gateway": "agentbook.gateway", "hooks": "agentbook.agents.hooks"}  # public, but not listed
 
 BUILTIN_WRAPPERS = {"pydantic_ai.agent:AbstractAgent": "agentbook.adapters.pydantic_ai.agent:wrapper_of"}
 """Wrappers for other libraries' agents, keyed by agent class. They seed the registry in `wrappers.py`."""
@@ -147,7 +147,7 @@ def __getattr__(name: str) -> object:
 
         value: object = version("agentbook")
     elif name in _MODULES:
-        value = import_module(f"agentbook.{name}")
+        value = import_module(_MODULES[name])
     elif name in _HOME:
         value = getattr(import_module(_HOME[name]), name)
     else:

@@ -30,6 +30,8 @@ from agentbook.jetstream.client.reading import Delivery
 from agentbook.jetstream.client.streams import MEMO, RUNS
 from agentbook.views.history.stored_calls import with_positions
 
+__all__ = ["Notification", "Webhook"]
+
 log = logging.getLogger(__name__)
 
 _HOOK_SECONDS = 30.0

@@ -54,7 +54,7 @@ class CellMessage:
         return self._offer_if_edited(snapshot, received)
 
     def _offer_if_edited(self, snapshot: RunSnapshot, received: Container[str]) -> RunCard | None:
-        """Return an offer to fork if the cell has sent another text before, and the conversation went on from there."""
+        """Return an offer to fork if the cell has sent another text before, and the conversation has continued."""
         if self.mode == "steer":
             return None
 

@@ -20,7 +20,7 @@ COMMIT;
 
 
 def query(sql: str, *parameters: object) -> list[dict]:
-    """Execute one statement, and return its rows. Tools run in several threads, so each call connects anew."""
+    """Execute one statement, and return its rows. Tools run in several threads, so each call opens a connection."""
     path = Path(os.environ.get("SHOP_DATA", "."), "shop.db")
     with closing(sqlite3.connect(path, isolation_level=None)) as database:
         database.row_factory = sqlite3.Row

@@ -67,7 +67,7 @@ async def upload(connection: Connection, config: Json, state: Json, file: IO[byt
 
 
 async def _send_chunk(connection: Connection, subject: str, chunk: bytes) -> bytes | None:
-    """Send a chunk again while nobody listens: in a cluster, a subscription reaches the other servers with a delay."""
+    """Retry a chunk that has no responders. In a cluster, a subscription propagates with a delay."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + _SUBSCRIPTION_SECONDS
     while True:

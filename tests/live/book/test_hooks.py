@@ -16,8 +16,8 @@ from gateways import environment_of
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow
+from agentbook.agents.hooks import Webhook
 from agentbook.base.errors import ConfigError, OutcomeUnknown
-from agentbook.hooks import Webhook
 from agentbook.jetstream.client.consumers import DurableConsumer
 from agentbook.jetstream.client.streams import RUNS
 
