@@ -96,6 +96,7 @@ if TYPE_CHECKING:
         "halt_in_flight",
         "halt_too_young",
         "already_resolved",
+        "shared_key",
     ]
     ProofReason = Literal["unreadable", "wrong_key", "bad_signature", "not_included", "wrong_arguments"]
     ServerReason = Literal[
@@ -203,6 +204,7 @@ class OperationRejected(AgentbookError):
             - ``not_stoppable``: the run is not a conversation whose answer can be stopped.
             - ``halt_in_flight``: a worker is executing the run. Read the run again first.
             - ``halt_too_young``: the call is younger than ``min_age`` and may still be running.
+            - ``shared_key``: the caller's token is for one run, and the call's effect key concerns another run too.
     """
 
     def __init__(self, message: str, reason: RejectionReason) -> None:

@@ -465,7 +465,15 @@ def effects(
         say_lines(found)
 
 
-def release(book: Book, key: Annotated[str, typer.Argument(metavar="KEY", help="As shown by `effects`.")]) -> None:
+_EffectKey = Annotated[str, typer.Argument(metavar="KEY", help="As shown by `effects`.")]
+
+
+def resolve_key(book: Book, key: _EffectKey, *, options: TypedOutcome) -> None:
+    """Record the outcome of an effect key that is unknown, even if its run has ended."""
+    say(book.core.service.call(operations.resolve_key, book, key, **options.keywords()).text)
+
+
+def release(book: Book, key: _EffectKey) -> None:
     """Free an effect key, so that a new call can repeat its effect."""
     book.release(key)
     say(f"{key} is released: the next new call with this key runs")

@@ -254,7 +254,12 @@ async def approve_call(
 @router.post(
     "/runs/{run}/resolutions/{call:path}",
     tags=["answers"],
-    responses=refusals({409: "`already_resolved` differently, `not_halted`, `halt_too_young` or `moved_on`."}),
+    responses=refusals(
+        {
+            403: "`shared_key`: the token is for one run, and another run shares the call's effect key.",
+            409: "`already_resolved` differently, `not_halted`, `halt_too_young` or `moved_on`.",
+        }
+    ),
 )
 async def resolve_call(
     run: RunId, call: Subject, body: bodies.ResolutionRequest, book: TheBook, caller: MayRun
@@ -269,6 +274,7 @@ async def resolve_call(
         evidence=body.evidence,
         by=caller.name,
         min_age=body.min_age,
+        only=caller.run,
         revision=body.revision,
     )
     return await resources.state(book, run)

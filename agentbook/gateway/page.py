@@ -37,7 +37,7 @@ from agentbook.gateway.bodies import JsonRoute, check_values
 from agentbook.gateway.problems import Refused, problem_of
 from agentbook.gateway.resources import handle
 from agentbook.gateway.streams import Chunks, EventStream, encode_event
-from agentbook.gateway.tokens import Right
+from agentbook.gateway.tokens import Grant, Right
 from agentbook.views import widget_sources
 from agentbook.views.chat import display as chat_display
 from agentbook.views.dashboard import RunQuery
@@ -141,7 +141,7 @@ class Pages:
         else:
             await self._show_run(watched.run, watched.tabs.split(), partial(send, "card"))
 
-    async def answer(self, run: str, message: ViewMessage, by: str) -> Message:
+    async def answer(self, run: str, message: ViewMessage, caller: Grant) -> Message:
         """Execute a view's action or query, and return the reply."""
         if message.part:
             return await self._query(run, message)
@@ -151,8 +151,8 @@ class Pages:
         if message.type in ("estimate", "sample"):
             return await sample(target, message.model_dump())
         if message.type in ("edit", "fork"):
-            return await edit_or_fork(target, message.model_dump(), by)
-        if await act(target, message.model_dump(), by):
+            return await edit_or_fork(target, message.model_dump(), caller.name)
+        if await act(target, message.model_dump(), caller.name, only=caller.run):
             for runs in self._dashboards.open.values():
                 runs.settled(run)
             return chat_display.done(message.id)
@@ -290,7 +290,7 @@ async def page_message(run: str, message: ViewMessage, book: TheBook, pages: The
         for field in ("text", "value", "changes"):
             check_values(str(getattr(message, field, "")).encode())
     try:
-        reply = await book.core.service.acall(pages.answer(run, message, caller.name))
+        reply = await book.core.service.acall(pages.answer(run, message, caller))
     except AgentbookError as error:
         raise _without_hint(error) from error
     return Response(json.dumps(reply), media_type="application/json")

@@ -106,7 +106,7 @@ def problem_of(error: Exception) -> Problem:
         case Refused():
             return error.problem
         case errors.OperationRejected():
-            status = {"wrong_answer": 422, "inputs_full": 429}.get(error.reason, 409)
+            status = {"shared_key": 403, "wrong_answer": 422, "inputs_full": 429}.get(error.reason, 409)
             return Refused(status, error.reason, str(error), _HINTS.get(error.reason, "")).problem
         case errors.ServerError():
             return Refused(503, error.reason, str(error)).problem

@@ -323,6 +323,13 @@ GUARDS = (
         "live/durable/calls/test_effect_keys.py::test_a_stale_resolution_does_not_free_a_later_attempt",
     ),
     Guard(
+        "keys: a reservation is void only once its holder is fenced",
+        "durable/journal/effect_ledger.py",
+        """await writer.append_claim(KeyRevoked(), what="the revocation of an effect key")""",
+        """await _settle(connection, state, "not_started")""",
+        "live/durable/calls/test_effect_keys.py::test_a_revoked_reservation_fences_a_holder_that_was_only_stalled",
+    ),
+    Guard(
         "continue: the task stays while its dispatch has a later turn",
         "agents/worker/task_delivery.py",
         " or now.snapshot.step.iteration > turn.iteration",

@@ -19,11 +19,12 @@ from agentbook.views.messages import Message
 _SAMPLES = 20
 
 
-async def act(run: Run, message: Mapping[str, object], by: str | None = None) -> bool:
+async def act(run: Run, message: Mapping[str, object], by: str | None = None, *, only: str | None = None) -> bool:
     """Execute the command in a message. Return False if the message is not a command.
 
     Args:
         by: the name of a remote user; None for the book's owner.
+        only: the run to which that user's token is restricted.
 
     Raises:
         AgentbookError: the command was rejected.
@@ -56,7 +57,7 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None) ->
         case "resolve":
             value = json_or_text(text) if text.strip() else None
             outcome = operations.outcome_arguments(message.get("outcome"), value, text.strip())
-            await operations.resolve(book, run.id, subject, **outcome, by=by)
+            await operations.resolve(book, run.id, subject, **outcome, by=by, only=only)
         case "rule":
             change = _text(message, "ruling")
             steps = await _steps(run, subject, since, change)

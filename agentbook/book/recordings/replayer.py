@@ -40,7 +40,7 @@ from agentbook.views.untrusted_text import clipped
 _Woken = Literal["timer", "input"] | None
 
 _SHOWN = 300
-_BOOKKEEPING = ("claim", "observed", "step.skipped")
+_BOOKKEEPING = ("claim", "observed", "step.skipped", "key.revoked")
 """The kinds of records that a replay of unchanged code may add."""
 
 _NOTHING_MORE = "nothing more before the end of the turn"

@@ -64,6 +64,7 @@ class _Digests(NamedTuple):
     token: str
     arguments: str
     request: str
+    passed: str | None
 
 
 class _KeyTakenError(Exception):
@@ -74,18 +75,21 @@ async def begin(writer: Writer, effect: Effect, write: WriteIntent) -> int | Dup
     """Take a key and return the sequence of the call's intent, or say why the call cannot start."""
     digests = await _digests(writer, effect)
     state: KeyState | None = None  # most keys are new, so the first try reads nothing
-    while state is None or _may_take(writer, state):
-        entry = _next_entry(writer, effect, digests, state)
-        once: dict[str, object] = {"key": effect.key, "token": digests.token, "generation": entry.generation}
-        try:
-            return await write(once, partial(_reserve, writer, digests.token, entry, state))
-        except _KeyTakenError:
-            state = await effect_ledger.read_key(writer.connection, digests.token)
-    if await _is_busy(writer, state):
-        return await _wait(writer, effect, state)
-    if state.status in UNDECIDED:
-        return _unknown_duplicate(writer, effect, state)
-    return _done_duplicate(writer, effect, state, digests)
+    while True:
+        if state is None or _may_take(writer, state):
+            entry = _next_entry(writer, effect, digests, state)
+            once: dict[str, object] = {"key": effect.key, "token": digests.token, "generation": entry.generation}
+            with suppress(_KeyTakenError):
+                return await write(once, partial(_reserve, writer, digests.token, entry, state))
+        elif await _is_busy(writer, state):
+            return await _wait(writer, effect, state)
+        elif state.status == "reserved":
+            await effect_ledger.revoke(writer.connection, state)
+        elif state.status in UNDECIDED:
+            return _unknown_duplicate(writer, effect, state)
+        else:
+            return _done_duplicate(writer, effect, state, digests)
+        state = await effect_ledger.read_key(writer.connection, digests.token)
 
 
 async def if_done(writer: Writer, effect: Effect) -> Duplicate | None:
@@ -99,9 +103,22 @@ async def if_done(writer: Writer, effect: Effect) -> Duplicate | None:
 
 async def _digests(writer: Writer, effect: Effect) -> _Digests:
     token = await effect_ledger.token_of(writer.connection, effect.key)
-    arguments = await effect_ledger.token_of(writer.connection, _digest_of_arguments(effect.arguments))
+    values = {**effect.captured, **effect.arguments}
+    arguments = await effect_ledger.token_of(writer.connection, _digest_of_arguments(values))
     request = await effect_ledger.token_of(writer.connection, effect.function + arguments)
-    return _Digests(token, arguments, request)
+    passed = None
+    if effect.captured:
+        passed = await effect_ledger.token_of(writer.connection, _digest_of_arguments(effect.arguments))
+    return _Digests(token, arguments, request, passed)
+
+
+def _is_same_step(writer: Writer, effect: Effect, digests: _Digests, state: KeyState) -> bool:
+    """Return whether a call is the owner's own step again, apart from captured values such as a loop's counter."""
+    entry = state.entry
+    if state.intent is None or entry.run != writer.place.run:
+        return False
+    has_same_arguments = (entry.passed or entry.arguments) == (digests.passed or digests.arguments)
+    return has_same_arguments and effect_ledger.call_name(state.intent) == effect.step
 
 
 def _digest_of_arguments(arguments: Mapping[str, object]) -> str:
@@ -119,6 +136,9 @@ def _may_take(writer: Writer, state: KeyState) -> bool:
 
 
 def _next_entry(writer: Writer, effect: Effect, digests: _Digests, previous: KeyState | None) -> Entry:
+    request = digests.request
+    if previous is not None and _is_same_step(writer, effect, digests, previous):
+        request = previous.entry.request  # a retry keeps its idempotency key
     entry = Entry(
         run=writer.place.run,
         step=writer.place.step,
@@ -126,13 +146,14 @@ def _next_entry(writer: Writer, effect: Effect, digests: _Digests, previous: Key
         after=writer.tail,
         at=timestamp(writer.clock.now()),
         arguments=digests.arguments,
-        request=digests.request,
+        request=request,
+        passed=digests.passed,
         in_saga=effect.in_saga,
         agent_step=effect.agent_step,
     )
     if previous is None:
         return entry
-    return entry.model_copy(update={"releases": previous.entry.releases, **_generation(previous, digests.request)})
+    return entry.model_copy(update={"releases": previous.entry.releases, **_generation(previous, request)})
 
 
 def _generation(previous: KeyState, request: str) -> dict[str, object]:
@@ -205,33 +226,44 @@ async def _wait(writer: Writer, effect: Effect, state: KeyState) -> Busy:
 
 def _unknown_duplicate(writer: Writer, effect: Effect, state: KeyState) -> Duplicate:
     key = writer.redactor.text(effect.key)
-    if state.status == "reserved":
-        why = f"run {state.root} was interrupted while it took the key {key!r}. Resume or cancel that run first"
-    else:
-        why = f"run {state.root} may or may not have done {key!r}. A resolution applies to both calls"
+    why = f"run {state.root} may or may not have done {key!r}. A resolution applies to both calls"
     return _duplicate(effect, state, error=OutcomeUnknown(f"{NOT_EXECUTED}: {why}"))
 
 
 def _done_duplicate(writer: Writer, effect: Effect, state: KeyState, digests: _Digests) -> Duplicate:
     key = writer.redactor.text(effect.key)
-    done = f"{key!r} was already done in run {state.entry.run}"
+    owner = _other_owner(effect, state)
+    by = "" if owner is None else f" by another call, {owner!r}"
+    done = f"{key!r} was already done in run {state.entry.run}{by}"
     has_other_arguments = state.entry.arguments != digests.arguments
-    if state.outcome is None or (has_other_arguments and not effect.any_arguments):
+    accepts_others = effect.any_arguments or _is_same_step(writer, effect, digests, state)
+    if state.outcome is None or (has_other_arguments and not accepts_others):
         how = "with other arguments" if has_other_arguments else "and its result is purged"
         error = AlreadyDone(f"{done}, {how}. This call did nothing. Do not try again.")
         return _duplicate(effect, state, error=error)
-    notify(
-        log,
-        f"{effect.function} was not called: {done}, whose result is returned. "
-        f"To let a new call do it again: book.release({key!r})",
-    )
+    advice = f"To let a new call do it again: book.release({key!r})"
+    if owner is not None:
+        advice = f"If {owner!r} does other work, give each call a key of its own."
+    notify(log, f"{effect.function} was not called: {done}, whose result is returned. {advice}")
     duplicate = _duplicate(effect, state, value=codec.Encoded(state.result))
     if has_other_arguments:
         duplicate.once["other_arguments"] = True
     return duplicate
 
 
+def _other_owner(effect: Effect, state: KeyState) -> str | None:
+    """Return the name of the owner's tool or step, if the duplicate has another one."""
+    if state.intent is None:
+        return None
+    name = effect_ledger.call_name(state.intent)
+    return None if name in (effect.step, effect.function) else name
+
+
 def _duplicate(effect: Effect, state: KeyState, *, value: object = None, error: Exception | None = None) -> Duplicate:
     use = Use(value, error, source=f"once {state.entry.run}")
     generation = state.entry.generation
-    return Duplicate(use, {"key": effect.key, "token": state.token, "generation": generation, "entry": state.seq})
+    once: dict[str, object] = {"key": effect.key, "token": state.token, "generation": generation, "entry": state.seq}
+    owner = _other_owner(effect, state)
+    if owner is not None:
+        once["owner"] = owner
+    return Duplicate(use, once)

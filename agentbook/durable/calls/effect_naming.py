@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import json
+import numbers
 import re
 import string
 import typing
@@ -12,6 +13,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime
 from enum import Enum
+from types import MappingProxyType
 from typing import Any, NamedTuple, cast
 from uuid import UUID
 
@@ -20,12 +22,20 @@ from pydantic.fields import FieldInfo
 
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError
+from agentbook.durable.calls.step_identity import is_serializable
 
 Once = str | Callable[..., str]
-"""A template over a tool's arguments, or a function that takes some of them by name."""
+"""A template over a call's arguments, or a function that takes some of them by name."""
 
 _LONGEST_KEY = 1000
-_FIELD = re.compile(r"(?!\d)\w+(\.\w+)*")
+_FIELD = re.compile(r"(?!\d)\w+(\.(?!__)\w+)*")
+_PLACEHOLDER = re.compile(r"\{[\w.]*(:[^{}]*)?\}")
+_EMAIL_ADDRESS = re.compile(r"[\w.+-]+@[\w.-]+")
+_MISSING = re.compile(r"(?<![^\W_])(None|nan|NaN|NaT|<NA>|null|undefined)(?![^\W_])|(?<=:)$")
+"""A missing value, as Python, pandas and JavaScript format it, or an empty last segment."""
+_WHOLE_FLOAT = re.compile(r"(?<![^\W_])(?<!\d\.)(\d+\.0|\d(\.\d+)?e\+\d+)(?![^\W_]|\.\d)")
+"""An integer that has become a float, as ids do in a column with an empty cell. Not a part of ``v1.0`` or ``1.2.0``."""
+_KEY_PARTS = (str, numbers.Number, UUID, date, type(None))
 _SCHEMA_TYPES = {"integer": int, "number": float, "boolean": bool, "date": date, "date-time": datetime, "uuid": UUID}
 
 
@@ -39,50 +49,56 @@ class Effect(NamedTuple):
     agent_step: int | None = None
     any_arguments: bool = False
     """True if a duplicate gets the owner's result even if their arguments differ."""
+    captured: Mapping[str, object] = MappingProxyType({})
+    """The stable values that a step's function captures. They count as arguments, except against the step itself."""
+    step: str | None = None
+    """The name of the call's step in the code."""
 
 
-def check_once(once: Once, arguments: Collection[str] | None, tool: str) -> None:
-    """Raise ConfigError if a tool's ``once=`` is malformed, or needs more than its `arguments`, if these are known."""
-    for name in _required_arguments(once, tool):
+def check_once(once: Once, arguments: Collection[str] | None, tool: str, kind: str = "Tool") -> None:
+    """Raise ConfigError if a ``once=`` is malformed, or needs more than the call's `arguments`, if these are known."""
+    caller = f"{kind} {tool}"
+    for name in _required_arguments(once, caller):
         if arguments is not None and name not in arguments:
             known = ", ".join(arguments) or "none"
-            raise ConfigError(f"Tool {tool}: once= needs {name!r}, which is not among the arguments: {known}.")
+            raise ConfigError(f"{caller}: once= needs {name!r}, which is not among the arguments: {known}.")
 
 
-def _required_arguments(once: object, tool: str) -> list[str]:
+def _required_arguments(once: object, caller: str) -> list[str]:
     if isinstance(once, str):
-        return _template_arguments(once, tool)
+        return _template_arguments(once, caller)
     if not callable(once) or inspect.iscoroutinefunction(once):
-        raise _malformed(once, tool, "it is neither a string nor a synchronous function")
+        raise _malformed(once, caller, "it is neither a string nor a synchronous function")
     try:
         parameters = inspect.signature(once).parameters.values()
     except (TypeError, ValueError):
-        raise _malformed(once, tool, "it has no readable signature") from None
+        raise _malformed(once, caller, "it has no readable signature") from None
     if any(p.kind in (p.POSITIONAL_ONLY, p.VAR_POSITIONAL) for p in parameters):
-        raise _malformed(once, tool, "it must take the tool's arguments by name")
+        raise _malformed(once, caller, "it must take the arguments by name")
     return [p.name for p in parameters if p.default is p.empty and p.kind is not p.VAR_KEYWORD]
 
 
-def _template_arguments(template: str, tool: str) -> list[str]:
+def _template_arguments(template: str, caller: str) -> list[str]:
     try:
         parts = list(string.Formatter().parse(template))
     except ValueError:
-        raise _malformed(template, tool, "its braces do not match") from None
+        raise _malformed(template, caller, "its braces do not match") from None
     names: list[str] = []
     for _, field, format_spec, conversion in parts:
         if field is None:
             continue
-        if not _FIELD.fullmatch(field) or conversion or "{" in (format_spec or ""):
-            raise _malformed(template, tool, "a field must look like {order}, {order.id} or {day:%Y-%m}")
+        has_odd_format = re.search(r"\{|\d{4}", format_spec or "")  # a nested field, or a width beyond any key's
+        if not _FIELD.fullmatch(field) or conversion or has_odd_format:
+            raise _malformed(template, caller, "a field must look like {order}, {order.id} or {day:%Y-%m}")
         names.append(field.partition(".")[0])
     if not names:
-        raise _malformed(template, tool, "it names no argument, so all calls would share one key")
+        raise _malformed(template, caller, "it names no argument, so all calls would share one key")
     return names
 
 
-def _malformed(once: object, tool: str, reason: str) -> ConfigError:
+def _malformed(once: object, caller: str, reason: str) -> ConfigError:
     return ConfigError(
-        f"Tool {tool}: invalid once={once!r:.80}: {reason}. Pass a template such as 'refund:{{order}}', which is not "
+        f"{caller}: invalid once={once!r:.80}: {reason}. Pass a template such as 'refund:{{order}}', which is not "
         "an f-string, or a function such as `lambda order: f'refund:{order}'`."
     )
 
@@ -90,19 +106,32 @@ def _malformed(once: object, tool: str, reason: str) -> ConfigError:
 def effect_of(once: Once, tool: str, arguments: Mapping[str, object]) -> Effect:
     """Return the effect of a tool call. Raise ConfigError if its arguments give no valid key."""
     check_once(once, arguments, tool)
+    return Effect(_filled_in(once, arguments), tool, arguments)
+
+
+def key_of_call(once: Once, name: str, arguments: Mapping[str, object]) -> str:
+    """Return the key of a step, or of a handler's or remote worker's call. Its `once` may also be the finished key."""
+    if isinstance(once, str) and not _PLACEHOLDER.search(once):
+        return _checked(once, arguments)
+    # An f-string can put a stranger's braces into the key. These must not read the credentials of a client object.
+    data = {name: value for name, value in arguments.items() if is_serializable(value, stable=True)}
+    check_once(once, data if isinstance(once, str) else arguments, repr(name), "Call")
+    return _filled_in(once, arguments)
+
+
+def effect_of_input(once: str, tool: str, tool_input: JsonValue) -> Effect:
+    """Return the effect of a call from a handler or a remote worker."""
+    arguments = tool_input if isinstance(tool_input, dict) else {"input": tool_input}
+    return Effect(key_of_call(once, tool, arguments), tool, arguments)
+
+
+def _filled_in(once: Once, arguments: Mapping[str, object]) -> str:
     if isinstance(once, str):
-        key = _checked_length(_KeyFormatter().vformat(once, (), arguments))
-        return Effect(key, tool, arguments)
+        return _checked_length(_KeyFormatter().vformat(once, (), arguments))
     parameters = inspect.signature(once).parameters
     takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
     wanted = {name: value for name, value in arguments.items() if takes_all or name in parameters}
-    return Effect(checked(once(**wanted)), tool, arguments)
-
-
-def effect_of_input(key: str, tool: str, tool_input: JsonValue) -> Effect:
-    """Return the effect of a call that comes with its finished key, from a handler or a remote worker."""
-    arguments = tool_input if isinstance(tool_input, dict) else {"input": tool_input}
-    return Effect(checked(key), tool, arguments)
+    return _checked(once(**wanted), arguments)
 
 
 class _KeyFormatter(string.Formatter):
@@ -117,10 +146,10 @@ class _KeyFormatter(string.Formatter):
                 raise ConfigError(f"Cannot build the effect key: {field_name} is missing.") from None
         if isinstance(value, Enum):
             value = value.value
-        if not isinstance(value, str | int | UUID | date) or value == "":
+        if not isinstance(value, str | numbers.Integral | UUID | date) or _is_empty(value):
             raise ConfigError(
                 f"Cannot build the effect key: {field_name} must be a non-empty string, an integer, a UUID or a date, "
-                f"not {_described(value)}."
+                f"not {_described(value)}. Skip a missing value, and convert an id with int() or str()."
             )
         return value, field_name
 
@@ -131,6 +160,10 @@ class _KeyFormatter(string.Formatter):
             raise ConfigError(
                 f"Cannot build the effect key: the format {format_spec!r} does not apply to {_described(value)}."
             ) from None
+
+
+def _is_empty(value: object) -> bool:
+    return value == "" or str(value) == "NaT"  # the missing time of pandas is an instance of `date`
 
 
 def _member(value: object, name: str) -> object:
@@ -146,16 +179,42 @@ def _described(value: object) -> str:
     return f"a value of type {type(value).__name__}"
 
 
-def checked(key: object) -> str:
+def _checked(key: object, arguments: Mapping[str, object]) -> str:
     """Return a key that the user's code has built. Raise ConfigError if it cannot be what the user meant."""
     if not isinstance(key, str) or not key:
-        raise ConfigError(f"Invalid effect key: expected a string such as f'pay:{{order}}', got {_described(key)}.")
-    placeholder = re.search(r"\{[\w.]*(:[^{}]*)?\}", key)
+        raise ConfigError(f"Invalid effect key: expected a string such as 'pay:42', got {_described(key)}.")
+    _checked_length(key)
+    placeholder = _PLACEHOLDER.search(key)
     if placeholder is not None:
-        raise ConfigError(f"Invalid effect key: {placeholder[0]} is not filled in. Use an f-string: f'pay:{{order}}'.")
+        raise ConfigError(f"Invalid effect key: {placeholder[0]} is not filled in. Return an f-string.")
     if " at 0x" in key:
         raise ConfigError("Invalid effect key: it holds an object's address, which changes. Use the object's id field.")
-    return _checked_length(key)
+    # The key is never corrected, because it would then differ from the one that the user sees in the code.
+    searched = _EMAIL_ADDRESS.sub("@", key)
+    missing = _MISSING.search(searched)
+    if missing is not None:
+        segment = repr(missing[0]) if missing[0] else "its empty last segment"
+        raise _ambiguous(key, arguments, f"{segment} is a missing value, so unrelated calls would share this key")
+    whole = _WHOLE_FLOAT.search(searched)
+    if whole is not None:
+        raise _ambiguous(key, arguments, f"{whole[0]!r} is a float, so the same id as an integer would be another key")
+    return key
+
+
+def _ambiguous(key: str, arguments: Mapping[str, object], reason: str) -> ConfigError:
+    return ConfigError(
+        f"Invalid effect key {key!r}: {reason}. The call was not started. Pass the id as an integer or a string, "
+        f"and use a template, which checks each value's type: once={_as_template(key, arguments)!r}"
+    )
+
+
+def _as_template(key: str, arguments: Mapping[str, object]) -> str:
+    """Suggest a template: the key, with a field in place of each argument and of each suspicious segment."""
+    fields = {str(value): name for name, value in arguments.items() if isinstance(value, _KEY_PARTS)}
+    texts = sorted(filter(None, fields), key=len, reverse=True)
+    known = [rf"(?<![^\W_]){re.escape(text)}(?![^\W_])" for text in texts]
+    segments = re.compile("|".join([*known, _WHOLE_FLOAT.pattern, _MISSING.pattern]))
+    return segments.sub(lambda segment: "{" + fields.get(segment[0], "id") + "}", key)
 
 
 def _checked_length(key: str) -> str:

@@ -32,6 +32,7 @@ from agentbook.base.failpoints import failpoint, substituted
 from agentbook.base.halt_messages import handle_code
 from agentbook.durable.calls.code_execution import execution_behind
 from agentbook.durable.calls.code_tasks import is_cancelled, logical_time
+from agentbook.durable.calls.effect_naming import Once
 from agentbook.durable.calls.execution_context import ExecutionContext
 from agentbook.durable.calls.pausing import PauseCoordinator, UsageChecks
 from agentbook.durable.calls.replay_catch_up import may_have_effect
@@ -117,7 +118,7 @@ class Saga:
         reconcile: Reconcile | None = None,
         unknown_on: ErrorTypes | None = None,
         failed_on: ErrorTypes | None = None,
-        once: str | None = None,
+        once: Once | None = None,
         repeat: bool = False,
         **kwargs: object,
     ) -> T: ...
@@ -133,7 +134,7 @@ class Saga:
         reconcile: Reconcile | None = None,
         unknown_on: ErrorTypes | None = None,
         failed_on: ErrorTypes | None = None,
-        once: str | None = None,
+        once: Once | None = None,
         repeat: bool = False,
         **kwargs: object,
     ) -> T: ...
@@ -148,7 +149,7 @@ class Saga:
         reconcile: Reconcile | None = None,
         unknown_on: ErrorTypes | None = None,
         failed_on: ErrorTypes | None = None,
-        once: str | None = None,
+        once: Once | None = None,
         repeat: bool = False,
         **kwargs: object,
     ) -> object:

@@ -27,7 +27,7 @@ from agentbook.base.errors import ConfigError, ValueNotJournalable
 from agentbook.durable.calls import approval_edits
 from agentbook.durable.calls.code_fingerprints import Declared
 from agentbook.durable.calls.code_tasks import CodeTask
-from agentbook.durable.calls.effect_naming import Effect, Once, checked, effect_of, typed_by_function
+from agentbook.durable.calls.effect_naming import Effect, Once, effect_of, key_of_call, typed_by_function
 from agentbook.durable.calls.gate import CallKind, NewStep
 from agentbook.durable.calls.provenance import Provenance, provenance_of
 from agentbook.durable.calls.scopes import CallScope, Scope
@@ -80,7 +80,7 @@ class StepOptions(NamedTuple):
     unknown_on: ErrorTypes | None = None
     failed_on: ErrorTypes | None = None
     read_only: bool = False
-    once: str | None = None
+    once: Once | None = None
     repeat: bool = False
     on_unknown: OnUnknown | StepOnUnknown = "halt"
 
@@ -158,7 +158,7 @@ class Task:
         unknown_on: ErrorTypes | None = None,
         failed_on: ErrorTypes | None = None,
         read_only: bool = False,
-        once: str | None = None,
+        once: Once | None = None,
         repeat: bool = False,
         on_unknown: StepOnUnknown = "halt",
         **kwargs: object,
@@ -361,13 +361,13 @@ def step_call(
     kwargs = kwargs or {}
     inner, all_args, all_kwargs = _unwrapped(function, args, kwargs)
     _check_function(name, inner)
-    effect = _effect(options.once, inner, all_args, all_kwargs)
-    if effect is not None:
-        _check_keyed(name, options)
-
     stable, mutable = held_by(inner, in_cell=in_cell)
-    if options.once is not None:
-        stable = {**stable, "once=": options.once}  # another key is other work, even with equal arguments
+    effect = None
+    if options.once is not None or declared_once(inner) is not None:
+        _check_keyed(name, options)
+        effect = _effect(options.once, inner, all_args, all_kwargs, stable)._replace(step=prefix + name)
+        if options.once is not None:
+            stable = {**stable, "once=": effect.key}  # another key is other work, even with equal arguments
     digest, plain, typed = _digests(all_args, all_kwargs, stable, mutable)
     if inner is not function:
         _, plain, _ = _digests(args, kwargs, {}, {})
@@ -411,19 +411,24 @@ def _check_keyed(name: str, options: StepOptions) -> None:
 
 
 def _effect(
-    once: str | None, function: Function, args: Sequence[object], kwargs: Mapping[str, object]
-) -> Effect | None:
+    once: Once | None,
+    function: Function,
+    args: Sequence[object],
+    kwargs: Mapping[str, object],
+    captured: Mapping[str, object],
+) -> Effect:
     """Return the effect of a step that has a key, or whose function is a tool with one."""
-    declared = declared_once(function)
-    if once is None and declared is None:
-        return None
     name = function_name(function)
+    declared = declared_once(function)
     if declared is None:
-        return Effect(checked(once), name, typed_arguments(function, args, kwargs))
+        assert once is not None, "the step has a key"
+        arguments = typed_arguments(function, args, kwargs)
+        return Effect(key_of_call(once, name, {**captured, **arguments}), name, arguments, captured=captured)
     effect = effect_of(declared, name, cast("_KeyedTool", function).step_arguments(args, kwargs))
-    if once not in (None, effect.key):
+    key = effect.key if once is None else key_of_call(once, name, effect.arguments)
+    if key != effect.key:
         raise ConfigError(
-            f"A call has only one effect key, but tool {name} has {effect.key!r} and its step has {once!r}. Remove the "
+            f"A call has only one effect key, but tool {name} has {effect.key!r} and its step has {key!r}. Remove the "
             f"step's once=, or pass {name}.function to ignore the tool's key."
         )
     return effect
@@ -464,9 +469,9 @@ def refuse_keyed_compensation(undo: object) -> None:
 
 def effect_of_event(key: str, function: Function, args: tuple[object, ...]) -> Effect:
     """Return the effect of a `book.once` event. Its key is the sender's, and so may be any string."""
-    effect = _effect("event", *_unwrapped(function, args, {}))
-    assert effect is not None, "it has a key"
-    return effect._replace(key=key)
+    function, args, kwargs = _unwrapped(function, args, {})
+    captured, _ = held_by(function, in_cell=True)
+    return Effect(key, function_name(function), typed_arguments(function, args, kwargs), captured=captured)
 
 
 def _unwrapped(
@@ -566,11 +571,12 @@ def edited(call: StepCall, changes: Mapping[str, JsonValue], *, in_cell: bool) -
     function, args, kwargs = _unwrapped(call.function, call.args, call.kwargs)
     args, kwargs = approval_edits.with_changes(function, (args, kwargs), changes)
     new = step_call(call.asked[-LONGEST_NAME:], function, args, kwargs, in_cell=in_cell)
-    effect = new.effect
-    if effect is None and call.effect is not None:
-        effect = _effect(call.effect.key, function, args, kwargs)
-    if effect is not None:
-        effect = effect._replace(any_arguments=call.is_event)
+    effect = call.effect
+    if effect is not None and (call.options.once is not None or new.effect is not None):
+        changed = _effect(call.options.once, function, args, kwargs, effect.captured)  # a template follows the edit
+        effect = effect._replace(key=changed.key, arguments=changed.arguments)
+    elif effect is not None:
+        effect = effect._replace(arguments=typed_arguments(function, args, kwargs))
     call = call.with_metadata(approved=new.digest)
     return call._replace(function=function, args=args, kwargs=kwargs, plain=new.plain, effect=effect)
 

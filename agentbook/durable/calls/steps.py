@@ -551,6 +551,11 @@ class DurableStep(DurableCall[StepOutcome]):
         already_done = self._already_done(once["entry"])
         if already_done is not None:
             return recorded_outcome(already_done)  # a new record would void an `added` override
+        if once.get("other_arguments") and not self.call.is_event:  # `Book.once` warns itself
+            execution_behind(self.call).warn(
+                f"Step {self.call.asked!r} captures other values than when it did {once['key']!r} in this run. It "
+                "returns its first result. If it is other work now, put those values into its key."
+            )
         if self.call.is_adapter_call:  # to an adapter, `Encoded` is its own stored form
             use = replace(use, value=codec.decode(codec.encode(use.value)))
         self.call = self.call.with_metadata(once=once)

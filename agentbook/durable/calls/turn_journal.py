@@ -39,7 +39,7 @@ from agentbook.durable.calls.approvals import Settled
 from agentbook.durable.calls.call_path import ms_since
 from agentbook.durable.calls.code_execution import CodeExecution
 from agentbook.durable.calls.code_tasks import library
-from agentbook.durable.calls.effect_naming import checked, effect_of_input
+from agentbook.durable.calls.effect_naming import effect_of_input
 from agentbook.durable.calls.execution_context import AgentsPort
 from agentbook.durable.calls.journal_port import MakeToolContext
 from agentbook.durable.calls.model_concurrency import ModelSlots
@@ -465,7 +465,7 @@ class TurnJournal:
             on_unknown: What to do if the outcome is unknown; see `agentbook.tool`.
             approve: True if the call needs an approval, or a function of the input that decides.
             reconcile: ``reconcile(input, key)`` looks up an unknown outcome before an operator is asked.
-            once: The effect key of an unsafe call, such as ``f"refund:{order}"``; see `agentbook.tool`.
+            once: The effect key of an unsafe call, or a template over its input; see `agentbook.tool`.
 
         Returns:
             The outcome, with one of `output`, `error` (the tool raised; the exception is not raised here) and
@@ -482,7 +482,10 @@ class TurnJournal:
 
         if once is not None and replay == "safe":
             raise ConfigError(f"Tool {call.name}: a call with once= is unsafe. Pass replay='unsafe'.")
-        effect = None if once is None else partial(effect_of_input, checked(once), call.name)
+        effect = None
+        if once is not None:
+            effect = partial(effect_of_input, once, call.name)
+            effect(codec.plain(codec.encode(call.input, "input")))  # an invalid key is the handler's error
         prepared = PreparedCall(call, replay, awaited, on_unknown, approve=approve, reconcile=reconcile, effect=effect)
         return (await self.tools([prepared]))[0]
 

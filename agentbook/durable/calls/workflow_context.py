@@ -40,6 +40,7 @@ from agentbook.durable.calls.code_execution import (
 from agentbook.durable.calls.code_tasks import CodeTask, active_task, logical_time
 from agentbook.durable.calls.code_timers import CodeTimer
 from agentbook.durable.calls.effect_keys import Busy
+from agentbook.durable.calls.effect_naming import Once
 from agentbook.durable.calls.execution_context import NO_SERVICES, ExecutionContext
 from agentbook.durable.calls.gate import ForkDiverged
 from agentbook.durable.calls.parallel import Completed
@@ -241,7 +242,7 @@ class WorkflowContext:
         unknown_on: ErrorTypes | None = None,
         failed_on: ErrorTypes | None = None,
         read_only: bool = False,
-        once: str | None = None,
+        once: Once | None = None,
         repeat: bool = False,
         on_unknown: StepOnUnknown = "halt",
         **kwargs: object,
@@ -258,7 +259,7 @@ class WorkflowContext:
         unknown_on: ErrorTypes | None = None,
         failed_on: ErrorTypes | None = None,
         read_only: bool = False,
-        once: str | None = None,
+        once: Once | None = None,
         repeat: bool = False,
         on_unknown: StepOnUnknown = "halt",
         **kwargs: object,
@@ -274,7 +275,7 @@ class WorkflowContext:
         unknown_on: ErrorTypes | None = None,
         failed_on: ErrorTypes | None = None,
         read_only: bool = False,
-        once: str | None = None,
+        once: Once | None = None,
         repeat: bool = False,
         on_unknown: StepOnUnknown = "halt",
         **kwargs: object,
@@ -294,6 +295,9 @@ class WorkflowContext:
             failed_on: Exception types after which the effect certainly did not happen.
             read_only: True if `fn` has no effects. The step is then safe, and runs in a fork without an approval.
             once: The effect key. At most one call with it takes effect in the whole book. The others get its result.
+                A template over the arguments and captured values of `fn`, such as ``"refund:{order}"``, or a function
+                of them, as for `agentbook.tool`. A finished key is refused if it has a segment such as ``None``,
+                ``nan`` or ``42.0``.
             repeat: True if each call with this name and these arguments is new work, as in a monthly charge.
             on_unknown: ``raise`` raises `OutcomeUnknown` instead of halting the run, also after a crash.
 

@@ -17,16 +17,20 @@ from itertools import pairwise
 from typing import Literal
 
 from pydantic import BaseModel, JsonValue
+from pydantic_core import from_json
 
 from agentbook.base import codec
-from agentbook.base.ids import root_of, step_key
+from agentbook.base.ids import new_claim_id, root_of, step_key
 from agentbook.durable.journal.check import Violation
-from agentbook.durable.journal.fold import leaves_unknown
+from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer
+from agentbook.durable.journal.fold import Fold, leaves_unknown
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.journal.records import (
+    TERMINAL,
     Claim,
     Commit,
+    KeyRevoked,
     Pause,
     Purged,
     Record,
@@ -40,10 +44,11 @@ from agentbook.durable.journal.records import (
     ToolResult,
     decode,
 )
+from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.unknown_outcomes import Start
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import Stored, WrongLastSequence
-from agentbook.jetstream.client.streams import JOURNAL
+from agentbook.jetstream.client.streams import JOURNAL, RUNS
 
 KeyStatus = Literal[
     "reserved",  # the intent is not recorded yet
@@ -61,7 +66,8 @@ KeyStatus = Literal[
 FREE: tuple[KeyStatus, ...] = ("not_started", "did_not_happen", "failed", "compensated", "released")
 """The statuses in which another call may take the key. They are final, because that call writes another entry."""
 
-UNDECIDED: tuple[KeyStatus, ...] = ("reserved", "running", "unknown")
+UNDECIDED: tuple[KeyStatus, ...] = ("running", "unknown")
+"""The statuses of a call that has started, and whose outcome is not recorded."""
 
 _SALT = "salt"
 _HAS_KEY = re.compile(rb'"once":\{')
@@ -77,6 +83,7 @@ class Entry(BaseModel, frozen=True, defer_build=codec.DEFER_BUILD):
     Attributes:
         at: the time of the reservation (RFC 3339).
         arguments: a keyed digest of the call's arguments. `request` also covers the function's name.
+        passed: for a step that captures values, the same digest without them.
         generation: the last part of the idempotency key.
         failed_request: the first request that failed in this generation.
         keeps_generation: True once a call of this generation was resolved as not having happened.
@@ -94,6 +101,7 @@ class Entry(BaseModel, frozen=True, defer_build=codec.DEFER_BUILD):
     at: str
     arguments: str
     request: str
+    passed: str | None = None
     generation: int = 0
     failed_request: str | None = None
     keeps_generation: bool = False
@@ -124,6 +132,11 @@ class KeyState:
     def root(self) -> str:
         """The owner's run, or its root run if the owner is a sub-agent."""
         return root_of(self.entry.run)
+
+    @property
+    def idempotency_key(self) -> str:
+        """The key that the owner has sent to other services."""
+        return f"{self.token}.{self.entry.generation}"
 
     @property
     def result(self) -> JsonValue:
@@ -189,6 +202,22 @@ async def release(connection: Connection, state: KeyState) -> bool:
     return await _settle(connection, state, "released", releases=state.entry.releases + 1)
 
 
+async def revoke(connection: Connection, state: KeyState) -> None:
+    """Void a reservation whose holder is gone, by writing the record that it is for. Read the key again afterwards.
+
+    This is safe even if the holder is only stalled: either its intent is stored first, or it is fenced.
+    """
+    entry = state.entry
+    records = await read_journal(connection, entry.run, entry.step, start=entry.after, limit=2)
+    if [record.seq for record in records] != [entry.after]:
+        return
+    place = Place(entry.run, entry.step, records[0].iteration, records[0].attempt)
+    deadline = connection.settings.append_deadline
+    writer = Writer(connection, place, new_claim_id(), Fold(upto=entry.after), deadline=deadline, redactor=Redactor())
+    with suppress(TailMoved):
+        await writer.append_claim(KeyRevoked(), what="the revocation of an effect key")
+
+
 async def resolve(connection: Connection, state: KeyState, resolution: Resolution) -> bool:
     """Store the redacted resolution of a call whose run has ended. Return False if the key's entry has changed."""
     # Entries are kept for ever, whereas a run's objects are purged with it.
@@ -223,13 +252,20 @@ async def latest_keyed_intent(connection: Connection, run: str, step: str, call:
     return None
 
 
+def entry_in(stored: Stored) -> Entry | None:
+    """Return the entry in a message of the ledger, or None if the message is the ledger's salt."""
+    if stored.subject.endswith(f".{_SALT}"):
+        return None
+    return Entry.model_validate_json(stored.data)
+
+
 async def newest_entries(connection: Connection) -> dict[str, Entry]:
     """Return the newest entry of every key, by token."""
     entries: dict[str, Entry] = {}
     async for stored in connection.read(JOURNAL, connection.names.once("*")):
-        token = stored.subject.rpartition(".")[2]
-        if token != _SALT:
-            entries[token] = Entry.model_validate_json(stored.data)
+        entry = entry_in(stored)
+        if entry is not None:
+            entries[stored.subject.rpartition(".")[2]] = entry
     return entries
 
 
@@ -268,7 +304,9 @@ async def _read_owner(connection: Connection, reserved: KeyState) -> KeyState:
     records: list[Record] = []
     is_child = entry.run != reserved.root
     # The root is read first: a rollback between the two reads would otherwise look like a saga that has succeeded.
-    is_provisional = entry.in_saga and is_child and not await _root_saga_has_ended(connection, entry)
+    is_provisional = entry.in_saga and not await _run_has_ended(connection, reserved.root)
+    if is_provisional and is_child:
+        is_provisional = not await _root_saga_has_ended(connection, entry)
     for limit in _READ_LIMITS:
         records = await read_journal(connection, entry.run, entry.step, start=entry.after, limit=limit)
         state = _derive(reserved, records)
@@ -279,7 +317,7 @@ async def _read_owner(connection: Connection, reserved: KeyState) -> KeyState:
     intent = state.intent
     state = replace(state, outcome=await filled(connection, state.outcome))
     status = _status_of_value(_adapter_value(state))
-    if entry.in_saga and not is_child:
+    if is_provisional and not is_child:
         saga = intent.saga if isinstance(intent, StepAttempt) else None
         is_provisional = not _saga_has_ended(saga, records)
     if status == "done" and is_provisional:
@@ -377,6 +415,12 @@ def _saga_has_ended(saga: str | None, later: Sequence[Record]) -> bool:
     if any(isinstance(record, StepValue) and record.name == record.saga == saga for record in later):
         return True
     return any(isinstance(record, Commit) and record.action in ("complete", "abort") for record in later)
+
+
+async def _run_has_ended(connection: Connection, run: str) -> bool:
+    """Return whether a run has ended. Its journal may not say so: a suspended saga is cancelled without a record."""
+    snapshot = await connection.last(RUNS, connection.names.run(run))
+    return snapshot is None or from_json(snapshot.data).get("status") in TERMINAL
 
 
 async def _root_saga_has_ended(connection: Connection, entry: Entry) -> bool:

@@ -36,6 +36,7 @@ from agentbook.durable.journal.payloads import spill, store_value
 from agentbook.durable.journal.records import (
     Claim,
     Commit,
+    KeyRevoked,
     Pause,
     Purged,
     Record,
@@ -309,7 +310,7 @@ class Writer:
 
     async def append_claim(
         self,
-        claim: Claim | Resolution | StepRuling | StepSkipped | Purged,
+        claim: Claim | Resolution | StepRuling | StepSkipped | KeyRevoked | Purged,
         *,
         what: str = "the claim",
         ttl: str | None = None,
@@ -580,6 +581,8 @@ def fenced_by(record: Record) -> Fenced:
             owner = record.worker
         case Resolution():
             owner = f"a resolution by {record.by}"
+        case KeyRevoked():
+            owner = "another call with the same effect key"
         case Purged():
             owner = "a purge"
         case _:

@@ -27,6 +27,9 @@ Action = Literal["continue", "complete", "abort", "fail"]
 ErrorOutcome = Literal["not_started", "failed", "unknown"]
 """What an error implies about the effect: it did not start, it failed, or it may have happened."""
 
+TERMINAL: frozenset[str] = frozenset({"completed", "failed", "cancelled", "aborted", "purged"})
+"""The statuses of a run that has ended."""
+
 _ENVELOPE = frozenset({"v", "kind", "run", "step", "iteration", "attempt", "claim", "n", "at"})
 
 
@@ -100,6 +103,7 @@ class EffectKey(Part, frozen=True):
     Attributes:
         entry: the sequence of the owner's entry in the ledger, if this call is a duplicate.
         other_arguments: True if the duplicate got the result of a call with other arguments, as `Book.once` does.
+        owner: the name of the owner's tool or step, if the duplicate has another name.
     """
 
     key: str
@@ -107,6 +111,7 @@ class EffectKey(Part, frozen=True):
     generation: int
     entry: int | None = None
     other_arguments: bool = False
+    owner: str | None = None
 
     @property
     def outside(self) -> str:
@@ -530,6 +535,12 @@ class StepSkipped(Envelope, frozen=True):
         return self.name, self.reason, self.number
 
 
+class KeyRevoked(Envelope, frozen=True):
+    """The holder reserved an effect key and was gone before its intent. This record fences it, and so frees the key."""
+
+    kind: Literal["key.revoked"] = "key.revoked"
+
+
 class Observed(Envelope, frozen=True):
     """The code has done something that affects later replays, and that no other record shows.
 
@@ -798,6 +809,7 @@ Record = (
     | HistoryEdited
     | Observed
     | StepSkipped
+    | KeyRevoked
 )
 """Any record, discriminated by `kind`."""
 
@@ -809,7 +821,7 @@ _MODELS_BY_BYTES = {str(kind).encode(): model for kind, model in _MODELS.items()
 
 RECORD_KINDS: tuple[str, ...] = tuple(map(str, _MODELS))
 
-FENCING = ("claim", "resolution", "step.ruling", "step.skipped", "purged")
+FENCING = ("claim", "resolution", "step.ruling", "step.skipped", "key.revoked", "purged")
 """The record kinds that may carry a new claim id, which fences all earlier writers of the journal."""
 
 

@@ -5,7 +5,7 @@ saved as JetStream stream snapshots. Run snapshots, inputs and dead letters are 
 and memos are derived data and are recreated.
 
 JetStream cannot snapshot several streams atomically, and the book stays in use during a backup. Each run tree therefore
-gets its own consistent cut (`_cut`), and a restore drops the records written after that cut.
+gets its own consistent cut (`_cut`), and a restore drops the records and effect keys written after that cut.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ from pydantic import BaseModel, ConfigDict
 
 from agentbook.base import codec, system
 from agentbook.base.errors import JournalError, ServerError, UsageError
+from agentbook.base.failpoints import failpoint
 from agentbook.base.ids import FORMAT_VERSION, SEAL_OBJECT, other_format, root_of
+from agentbook.durable.journal import effect_ledger
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.inputs import StoredInput
 from agentbook.durable.runs.liveness import SILENCE
@@ -131,16 +133,19 @@ async def _write(connection: Connection, file: IO[bytes], place: str) -> Content
         upto = await _last(connection, JOURNAL)
         changes = _Changes(connection)
         trees = await _cut(connection, changes)
+        failpoint("after_backup_cut")
         states: dict[str, Json] = {}
         for base in (JOURNAL, PAYLOADS):  # order matters: a value is stored before the record that refers to it
             with archive.open(base, mode="w", force_zip64=True) as member:
                 states[base] = await stream_backups.download(connection, connection.names.stream(base), member)
         await changes.read()
+        end = await _last(connection, JOURNAL)
         for root, tree in trees.items():
             latest = changes.trees[root]
             if _is_purged(latest):  # if it was purged during the backup, its records are gone
                 tree.runs = latest.runs
                 tree.inputs = {}
+                tree.upto = end  # only the ledger still knows what it has done
         dead = [_Entry.of(stored) async for stored in connection.read(DEAD, connection.names.dead("*"))]
         contents = Contents(
             made=made,
@@ -157,7 +162,11 @@ async def _write(connection: Connection, file: IO[bytes], place: str) -> Content
 
 
 def _is_purged(tree: _Tree) -> bool:
-    return any("Nats-TTL" in entry.headers for entry in tree.runs.values())
+    for subject, entry in tree.runs.items():
+        with suppress(JournalError):  # an unreadable snapshot is no tombstone
+            if storage.decode_snapshot(entry.data, subject.rpartition(".")[2]).status == "purged":
+                return True
+    return False
 
 
 class _Changes:
@@ -261,7 +270,7 @@ async def restore(connection: Connection, file: Path, contents: Contents, *, rep
         await _delete(connection, MEMO)  # the journal now carries the RESTORING marker
         for base in streams.layout(connection.names).keys() - contents.states.keys():
             await streams.ensure(connection, base)
-        await _drop_records_after_cut(connection, contents)
+        await _drop_after_cut(connection, contents)
         trees = list(contents.trees.values())
         for first in range(0, len(trees), _CONCURRENCY):
             batch = trees[first : first + _CONCURRENCY]
@@ -272,15 +281,28 @@ async def restore(connection: Connection, file: Path, contents: Contents, *, rep
         return await suspended(connection)
 
 
-async def _drop_records_after_cut(connection: Connection, contents: Contents) -> None:
-    subject = connection.names.journal("*", "*")
-    seq = contents.upto
-    while stored := await connection.next(JOURNAL, subject, seq + 1):
-        seq = stored.seq
-        run = stored.subject.split(".")[-2]
-        tree = contents.trees.get(root_of(run))
-        if tree is None or seq > tree.upto:
-            await connection.delete(JOURNAL, seq)
+async def _drop_after_cut(connection: Connection, contents: Contents) -> None:
+    """Delete what each run wrote after its cut: its records, and the ledger's entries, which refer to those."""
+    names = connection.names
+    for subject, writer_of in ((names.journal("*", "*"), _run_of_record), (names.once("*"), _run_of_entry)):
+        seq = contents.upto
+        while stored := await connection.next(JOURNAL, subject, seq + 1):
+            seq = stored.seq
+            run = writer_of(stored)
+            if run is None:
+                continue
+            tree = contents.trees.get(root_of(run))
+            if tree is None or seq > tree.upto:
+                await connection.delete(JOURNAL, seq)
+
+
+def _run_of_record(stored: Stored) -> str:
+    return stored.subject.split(".")[-2]
+
+
+def _run_of_entry(stored: Stored) -> str | None:
+    entry = effect_ledger.entry_in(stored)
+    return None if entry is None else entry.run
 
 
 async def _clear_destination(connection: Connection, replace: bool) -> None:

@@ -14,7 +14,7 @@ from agentbook.base import codec
 from agentbook.base.halt_messages import handle_code
 from agentbook.base.ids import AGENT_STEP as AGENT_STEP
 from agentbook.base.ids import FORMAT_VERSION, is_generated_id
-from agentbook.durable.journal.records import ErrorInfo, Overrun, SkipReason, Wait
+from agentbook.durable.journal.records import TERMINAL, ErrorInfo, Overrun, SkipReason, Wait
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.limits import LoopBounds
 from agentbook.durable.runs.retries import RetryPolicy
@@ -27,8 +27,6 @@ MAIN_STEP = "main"
 
 PURGED_HOURS = 720
 """How long the id of a purged run stays taken, unless it is `reserved` permanently."""
-
-TERMINAL: frozenset[str] = frozenset({"completed", "failed", "cancelled", "aborted", "purged"})
 
 CELL_TYPE = "cell"
 """The run type of runs that a notebook cell executes itself. No worker serves this type."""

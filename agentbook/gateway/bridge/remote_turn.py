@@ -104,8 +104,8 @@ class RemoteCall(_Call):
 
     once: str | None = Field(
         None,
-        description="The finished effect key of an unsafe call, such as `refund:42`. At most one call with it takes "
-        "effect in the book.",
+        description="The effect key of an unsafe call, such as `refund:42`, or a template over `input`. At most one "
+        "call with it takes effect in the book.",
     )
 
     @model_validator(mode="after")

@@ -162,6 +162,7 @@ class Call:
         source: where the outcome came from if the call was not executed: a call of a fork's original, such as
             ``order-42#2.1``; ``edited``, ``pretend`` or ``denial`` in a fork; ``supplied`` by `Run.approve`; or
             ``recording``. Otherwise None.
+        done_by: the tool or step that owns the call's effect key, if that has another name.
         saga: the saga that a step belongs to.
         branch: the path of the asyncio task that made a step, question or sleep.
         elapsed: True once the run has continued past a sleep's deadline, or has ended. Most sleeps record no end.
@@ -187,6 +188,7 @@ class Call:
     call_id: str | None = None
     child: str | None = None
     source: str | None = None
+    done_by: str | None = None
     saga: str | None = None
     branch: tuple[int, ...] = ()
     elapsed: bool = False

@@ -223,6 +223,8 @@ class History:
         has_intent = event.start is not None and isinstance(event.start.record, StepAttempt)
         if isinstance(record, ModelResponse | Answer | Timer | StepValue | StepError) and not has_intent:
             call.source = record.source
+        if isinstance(record, ToolIntent | StepAttempt):
+            call.done_by = record.once.owner if record.once else None
         if isinstance(record, StepValue | StepError) and call.kind != "model" and event.start:
             event.ms = event.ms_since(event.start)
         call.events.append(event)
@@ -340,6 +342,7 @@ class History:
         call.call_id = first.call_id
         call.child = first.child
         call.source = first.source
+        call.done_by = first.done_by
         return call
 
     def _step_call(self, event: Event, record: StepAttempt | StepStarted | StepValue | StepError) -> Call:

@@ -17,6 +17,8 @@ from agentbook.views.run_head import Head
 
 LineKind = Literal["call", "record", "fence", "refused", "attempt", "saga", "parallel"]
 
+_NOTABLE_KINDS = ("stopped", "saga.failed", "saga.compensated", "step.ruling", "key.revoked", "timer.fired")
+
 
 @dataclass(frozen=True, slots=True, repr=False, eq=False)
 class RunTree:
@@ -245,7 +247,7 @@ def _is_notable(event: Event, history: History) -> bool:
         case Commit() | Pause():
             return _is_notable_ending(record)
         case _:
-            return record.kind in ("stopped", "saga.failed", "saga.compensated", "step.ruling", "timer.fired")
+            return record.kind in _NOTABLE_KINDS
 
 
 def _is_notable_ending(ending: Commit | Pause) -> bool:

@@ -17,6 +17,7 @@ from agentbook.durable.journal.records import (
     Claim,
     Commit,
     FailedRequest,
+    KeyRevoked,
     Pause,
     QuestionClosed,
     SagaCompensated,
@@ -311,6 +312,8 @@ def _record(line: Line) -> Row:
             return Row(f"{words.rollback(record.saga)} after {words.in_short(record.cause)}")
         case SagaCompensated():
             return _compensation(record, line)
+        case KeyRevoked():
+            return Row("another call took the effect key", notes=[Mark("this run's call had not started")])
         case StepRuling():
             return Row(f"{visible(record.name)}: {words.override(record)}")
         case _:

@@ -4,6 +4,7 @@ import asyncio
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -30,6 +31,7 @@ from agentbook import (
     tool,
     workflow,
 )
+from agentbook.base.failpoints import set_hook
 from agentbook.durable.journal import effect_ledger
 from agentbook.durable.runs import backups
 from agentbook.jetstream.client.connection import connect
@@ -197,6 +199,82 @@ def test_equal_steps_with_different_keys_are_different_work(book):
     assert paid == [900, 900]
 
 
+@pytest.mark.rule("one-effect-per-key")
+def test_a_step_takes_a_template_over_its_typed_arguments_and_captured_values(book):
+    paid = []
+
+    def refund(order: int) -> None:
+        paid.append(order)
+
+    @workflow()
+    async def refunds(run, _):
+        await run.step("typed", refund, 42.0, once="refund:{order}")
+        await run.parallel(Task("task", refund, 42, once=lambda order: f"refund:{order}"))
+        order = 42
+        await run.step("captured", lambda: refund(order), once="refund:{order}")
+        with pytest.raises(ConfigError, match=r"once='refund:{order}'"):
+            await run.step("finished", refund, None, once=f"refund:{None}")
+
+    book.start(refunds).wait()
+    assert (paid, states(book)) == ([42], {"refund:42": "done"})
+
+
+@pytest.mark.rule("one-effect-per-key")
+def test_captured_values_are_arguments_except_for_the_owners_own_step(book):
+    paid = []
+
+    @workflow()
+    async def checkout(run, payments):
+        return [
+            await run.step(name, lambda: paid.append(dollars) or dollars, once="pay:7")  # noqa: B023 - awaited at once
+            for name, dollars in payments
+        ]
+
+    with pytest.warns(AgentbookWarning, match="captures other values.*first result"):
+        assert book.start(checkout, [("pay", 10), ("pay", 11)]).wait() == [10, 10]
+    assert book.start(checkout, [("other", 10)]).wait() == [10]
+    with pytest.raises(RunFailed, match="with other arguments"):
+        book.start(checkout, [("pay", 99)]).wait()
+    book.release("pay:7")
+    with pytest.raises(RunFailed, match="with other arguments"):
+        book.start(checkout, [("deposit", 20), ("rest", 80)]).wait()
+    assert paid == [10, 20]
+
+
+def test_a_retry_that_captures_its_counter_keeps_its_idempotency_key(book):
+    keys = []
+
+    def decline(key, attempt):
+        keys.append(key)
+        raise ValueError(attempt)
+
+    @workflow()
+    async def checkout(run, attempts):
+        for attempt in attempts:
+            with suppress(ValueError):
+                await run.step("pay", lambda: decline(run.key("pay"), attempt), once="pay:7")  # noqa: B023
+
+    book.start(checkout, [1, 2]).wait()
+    book.start(checkout, [3]).wait()
+    assert [key[-1] for key in keys] == list("001")
+
+
+def test_a_tool_that_is_skipped_for_another_tools_key_says_so(book, caplog):
+    @tool(once="order:{order}")
+    def refund(order: int) -> str:
+        return "refunded"
+
+    @tool(once="order:{order}")
+    def ship(order: int) -> str:
+        return "shipped"
+
+    model = ScriptedModel([ToolCall("refund", {"order": 1}), ToolCall("ship", {"order": 1}), "Done."])
+    run = book.start(Agent("clerk", model=model, tools=[refund, ship]), "Go.", run_id="one")
+    run.wait()
+    assert "ship was not called: 'order:1' was already done in run one by another call, 'refund'" in caplog.text
+    assert "already done in one by refund" in run.chat._repr_mimebundle_()["text/html"]
+
+
 def test_adding_a_key_to_a_recorded_step_does_not_repeat_it(book):
     paid = []
 
@@ -298,6 +376,41 @@ def test_the_key_of_a_completed_run_can_be_resolved(book):
     assert "hunter22" not in effect.evidence
     book.purge(owner.id)
     assert book.effects()[0].evidence is None
+
+
+@pytest.mark.rule("one-effect-per-key")
+def test_a_revoked_reservation_fences_a_holder_that_was_only_stalled(new_book):
+    book, other, bank = new_book(), new_book(), Bank()
+    reserved, woken = threading.Event(), threading.Event()
+
+    def stall(reached):
+        if reached.name == "after_reservation" and not reserved.is_set():
+            reserved.set()
+            woken.wait(DEADLINE)
+
+    async def revoke(connection):
+        token = await effect_ledger.token_of(connection, "pay:42")
+        await effect_ledger.revoke(connection, await effect_ledger.read_key(connection, token))
+
+    async def pay_in(book, run_id):
+        async with book.run(run_id) as run:
+            return await run.step("card", bank.keys.append, "paid", once="pay:42")
+
+    set_hook(stall)
+    try:
+        with ThreadPoolExecutor() as threads:
+            stalled = threads.submit(asyncio.run, pay_in(book, "stalled"))
+            assert reserved.wait(DEADLINE)
+            other.core.service.call(revoke, other.core.connection)
+            asyncio.run(pay_in(other, "other"))
+            woken.set()
+            with pytest.raises(agentbook.Fenced, match="another call with the same effect key"):
+                stalled.result(DEADLINE)
+    finally:
+        woken.set()
+        set_hook(None)
+    asyncio.run(pay_in(book, "stalled"))
+    assert bank.keys == ["paid"]
 
 
 DYING_SCRIPT = """

@@ -6,11 +6,13 @@ from datetime import date
 from http import HTTPStatus
 from types import SimpleNamespace
 
+import numpy as np
+import pandas as pd
 import pytest
 from pydantic import Field
 
 from agentbook import Agent, ConfigError, ScriptedModel, journaled_tools, tool
-from agentbook.durable.calls.effect_naming import checked, effect_of, typed_by_function, typed_by_schema
+from agentbook.durable.calls.effect_naming import effect_of, key_of_call, typed_by_function, typed_by_schema
 
 
 def pay(order: int) -> None: ...
@@ -26,6 +28,8 @@ def pay(order: int) -> None: ...
         ("pay:{order!r}", "must look like"),
         ("pay:{order[0]}", "must look like"),
         ("pay:{order:{width}}", "must look like"),
+        ("pay:{order:999999999}", "must look like"),
+        ("pay:{order.__class__}", "must look like"),
         ("pay:{ordre}", "'ordre', which is not among the arguments: order"),
         (lambda ordre: "", "'ordre'"),
         (lambda *order: "", "by name"),
@@ -48,6 +52,8 @@ def test_a_malformed_key_is_refused_where_it_is_declared(once, reason):
         ("{order:%Y-%m}", date(2026, 5, 1), "2026-05"),
         ("{order}", HTTPStatus.OK, "200"),
         ("{order}", "{abc}", "{abc}"),
+        ("{order}", np.int64(7), "7"),
+        ("release:{order}", "2.0", "release:2.0"),
         (lambda order, tenant="acme": f"{tenant}:{order}", 7, "acme:7"),
         (lambda **arguments: str(arguments["order"]), 7, "7"),
     ],
@@ -58,7 +64,14 @@ def test_a_key_is_built_from_the_arguments(once, order, key):
 
 @pytest.mark.parametrize(
     ("once", "order"),
-    [("a{order}", None), ("a{order}", ""), ("{order}", 1.5), ("{order.id}", {}), ("{order:d}", "x")],
+    [
+        ("a{order}", None),
+        ("a{order}", ""),
+        ("{order}", 1.5),
+        ("{order}", pd.NaT),
+        ("{order.id}", {}),
+        ("{order:d}", "x"),
+    ],
 )
 def test_a_value_that_identifies_nothing_gives_no_key(once, order):
     with pytest.raises(ConfigError, match="Cannot build"):
@@ -68,7 +81,38 @@ def test_a_value_that_identifies_nothing_gives_no_key(once, order):
 def test_an_unfinished_key_is_refused():
     for key in ("", 42, "pay:{order}", "pay:{order.id}", "pay:{day:%Y}", f"pay:{object()}", "x" * 1001):
         with pytest.raises(ConfigError, match="Invalid effect key"):
-            checked(key)
+            effect_of(lambda key=key: key, "pay", {})
+
+
+@pytest.mark.rule("one-effect-per-key")
+@pytest.mark.parametrize(
+    "template", ["pay:{order}", "pay-{order}", "pay_{order}/eu", "pay.{order}", "eu:pay {order}:1"]
+)
+@pytest.mark.parametrize("order", [None, float("nan"), 42.0, np.float64(42), 1e16, "null", "undefined"])
+def test_a_finished_key_with_a_missing_value_or_a_float_is_refused_with_its_template(template, order):
+    key = template.format(order=order)
+    for once in (key, lambda order: key):
+        with pytest.raises(ConfigError, match=f"Invalid effect key.*once='{template}'"):
+            key_of_call(once, "pay", {"order": order, "note": "none"})
+
+
+def test_the_template_has_a_field_even_if_no_argument_has_the_value():
+    for order in (pd.NA, pd.NaT, "", 42.0):
+        with pytest.raises(ConfigError, match=r"once='pay:{shop}:{id}'"):
+            key_of_call(f"pay:eu:{order}", "pay", {"shop": "eu"})
+
+
+def test_a_finished_key_that_only_resembles_a_mistake_is_accepted():
+    for key in ("deploy:v1.0", "deploy:1.2.0", "ban:10.0.0.1", "pay:7:19.99", "mail:li.nan@x.cn", "Nancy:nullable"):
+        assert key_of_call(key, "pay", {}) == key
+
+
+def test_braces_in_a_formatted_key_cannot_read_a_client():
+    class Client:
+        api_key = "secret"
+
+    with pytest.raises(ConfigError, match="'client', which is not among the arguments: subject"):
+        key_of_call("mail:{client.api_key}", "mail", {"client": Client(), "subject": "{client.api_key}"})
 
 
 def test_annotations_and_schemas_give_the_same_arguments():

@@ -22,6 +22,7 @@ from agentbook.durable.journal.records import (
     HistoryEdited,
     InputPlaced,
     Interruption,
+    KeyRevoked,
     ModelResponse,
     Observed,
     Pause,
@@ -105,6 +106,7 @@ KINDS = {
     "timer.fired": st.builds(TimerFired, name=st.none() | text, code=st.none() | text),
     "step.abandoned": st.builds(StepAbandoned, name=text, fallback=text),
     "step.skipped": st.builds(StepSkipped, name=text, reason=st.just("equal"), replay=st.just("unsafe"), number=seqs),
+    "key.revoked": st.builds(KeyRevoked),
     "observed": st.builds(Observed, after=st.lists(seqs, max_size=2), matched=st.none() | text),
     "question.closed": st.builds(QuestionClosed, id=text),
     "answer": st.builds(Answer, id=text, value=values, by=st.none() | text),
@@ -158,7 +160,7 @@ def raw(kind="tool.result", **changed):
 
 def test_every_kind_of_the_table_is_known():
     assert sorted(KINDS) == sorted(RECORD_KINDS)
-    assert set(FENCING) == {"claim", "resolution", "step.ruling", "step.skipped", "purged"}
+    assert set(FENCING) == {"claim", "resolution", "step.ruling", "step.skipped", "key.revoked", "purged"}
 
 
 @pytest.mark.parametrize("kind", RECORD_KINDS)
