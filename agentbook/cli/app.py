@@ -29,11 +29,10 @@ _COMMON: dict[_Command, str] = {
 """The commands that ``agentbook --help`` describes."""
 
 _BY_TOPIC: dict[str, list[_Command | typer.Typer]] = {
-    "Inspect": [calls.calls, runs.graph, runs.inputs, runs.attach],
+    "Inspect": [calls.calls, runs.graph, runs.inputs, runs.attach, runs.compare],
     "Respond": [runs.answer, runs.approve, runs.deny, runs.resolve, runs.steer, runs.followup, runs.withdraw],
-    "Control": [runs.retry, runs.override, runs.stop, runs.fail, runs.cancel, runs.purge, runs.prune],
+    "Control": [runs.retry, runs.override, runs.stop, runs.fail, runs.cancel, runs.purge, runs.prune, runs.fork],
     "Effects": [runs.effects, runs.resolve_key, runs.release],
-    "Experiment": [runs.fork, runs.compare],
     "Audit": [runs.journal, proofs.prove, proofs.verify, proofs.key],
     "Deploy": [serve.serve, serve.token, check_deploy.check_deploy],
     "Server": [server.up, server.down, server.status, backups.backup, backups.restore, runs.dead],

@@ -753,5 +753,5 @@ def test_a_key_that_cannot_be_honored_is_refused(alone):
     task = alone.start()
     assert task.put("calls/0/tools", [keyed(alone, replay="safe")])[0] == 422
     assert task.put("journal/1", keyed(alone, kind="tool.intent", position=0))[0] == 422
-    (instruction,) = task.put("calls/0/tools", [keyed(alone, once="pay:{order}")])
-    assert "not filled in" in instruction["result"]["error"]["message"]
+    (instruction,) = task.put("calls/0/tools", [keyed(alone, once="pay:undefined")])
+    assert "'undefined' is a missing value" in instruction["result"]["error"]["message"]
