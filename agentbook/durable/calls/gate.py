@@ -21,9 +21,8 @@ from agentbook.base.errors import AnswerStopped, JournalError, ToolError
 from agentbook.durable.calls import mismatches
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.journal.approval_requests import SUPPLIED, supplied_value
-from agentbook.durable.journal.fold import NamedStep
 from agentbook.durable.journal.records import Answer, Replay, Role
-from agentbook.durable.journal.repeated_calls import EarlierCall, RepeatCheck, StepCheck
+from agentbook.durable.journal.repeated_calls import EarlierCall, RepeatCheck
 
 CallKind = Literal["model", "tool", "step", "agent", "question", "sleep"]
 
@@ -31,8 +30,8 @@ POLL = 0.02
 """Seconds after which a call that waits for the replay asks the gate again."""
 
 
-class StepRepeatsError(Exception):
-    """An unsafe step might repeat a tool call. `DurableStep` turns this into a halt."""
+class UnknownToolCallError(Exception):
+    """An unsafe step follows a tool call whose outcome is unknown. `DurableStep` halts the run at that call."""
 
     def __init__(self, earlier: EarlierCall) -> None:
         self.earlier = earlier
@@ -92,13 +91,13 @@ class NewStep(NewCall):
     Attributes:
         asked: its name in the code.
         arguments: returns the digest of its arguments, with one prefix of idempotency keys replaced by another.
-        repeat_check: set if the step halts when it may repeat a tool call.
+        halts_on_unknown: True if the step cannot start while the outcome of a tool call is unknown.
     """
 
     asked: str
     arguments: Callable[[str, str], str]
     role: Role | None = None
-    repeat_check: StepCheck | None = None
+    halts_on_unknown: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,14 +189,12 @@ class GateState(NamedTuple):
         interceptors: consulted first, in order.
         earlier_calls: the unsafe calls in the run's tree that may have taken effect without the model knowing.
         removed_tools: tools of those calls that the agent no longer has. They may have been renamed.
-        steps: the recorded steps of the run.
         run: the id of the run, for the commands in a halt's message.
     """
 
     interceptors: tuple[Interceptor, ...] = ()
     earlier_calls: Sequence[EarlierCall] = ()
     removed_tools: Collection[str] = ()
-    steps: Collection[NamedStep] = ()
     replay: ReplayState = CAUGHT_UP
     run: str = ""
 
@@ -234,7 +231,9 @@ def admit(call: NewCall, state: GateState) -> Decision:
 
 def needs_earlier_calls(call: NewCall) -> bool:
     """Return whether `admit` reads `GateState.earlier_calls`, which may take a read of other journals."""
-    return isinstance(call, (NewStep, NewToolCall)) and call.repeat_check is not None
+    if isinstance(call, NewStep):
+        return call.halts_on_unknown
+    return isinstance(call, NewToolCall) and call.repeat_check is not None
 
 
 def _intercept(call: NewCall, interceptors: Sequence[Interceptor]) -> Decision | None:
@@ -248,12 +247,12 @@ def _intercept(call: NewCall, interceptors: Sequence[Interceptor]) -> Decision |
 
 
 def _check_step(call: NewStep, state: GateState) -> Halt | None:
-    if call.repeat_check is None:
+    """Halt at an unknown tool call: only the model was told, so the code's step may be a fallback for it."""
+    if not call.halts_on_unknown:
         return None
-    unknown_first = sorted(state.earlier_calls, key=lambda earlier: earlier.status != "unknown")
-    for earlier in unknown_first:
-        if call.repeat_check.may_repeat(earlier, state.steps):
-            return Halt(StepRepeatsError(earlier))
+    for earlier in state.earlier_calls:
+        if earlier.status == "unknown" and earlier.intent and earlier.intent.on_unknown != "tell_model":
+            return Halt(UnknownToolCallError(earlier))
     return None
 
 

@@ -3,19 +3,10 @@
 from __future__ import annotations
 
 from agentbook.base import codec
-from agentbook.base.errors import OutcomeUnknown, StepMismatch
-from agentbook.base.halt_messages import DETAIL, handle_code
+from agentbook.base.errors import StepMismatch
+from agentbook.base.halt_messages import handle_code
 from agentbook.base.ids import OTHER_RUN
-from agentbook.base.notices import NOT_EXECUTED
 from agentbook.durable.journal.fold import NamedStep
-
-
-def repetition(earlier: str) -> OutcomeUnknown:
-    """Build the error for a step that might repeat the completed tool call with the key `earlier`."""
-    return OutcomeUnknown(
-        f"{NOT_EXECUTED}: {earlier} took effect, and may have done its work{DETAIL}"
-        "if you execute it, the steps after it run too"
-    )
 
 
 def mismatch_of_tool(run: str, step: str, recorded: str, instead: str) -> StepMismatch:

@@ -38,7 +38,6 @@ from agentbook.durable.journal.approval_requests import argument_lines
 from agentbook.durable.journal.error_outcomes import ErrorTypes
 from agentbook.durable.journal.records import Answer, OnUnknown, Replay
 from agentbook.durable.journal.redaction import Redactor
-from agentbook.durable.journal.repeated_calls import StepCheck
 from agentbook.durable.journal.workflow_records import Editable, Metadata
 
 LONGEST_NAME = 200
@@ -284,7 +283,7 @@ class StepCall(NamedTuple):
     def with_metadata(self, **fields: object) -> StepCall:
         return self._replace(metadata={**self.metadata, **fields})
 
-    def for_gate(self, prefix: str, key: str = "", within: str = "", repeat_check: StepCheck | None = None) -> NewStep:
+    def for_gate(self, prefix: str, key: str = "", within: str = "", *, halts_on_unknown: bool = False) -> NewStep:
         """Describe the call to the gate. A step with a role counts as a model request or a tool call."""
         kind: CallKind = "step" if self.agent is None else "agent"
         new = NewStep(
@@ -297,7 +296,7 @@ class StepCall(NamedTuple):
             read_only=self.options.read_only,
             asked=self.asked,
             arguments=self._digest_with_keys,
-            repeat_check=repeat_check,
+            halts_on_unknown=halts_on_unknown,
         )
         described = self.described
         if described is None:

@@ -76,7 +76,6 @@ from agentbook.durable.journal.records import (
     StepError,
     usage_in,
 )
-from agentbook.durable.journal.repeated_calls import StepCheck
 from agentbook.durable.journal.saga_compensation import saga_has_ended
 from agentbook.durable.journal.tool_results import denial_text, sharing_advice
 from agentbook.durable.journal.unknown_outcomes import Halted
@@ -171,16 +170,15 @@ class Steps:
         if enclosing:
             within = step_key(place.run, place.step, enclosing[-1])
         key = step_key(place.run, place.step, call.name)
-        return call.for_gate(self.context.prefix, key, within, self._repeat_check(call))
+        return call.for_gate(self.context.prefix, key, within, halts_on_unknown=self._halts_on_unknown(call))
 
-    def _repeat_check(self, call: StepCall) -> StepCheck | None:
+    def _halts_on_unknown(self, call: StepCall) -> bool:
         if not self.has_tool_calls or call.options.replay == "safe" or call.agent is not None:
-            return None
+            return False
         if self.context.prefix:
-            return None  # a step inside a tool is covered by the check of that tool's call
-        if call.described is not None and (call.described.role.form or call.described.role.agent):
-            return None  # `AgentSession` has asked the gate about repetitions, because it can wait for an approval
-        return StepCheck(call.name, call.asked)
+            return False  # a step inside a tool is covered by the check of that tool's call
+        # For an adapter's call, `AgentSession` has asked the gate already, because it can wait for an approval.
+        return call.described is None or not (call.described.role.form or call.described.role.agent)
 
     def halted(self, call: StepCall, reason: str = "") -> Halted:
         """Describe a step with an unknown outcome for the operator. `reason` is why its reconciler could not decide."""
@@ -299,8 +297,6 @@ class DurableStep(DurableCall[StepOutcome]):
     _output: CallOutput | None = None
     _on_late: OnLate | None = None
     _fields_before: dict[str, object] | None = None
-    _repeats: str | None = None
-    """The key of a completed tool call that the step might repeat. The user then decides whether it runs."""
 
     def __init__(self, steps: Steps, call: StepCall) -> None:
         self.call = call
@@ -387,12 +383,8 @@ class DurableStep(DurableCall[StepOutcome]):
             return StepOutcome(error=invalid)
         except gate.ForkDiverged as diverged:
             return StepOutcome(held=HeldStep(self.call, diverged))
-        except gate.StepRepeatsError as error:
-            if error.earlier.status == "unknown":
-                return StepOutcome(halted=error.earlier.halted)
-            self._apply_approved_edits()
-            self._repeats = error.earlier.key
-            return None
+        except gate.UnknownToolCallError as error:
+            return StepOutcome(halted=error.earlier.halted)
         except StepMismatch as mismatch:
             return self._refused(mismatch)
         except asyncio.CancelledError:
@@ -520,7 +512,7 @@ class DurableStep(DurableCall[StepOutcome]):
         return recorded_outcome(step.final_record, self.call)
 
     def effect_to_take(self) -> Effect | None:
-        if self.call.effect is None or self.call.is_answered or self._repeats or self._stop_reason():
+        if self.call.effect is None or self.call.is_answered or self._stop_reason():
             return None
         return self.call.effect
 
@@ -581,9 +573,6 @@ class DurableStep(DurableCall[StepOutcome]):
             if self._has_intent:
                 await self._named.store_error(call.name, stopped, "not_started")
             return StepOutcome(error=stopped)
-        if self._repeats is not None:
-            await self._named.store_error(call.name, mismatches.repetition(self._repeats), "unknown")
-            return StepOutcome(halted=self._steps.halted(call))
         return None
 
     def _stop_reason(self) -> BaseException | None:

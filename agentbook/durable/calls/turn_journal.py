@@ -223,8 +223,7 @@ class TurnJournal:
         if self.earlier_calls is not None and gate.needs_earlier_calls(call):
             earlier = await self.earlier_calls()
         removed = self._removed_tools(earlier) if earlier else ()
-        steps = self.writer.fold.facts.steps.values()
-        return gate.GateState(self.interceptors(), earlier, removed, steps, run=self.writer.place.run)
+        return gate.GateState(self.interceptors(), earlier, removed, run=self.writer.place.run)
 
     def _removed_tools(self, earlier: Sequence[EarlierCall]) -> set[str]:
         run = self.writer.place.run

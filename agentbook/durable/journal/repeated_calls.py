@@ -1,7 +1,7 @@
 """The rule that an unknown or unseen outcome blocks its repetition (internals/journal.md, Repetitions).
 
-`earlier_calls` finds such calls in a run tree, and `RepeatCheck` and `StepCheck` decide whether a new call may repeat
-one. The gate then asks for an approval, or halts the step. `Run.retry` and `Book.pending` use the unknown ones.
+`earlier_calls` finds such calls in a run tree, and `RepeatCheck` decides whether a new tool call may repeat one. The
+gate then asks for an approval. The unknown ones also halt a step, and `Run.retry` and `Book.pending` use them.
 """
 
 from __future__ import annotations
@@ -88,30 +88,6 @@ class RepeatCheck(NamedTuple):
         ):
             return False
         return intent.name == tool or intent.name in removed_tools
-
-
-class StepCheck(NamedTuple):
-    """The names of a step: in the journal (`name`) and in the code (`asked`)."""
-
-    name: str
-    asked: str
-
-    def may_repeat(self, earlier: EarlierCall, recorded: Iterable[NamedStep]) -> bool:
-        """Return True if this step may do the work of an earlier tool call, and the user has not decided yet."""
-        if not earlier.intent or earlier.status in ("unseen", "unmatched") or earlier.intent.on_unknown == "tell_model":
-            return False
-        if earlier.status == "unknown":
-            return True
-        since = (earlier.call.resolution or start_of(earlier.call)).seq
-        for other in recorded:
-            # Every step that has started since has halted here first, except an agent and a step inside a tool.
-            marker = other.marker
-            if marker is None or marker.seq < since or marker.child or marker.name.startswith(f"{marker.run}."):
-                continue
-            is_decided = other.final_record if other.asked == self.asked else other.value
-            if is_decided or marker.name == self.name:
-                return False
-        return True
 
 
 async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, Fold]) -> list[EarlierCall]:

@@ -11,9 +11,9 @@ from processes import wait_until
 from reasons import raises_reason
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
-from agentbook.base.errors import OperationRejected, OutcomeUnknown, RunHalted
+from agentbook.base.errors import OperationRejected, OutcomeUnknown, ResumeHalt, RunHalted
 from agentbook.book.export import loaded
-from agentbook.durable.calls.reconcilers import did_not_happen
+from agentbook.durable.calls.reconcilers import did_not_happen, happened, unknown
 from agentbook.durable.journal.check import repetitions
 from agentbook.durable.journal.fold import fold
 from agentbook.durable.journal.fold_cache import Memo, build, parse
@@ -131,32 +131,67 @@ def test_tell_model_lets_other_tools_and_steps_run(book):
     assert (finish(book.start(goes_on)), bank.refunds) == ("refunded", [1, 2, 3])
 
 
-@pytest.mark.rule("at-most-once")
-@pytest.mark.parametrize("skipped", [False, True])
-def test_a_step_with_another_name_halts_until_the_user_executes_one(book, skipped):
+@pytest.mark.rule("plain-python")
+@pytest.mark.parametrize("outcome", [{"value": "refunded"}, {"error": "declined"}, {"did_not_happen": True}], ids=str)
+@pytest.mark.parametrize("on_unknown", ["ask", "halt"])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_the_steps_after_an_agent_run_once_its_unknown_call_is_resolved(book, outcome, on_unknown, is_nested):
+    bank, mails = Bank(), []
+    agent = clerk([bank.tool(on_unknown=on_unknown)], refund(1))
+    if is_nested:
+        agent = clerk([sub_agent("ask", "Refunds.", agent)], ToolCall("ask", {"input": "Go."}), name="boss")
+
+    @workflow()
+    async def ticket(run, _):
+        await run.agent("clerk", agent, "Go.")
+        await run.step("mail", mails.append, "bob")
+        await run.step("copy", mails.append, "ann")
+
+    run = book.start(ticket)
+    with pytest.raises(RunHalted):
+        run.wait()
+    (halt,) = run.pending()
+    assert (halt.name, mails) == ("refund", [])
+    run.resolve(halt.subject, **outcome)
+    run.wait()
+    assert mails == ["bob", "ann"]
+    assert run.check(), run.check()
+
+
+@pytest.mark.rule("plain-python")
+@pytest.mark.anyio
+@pytest.mark.parametrize("by", ["operator", "reconciler"])
+async def test_the_step_of_a_cell_runs_once_the_unknown_call_of_its_agent_is_resolved(book, by):
+    bank, mails = Bank(), []
+    agent = clerk([bank.tool(reconcile=lambda *_: happened("ok") if by == "reconciler" else unknown)], refund(1))
+
+    async def cell():
+        async with book.run("r") as run:
+            await run.agent("clerk", agent, "Go.")
+            await run.step("mail", mails.append, "bob")
+
+    if by == "operator":
+        with pytest.raises(ResumeHalt) as halt:
+            await cell()
+        await asyncio.to_thread(book.get("r").resolve, halt.value.subject, value="ok")
+    await cell()
+    assert (bank.refunds, mails) == ([1], ["bob"])
+
+
+@pytest.mark.rule("one-effect-per-key")
+def test_an_effect_key_keeps_a_fallback_from_repeating_a_resolved_call(book):
     bank = Bank()
 
     @workflow()
     async def falls_back(run, _):
-        await run.agent("clerk", clerk([bank.tool()], refund(1)), "Go.")
-        await run.step("voucher", bank.pay, 2)
-        return await run.step("invoice", bank.pay, 3)
+        await run.agent("clerk", clerk([bank.tool(once="refund:{order}")], refund(1)), "Go.")
+        return await run.step("refund", bank.pay, order=1, once="refund:1")
 
-    def resolve(**outcome):
-        wait_until(lambda: run.info.ended or [each for each in run.pending() if each.subject not in resolved])
-        assert bank.refunds == [1]
-        assert ("may or may not" in run.info.cause) == (not resolved), "only the tool has run"
-        assert run.pending()[0].cause
-        resolved.append(run.pending()[0].subject)
-        run.resolve(resolved[-1], **outcome)
-
-    run, resolved = book.start(falls_back), []
-    resolve(value="refunded")
-    if skipped:
-        resolve(value="refunded")
-    resolve(did_not_happen=True)
-    assert (run.wait(), bank.refunds) == ("refunded", [1, 3] if skipped else [1, 2, 3])
-    assert run.check(), run.check()
+    run = book.start(falls_back)
+    with pytest.raises(RunHalted):
+        run.wait()
+    run.resolve(run.pending()[0].subject, value="Receipt 7")
+    assert (run.wait(), bank.refunds) == ("Receipt 7", [1])
 
 
 def test_resolving_the_unknown_call_does_not_answer_the_approval(book):
@@ -508,8 +543,8 @@ def test_a_reconciler_can_ask_for_the_fencing_token(book, host):
 
 
 @pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")
-@pytest.mark.parametrize(("same", "happened"), [("name", False), ("function", True), ("handler", False)])
-def test_a_step_halts_until_the_tool_call_that_it_might_repeat_is_resolved(book, same, happened):
+@pytest.mark.parametrize(("same", "took_effect"), [("name", False), ("function", True), ("handler", False)])
+def test_a_step_halts_until_the_tool_call_that_it_might_repeat_is_resolved(book, same, took_effect):
     bank = Bank()
     pay_back = bank.tool("pay_back")
 
@@ -524,16 +559,9 @@ def test_a_step_halts_until_the_tool_call_that_it_might_repeat_is_resolved(book,
         await (await ctx.journal()).tool(refund(1), "unsafe", lambda _: bank.pay(1))
         await ctx.complete(await (await ctx.workflow()).step("refund", bank.pay, 1))
 
-    def halt():
-        wait_until(lambda: run.pending() or run.info.ended)
-        assert bank.refunds == [1]
-        return run.pending()[0].subject
-
     run = book.start(by_hand if same == "handler" else falls_back)
-    call = halt()
-    run.resolve(call, **({"value": "refunded"} if happened else {"did_not_happen": True}))
-    if happened:
-        wait_until(lambda: run.info.ended or [each for each in run.pending() if each.subject != call])
-        run.resolve(halt(), value="refunded")
-    assert (run.wait(), bank.refunds) == ("refunded", [1] if happened else [1, 1])
+    wait_until(lambda: run.pending() or run.info.ended)
+    assert bank.refunds == [1]
+    run.resolve(run.pending()[0].subject, **({"value": "refunded"} if took_effect else {"did_not_happen": True}))
+    assert (run.wait(), bank.refunds) == ("refunded", [1, 1]), "without an effect key, the step is other work"
     assert run.check(), run.check()
