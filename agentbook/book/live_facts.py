@@ -20,7 +20,7 @@ from agentbook.base.codec import schemas
 from agentbook.base.halt_messages import how_to_resume
 from agentbook.base.notices import printable, what_happened
 from agentbook.book.base import BookBase
-from agentbook.durable.calls.mismatches import why_abandoned
+from agentbook.durable.calls.mismatches import SET_ORDER, why_abandoned
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import Mismatch, Record
 from agentbook.durable.runs import inputs, storage
@@ -115,7 +115,7 @@ async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
         choices |= {"resume": f"Continue with the result of {recorded}", "added": f"Execute {attempted} regardless"}
     elif refused.attempted:
         title = f"{attempted} was not started: it might repeat a recorded call."
-        detail = 'If this step only reads, declare it replay="safe".'
+        detail = f'{SET_ORDER} If this step only reads, declare it replay="safe".'
     else:
         title = f"The code ends without calling {recorded}."
         detail = "The effect of the recorded call is not undone."

@@ -30,13 +30,20 @@ def agent_call(name: str, agent: object, message: object, *, repeat: bool = Fals
     """Validate the arguments of `run.agent`. The agent is matched by name, so its run resumes after a code fix."""
     agent = wrap_foreign(agent)
     if not isinstance(agent, AgentLike):
-        raise ConfigError(
-            f"run.agent expected an Agent, got {agent!r:.80}. Pass a name, an agent and its input: await "
-            'run.agent("review", reviewer, text)'
-        )
+        raise ConfigError(f"run.agent expected an Agent, got {agent!r:.80}. {_advice_for(agent)}")
     codec.encode(message, f"the input of agent {agent.name}")
     call = step_call(name, _agent_signature, (agent.name, message), options=StepOptions(repeat=repeat))
     return call._replace(agent=agent, returns=agent.returns, made_by=provenance_of(agent))
+
+
+def _advice_for(not_an_agent: object) -> str:
+    if not callable(not_an_agent):
+        return 'Pass a name, an agent and its input: await run.agent("review", reviewer, text)'
+    return (
+        "Call a workflow directly, which adds its steps to this run: `await flow(run, input)`. Or give it a run of its "
+        "own: `other = await book.astart(flow, input, run_id=…)`, then `await other`. For a function or a tool, use "
+        "run.step."
+    )
 
 
 def _agent_signature(agent: str, input: object) -> None:  # noqa: A002 - as in `WorkflowContext.agent`

@@ -8,6 +8,9 @@ from agentbook.base.halt_messages import handle_code
 from agentbook.base.ids import OTHER_RUN
 from agentbook.durable.journal.fold import NamedStep
 
+SET_ORDER = "A set's order differs in each process: loop over sorted(…)."
+"""The cause of a mismatch without any edit. It precedes ``renamed``, which would skip the call for another item."""
+
 
 def mismatch_of_tool(run: str, step: str, recorded: str, instead: str) -> StepMismatch:
     """Build the error for a tool call that a replay has not made. `recorded` and `instead` are `call_text`s."""
@@ -118,16 +121,17 @@ def _describe_change(recorded: str, attempted: str) -> str:
 def _how_to_confirm(run: str, recorded: str, attempted: str, step: NamedStep | None) -> list[str]:
     has_same_name = recorded.partition("·")[0] == attempted
     added = f".override('added', {attempted!r}) for a new call"
-    others = f"Otherwise use {added}, or .override('removed', {recorded!r}) for a deleted one."
     resume = f"call {handle_code(run)}.resume(), or run the cell again."
     if has_same_name and OTHER_RUN in recorded:
-        return [f"Pass the recorded id as run_id=. Then {resume}", f"Otherwise use {added}."]
+        return [f"Pass the recorded id as run_id=. Then {resume}", f"{SET_ORDER} Use {added}."]
     if step is None or OTHER_RUN in recorded or OTHER_RUN in attempted:  # no recorded result can replace the call
+        others = f"Otherwise use {added}, or .override('removed', {recorded!r}) for a deleted one."
         return [f"Restore the old code. Then {resume}", others]
+    causes = f"{SET_ORDER} The call for another item is not the same call."
     if has_same_name:
-        others = f"Or use {added}. Reads, random values and the time belong in replay='safe' steps."
-    renamed = f".override('renamed', {recorded!r}, {attempted!r})"
-    return [f"If both are the same call, keep its result: {handle_code(run)}{renamed}", others]
+        causes = f"{SET_ORDER} Reads, random values and the time belong in replay='safe' steps."
+    renamed = f"{handle_code(run)}.override('renamed', {recorded!r}, {attempted!r})"
+    return [causes, f"If it is the same, skip it: {renamed}. If not: .override('added', {attempted!r})"]
 
 
 def _how_to_remove(run: str, recorded: str) -> list[str]:

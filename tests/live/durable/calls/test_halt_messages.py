@@ -6,6 +6,8 @@ after the first halt, as if the user had fixed it.
 
 import asyncio
 import re
+import subprocess
+import sys
 import threading
 from contextlib import suppress
 from datetime import timedelta
@@ -15,7 +17,7 @@ import pytest
 from deadlines import NEVER
 from live.durable.calls.test_plain_python import Bank, asked, halted
 from live.durable.calls.test_replay_guards import charges, checkout, gathered
-from processes import wait_until
+from processes import environment, wait_until
 
 from agentbook import Agent, Budget, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.base.errors import ResumeHalt, RunHalted, SagaAborted, StepMismatch
@@ -315,3 +317,78 @@ def test_a_time_limit_suggests_more_time_than_has_passed(new_book, clock):
     paste_commands(book, short_message(run.wait))
     run.approve(approval)
     run.wait()
+
+
+def test_run_agent_says_how_to_use_a_workflow(book):
+    @workflow()
+    async def refund(run, order):
+        return await run.step("pay", str, order)
+
+    @workflow()
+    async def ticket(run, how):
+        if how == "as an agent":
+            return await run.agent("refund", refund, 42)
+        if how == "directly":
+            return await refund(run, 42)
+        other = await book.astart(refund, 42, run_id="refund-42")
+        return await other
+
+    with pytest.raises(RunHalted, match=r"got workflow\(refund\)(?s:.*)await flow\(run, input\)(?s:.*)book\.astart"):
+        book.start(ticket, "as an agent").wait()
+    assert [book.start(ticket, how).wait() for how in ("directly", "in its own run")] == ["42", "42"]
+
+
+MAILING = """
+import os, sys
+import agentbook
+
+NAME, ARRANGE, DIES = sys.argv[1:]
+
+
+def mail(customer):
+    print("mail", customer, flush=True)
+
+
+@agentbook.workflow()
+async def mailing(run, _):
+    arrange = sorted if ARRANGE == "sorted" else list
+    for number, customer in enumerate(arrange({"ada", "ben", "cleo", "dan", "eve", "fay"})):
+        if DIES and number == 2:
+            os._exit(0)
+        await run.step(NAME.format(customer), mail, customer)
+
+
+with agentbook.open(settings=agentbook.Settings.from_environment()) as book:
+    run = book.start(mailing, run_id="r")
+    while True:
+        try:
+            run.wait()
+            break
+        except agentbook.RunHalted as halt:
+            if ARRANGE != "sorted":
+                print(halt)
+                break
+            run.override("added", run.pending()[0].mismatch.attempted)
+"""
+
+
+@pytest.mark.rule("a-halt-says-what-to-do")
+@pytest.mark.parametrize("name", ["mail-{}", "mail"])
+def test_a_loop_over_a_set_is_told_to_sort_before_it_is_offered_renamed(book, tmp_path, name):
+    script = tmp_path / "mailing.py"
+    script.write_text(MAILING)
+
+    def python(hash_seed, *arguments):
+        variables = environment(book.settings) | {"PYTHONHASHSEED": hash_seed, "PYTHONUTF8": "1"}
+        return subprocess.check_output([sys.executable, *arguments], env=variables, encoding="utf-8")
+
+    before_the_crash = python("1", script, name, "list", "dies")
+    message = python("2", script, name, "list", "")
+    (card,) = book.get("r").chat.asks
+    for text in (message, python("2", "-m", "agentbook", "pending"), f"{card.detail} {card.choices}"):
+        advice, offer, _ = text.partition("renamed")
+        assert offer
+        assert re.search(r"set's order .* sorted\(", advice), text
+    after_the_fix = python("3", script, name, "sorted", "")
+    mailed = re.findall(r"(?m)^mail (\w+)$", before_the_crash + message + after_the_fix)
+    assert sorted(mailed) == ["ada", "ben", "cleo", "dan", "eve", "fay"]
