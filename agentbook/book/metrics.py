@@ -33,6 +33,7 @@ from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import PublishError, Stored
 from agentbook.jetstream.client.streams import DEAD, JOURNAL, MEMO
+from agentbook.jetstream.replica_health import FaultKind, ReplicaFault, replica_faults
 
 log = logging.getLogger(__name__)
 
@@ -57,11 +58,12 @@ WAITS = Metric("agentbook.waits", "Runs with an open question or approval.", ("k
 WAIT_AGE = Metric("agentbook.oldest_wait", "Age of the oldest question, approval or halt.", ("kind",), "s")
 TASK_AGE = Metric("agentbook.oldest_task", "Age of the oldest task that no worker is executing.", unit="s")
 DEAD_LETTERS = Metric("agentbook.dead_letters", "Messages that no engine could process.")
+DEGRADED = Metric("agentbook.degraded_streams", "Streams with a faulty replica, or no leader.", ("reason", "server"))
 TOKENS = Metric("agentbook.tokens", "Tokens that models reported.", ("model", "type"), is_counter=True)
 COST = Metric("agentbook.cost", "Cost that models reported, in their currency.", ("model",), is_counter=True)
 TAKEOVERS = Metric("agentbook.takeovers", "Turns that another holder continued after an interruption.", is_counter=True)
 
-METRICS = (RUNS_BY_STATUS, HALTS, WAITS, WAIT_AGE, TASK_AGE, DEAD_LETTERS, TOKENS, COST, TAKEOVERS)
+METRICS = (RUNS_BY_STATUS, HALTS, WAITS, WAIT_AGE, TASK_AGE, DEAD_LETTERS, DEGRADED, TOKENS, COST, TAKEOVERS)
 
 Reading = dict[Metric, dict[tuple[str, ...], float]]
 """The values of each metric, by the values of its labels."""
@@ -115,14 +117,19 @@ class MetricsReader:
 
     async def read(self) -> Reading:
         """Return all metrics, or raise `JournalUnavailable`. After a timeout, the next reading continues the work."""
+        faults = asyncio.create_task(replica_faults(self._connection))  # concurrently, because it mostly waits
         try:
             async with asyncio.timeout(_READ_SECONDS), self._lock:
                 now = await self._connection.read_clock()
                 await self._read_snapshots()
-                return await self._counters() | await self._gauges(now)
+                reading = await self._counters() | await self._gauges(now)
+                return reading | _degraded(await faults)
         except (TimeoutError, *SERVER_ERRORS) as error:
             cause = str(error) or f"the server did not deliver them within {_READ_SECONDS:g} s"
             raise JournalUnavailable(f"Cannot read the book's metrics: {cause}") from error
+        finally:
+            faults.cancel()
+            await asyncio.gather(faults, return_exceptions=True)
 
     async def _read_snapshots(self) -> None:
         index = await RunIndex.read(self._connection)
@@ -209,6 +216,13 @@ class MetricsReader:
 
     async def _state(self, stream: str, field: str) -> int:
         return cast("dict[str, int]", (await self._connection.info(stream))["state"])[field]
+
+
+def _degraded(faults: list[ReplicaFault]) -> Reading:
+    streams: dict[tuple[str, ...], float] = {(kind, ""): 0 for kind in get_args(FaultKind)}
+    for fault in faults:
+        streams[fault.kind, fault.server] = len(fault.streams)
+    return {DEGRADED: streams}
 
 
 def report_to_opentelemetry(book: BookBase) -> None:

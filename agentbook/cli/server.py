@@ -76,8 +76,9 @@ def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
     settings = settings_for(folder)
     url = url_for(folder, url)
     checks = asyncio.run(jetstream_doctor.doctor(settings, url, more=examine))
-    failed = {check.name: check for check in checks if check.verdict == "fail"}
-    trouble = "; ".join(f"{check.found}: {check.advice}" for check in failed.values())
+    failures = [check for check in checks if check.verdict == "fail"]
+    failed = {check.name for check in failures}
+    trouble = "; ".join(f"{check.found}: {check.advice}" for check in failures)
     facts: dict[str, object] = {}
     lines: list[str] = []
     if url is not None:

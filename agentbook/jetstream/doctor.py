@@ -42,6 +42,7 @@ from agentbook.jetstream.client.streams import (
     mismatches,
     not_served,
 )
+from agentbook.jetstream.replica_health import ReplicaFault, replica_faults
 from agentbook.jetstream.server import embedded
 from agentbook.jetstream.server.nats_server import MIN_FREE_BYTES, Folder, explain, find_server, server_version
 
@@ -75,7 +76,7 @@ async def doctor(
     Args:
         url: The server to check, or None for the embedded server.
         start: Start the embedded server for the duration of the checks if it is not running.
-        more: Additional checks of the stored data, run only if the server is healthy.
+        more: Additional checks of the stored data, run only if the server can serve it.
     """
     if url is not None:
         try:
@@ -200,11 +201,19 @@ async def _server(target: Target, settings: Settings, more: Examine | None, pid:
             checks.append(Check("durability", "warn", "cannot be checked by a client", advice))
         streams, complete = await _streams(connection)
         checks += streams
+        faults: list[ReplicaFault] = []
         if complete and not target.embedded:  # The supervisor already monitors the embedded server.
             checks.append(await _permissions(connection))
             checks += await _write(connection)
-            checks.append(await _replicas(connection))
-        if complete and more is not None and all(check.verdict != "fail" for check in checks):
+            faults = await replica_faults(connection)
+        has_leaders = all(fault.kind != "no_leader" for fault in faults)
+        if complete and has_leaders and not target.embedded:
+            replication = await _replication(connection)
+            if replication.verdict != "ok" or not faults:
+                checks.append(replication)
+        can_read_runs = complete and has_leaders and all(check.verdict != "fail" for check in checks)
+        checks += [Check("replicas", "fail", fault.problem, fault.advice) for fault in faults]
+        if can_read_runs and more is not None:
             checks += await more(connection)
         return checks
     except PermissionDenied as error:
@@ -297,9 +306,9 @@ async def _streams(connection: Connection) -> tuple[list[Check], bool]:
     return checks, not (bad or missing)
 
 
-async def _replicas(connection: Connection) -> Check:
+async def _replication(connection: Connection) -> Check:
+    """Check how the streams are replicated, and that their consumers have leaders."""
     counts: dict[str, int] = {}
-    offline: set[str] = set()
     compressed: list[str] = []
     for base in (*layout(connection.names), ACCESS):
         stream = connection.names.stream(base)
@@ -317,8 +326,6 @@ async def _replicas(connection: Connection) -> Check:
                     f"If none does, start every server, or run `nats consumer rm {stream} {stuck[0]}`"
                 )
                 return Check("replicas", "fail", f"consumer {stuck[0]} has no leader, so runs can stall", advice)
-            peers = cast("list[Json]", info["cluster"].get("replicas", []))
-            offline |= {str(peer["name"]) for peer in peers if peer.get("offline")}
     fewest = min(counts.values(), default=0)
     few = " ".join(stream for stream, count in counts.items() if count < REPLICAS)
     if few:
@@ -327,9 +334,6 @@ async def _replicas(connection: Connection) -> Check:
     if compressed:
         advice = f"run `nats stream edit NAME --compression none` for each of: {' '.join(compressed)}"
         return Check("replicas", "warn", "compressed, so a crash of a server can corrupt its replica", advice)
-    if offline:
-        found = f"{fewest}, but some are offline: {', '.join(sorted(offline))}"
-        return Check("replicas", "warn", found, "start these servers before you stop another")
     return Check("replicas", "ok", f"{fewest} of every stream")
 
 

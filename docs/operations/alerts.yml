@@ -10,6 +10,20 @@ groups:
         annotations:
           summary: No gateway can read the book, so the other alerts cannot fire. Run `agentbook status`.
 
+      - alert: AgentbookReplicaDown
+        expr: max by (job, server) (agentbook_degraded_streams{reason=~"offline|lagging"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "NATS server {{ $labels.server }} is offline or lags, so one more failure can stop every run. Run `agentbook doctor`."
+
+      - alert: AgentbookStreamsDegraded
+        expr: max by (job, reason) (agentbook_degraded_streams{reason=~"no_leader|missing"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} streams lack a leader or a replica ({{ $labels.reason }}). Run `agentbook doctor`."
+
       - alert: AgentbookRunsHalted
         expr: max by (job, reason) (agentbook_halts) > 0
         for: 2m
