@@ -14,7 +14,14 @@ from agentbook.agents.authoring import BaseAgent, Runnable
 from agentbook.agents.authoring.agents import RemoteAgent
 from agentbook.agents.authoring.reloading import outdated_tools
 from agentbook.agents.authoring.runnables import declared_in, prepare
-from agentbook.agents.worker.who_executes_a_run import Started, ask_owner, has_version, kind_of, may_continue
+from agentbook.agents.worker.who_executes_a_run import (
+    Started,
+    ask_owner,
+    find_successor,
+    has_version,
+    kind_of,
+    may_continue,
+)
 from agentbook.base.clock import SystemClock
 from agentbook.base.errors import NotFound, OperationRejected
 from agentbook.base.ids import root_of
@@ -45,6 +52,7 @@ class Definitions:
         self.started = WeakKeyDictionary[Runnable, str | None]()
         self.named: dict[str, Runnable] = {}
         self.changes = ChangeWarnings()
+        self._asked_for: set[str] = set()
         # The objects that a variable held at the end of a cell, unlike those that a loop builds for each run.
         self._outlived_cell = WeakSet[Runnable]()
         # For each new definition, the runs of the definition it replaced that were already checked for a warning.
@@ -56,12 +64,29 @@ class Definitions:
 
     async def by_name(self, name: str) -> Runnable:
         found = self.named if name in self.named else await self.by_names()
+        if name not in found and not self._runtime.executes:
+            raise NotFound(
+                f"Unknown agent {name!r}. Import the agent or workflow, and pass it instead of its name: a run takes "
+                "its limits from the definition. A client without the code can start runs through `agentbook serve`."
+            )
         if name not in found:
             raise NotFound(
                 f"Unknown agent {name!r}. Known agents: {', '.join(sorted(found)) or 'none'}. A name is known once "
                 "its agent is registered (book.register, `agentbook serve FILE`), or its remote worker has polled."
             )
         return found[name]
+
+    async def warn_if_unserved(self, run: RunSnapshot) -> None:
+        """Say so if no worker can execute a new run. Only a name's first run is checked, because silence takes time."""
+        if run.type in self._asked_for:
+            return
+        self._asked_for.add(run.type)
+        if await find_successor(self._runtime.connection, run.run) is None:
+            notify(
+                log,
+                f"No worker has answered that it serves this `{run.type}`, so run {run.run} waits. Start one on the "
+                "same book: `agentbook worker FILE`.",
+            )
 
     def known_code(self, name: str) -> list[object]:
         """Return the definitions that this book has started or registered, and those of this name in variables."""
@@ -90,9 +115,11 @@ class Definitions:
             return
 
         started = self._runtime.worker.known.runs.get(run.run)
-        what = self._candidate(run, started, resumed=resumed, begin=begin)
-        if bulk and not run.by_name and (started is None or what is not started.what):
-            what = self._without_guessing(run, what)
+        what = None
+        if self._runtime.executes:
+            what = self._candidate(run, started, resumed=resumed, begin=begin)
+            if bulk and not run.by_name and (started is None or what is not started.what):
+                what = self._without_guessing(run, what)
 
         unpin = what is None and resumed and not run.suspended and whose(run.origin, here()) != "other"
         if run.fork is not None:  # the original's code has the same name, and must not take the fork
@@ -160,7 +187,7 @@ class Definitions:
         if run is None or run.ended:
             return
         is_python_agent = run.what == "agent" and run.driver == "worker" and not run.by_name
-        if not is_python_agent:
+        if not (is_python_agent and self._runtime.executes):
             return
 
         started = self._runtime.worker.known.runs.get(run_id)

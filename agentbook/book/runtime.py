@@ -10,7 +10,7 @@ from pydantic import ValidationError
 
 from agentbook import views
 from agentbook.agents.worker.worker import Worker
-from agentbook.base.errors import ConfigError, ValueNotJournalable
+from agentbook.base.errors import ConfigError, UsageError, ValueNotJournalable
 from agentbook.base.ids import new_claim_id, root_of
 from agentbook.book.cell_runs import Cells
 from agentbook.book.loop_thread import LoopThread, closed, process_kind
@@ -76,6 +76,7 @@ class Runtime:
         service: The event loop of the engine, the worker and all reads. It runs no user code.
         user: The event loop of tools, models and handlers.
         connection: The service loop's connection.
+        executes: False if the book was opened with ``worker=False``. It then binds no run to its code.
         run_of_cell: The id of the run that each notebook cell last started or found again, by `Origin.starter`.
     """
 
@@ -86,12 +87,13 @@ class Runtime:
     worker: Worker
     cells: Cells
 
-    def __init__(self, target: Target, redactor: Redactor, lease: Lease | None) -> None:
+    def __init__(self, target: Target, redactor: Redactor, lease: Lease | None, *, executes: bool = True) -> None:
         self.id = new_claim_id()
         self.name = f"{process_kind()} {os.getpid()}"
         self.target = target
         self.redactor = redactor
         self.lease = lease
+        self.executes = executes
         self.refusals = FencedHolders()
         self.run_of_cell: dict[str, str] = {}
         self.last_writers: list[Writer] = []
@@ -103,6 +105,15 @@ class Runtime:
     def check_open(self) -> None:
         if self.service.closing:
             raise closed()
+
+    def check_executes(self, method: str) -> None:
+        """Like `check_open`, for a method that executes code in this process."""
+        self.check_open()
+        if not self.executes:
+            raise UsageError(
+                f"{method} executes runs in this process, but the book was opened with worker=False. Pass an agent or "
+                "a workflow to book.start(), or open the book without worker=False."
+            )
 
     def snapshot_of(self, run_id: str) -> RunSnapshot | None:
         """Read a run's snapshot, or return None if there is no such run. This blocks."""

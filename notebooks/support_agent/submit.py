@@ -12,7 +12,8 @@ if __name__ == "__main__":
     parser.add_argument("message")
     arguments = parser.parse_args()
 
-    with agentbook.open() as book:
+    # Only workers execute the run, so this process needs no API key and can exit at any time.
+    with agentbook.open(worker=False) as book:
         # The ticket names the run, so a webhook that is delivered twice starts one run.
         run = book.start(support, arguments.message, run_id=arguments.ticket)
         try:

@@ -81,3 +81,13 @@ def test_a_worker_finishes_an_approved_ticket(bank, book):
         finally:
             worker.terminate()
     assert bank.paid(45) == [21900]
+
+
+@pytest.mark.slow
+def test_without_a_worker_a_submitted_ticket_waits_for_one(bank, book):
+    with subprocess.Popen([sys.executable, "submit.py", "t", "Hello."], stderr=subprocess.PIPE, text=True) as script:
+        try:
+            assert "No worker has answered" in script.stderr.readline()
+        finally:
+            script.kill()
+    assert book.get("t").journal() == []
