@@ -101,7 +101,8 @@ def test_a_busy_cluster_has_no_fault(book):
 
     runs = [book.start(busy) for _ in range(8)]
     try:
-        assert [faults(book) for _ in range(8)] == [{}] * 8
+        wait_until(lambda: all(len(run.journal()) > 20 for run in runs))
+        assert [faults(book) for _ in range(30)] == [{}] * 30
     finally:
         enough.set()
     for run in runs:
