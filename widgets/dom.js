@@ -18,8 +18,8 @@ const INERT_TAGS = new Set(
   th thead tr ul annotation math mfrac mi mn mo mover mroot mrow msqrt msub msubsup msup mtable mtd mtext mtr
   munder munderover semantics button rect svg`.split(/\s+/),
 );
+const INERT_CLASS = /^(ab|agentbook)-[\w-]+$/; // another class, such as mathjax_process, could mean something to the page
 const INERT_ATTRIBUTES = new Map([
-  ["class", /^((ab|agentbook)-[\w-]+ ?)+$/],
   ["href", /^(https?:|mailto:)/i],
   ["src", /^data:image\/(png|jpeg|gif|webp);base64,[A-Za-z0-9+/=]*$/],
   ["tabindex", /^(0|-1)$/],
@@ -42,6 +42,8 @@ function inertNode(node) {
   for (const { name, value } of node.attributes) {
     if (INERT_ATTRIBUTES.get(name)?.test(value)) copy.setAttribute(name, value);
   }
+  const classes = [...node.classList].filter((name) => INERT_CLASS.test(name));
+  if (classes.length > 0) copy.classList.add(...classes);
   if (copy.href) Object.assign(copy, { title: copy.href, target: "_blank", rel: "noopener noreferrer" });
   copy.append(...[...node.childNodes].map(inertNode));
   return copy;

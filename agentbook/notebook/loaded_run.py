@@ -8,7 +8,7 @@ import traitlets
 from agentbook.book.export import LoadedRun
 from agentbook.book.live.timeline_presenter import TableRequest
 from agentbook.notebook.widgets import LiveWidget
-from agentbook.views import html, messages
+from agentbook.views import messages
 from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.timeline.slider import Past, present
@@ -23,7 +23,7 @@ class LoadedRunWidget(LiveWidget):
         super().__init__(run, "loaded_run", ["chat", "timeline"], ["timeline.css", "chat.css", "card.css"])
         self._loaded = run
         self._timeline = run.timeline
-        self.heading = html.heading(self._timeline.head)
+        self.heading = self._timeline.head.to_html()
 
     def show(self) -> None:
         self.display(self._timeline._repr_mimebundle_())

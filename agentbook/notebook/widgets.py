@@ -47,7 +47,7 @@ from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.exchanges import OPENING, exchange_of
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.graph import run_graph as graph
-from agentbook.views.html import stylesheet
+from agentbook.views.html import NO_TYPESETTING, stylesheet
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.widget_sources import module
 
@@ -86,7 +86,8 @@ class LiveWidget(anywidget.AnyWidget):
         css = stylesheet(*style) + "".join(map(module, dict.fromkeys(["shell.css", *beside, f"{name}.css"])))
         key = uuid.uuid4().hex  # also the model's id, by which `reconnect` in shell.js finds the model
         shown_id = handle.core.id if isinstance(handle, Book) else handle.id
-        super().__init__(_esm=module(f"{name}.js"), _css=css, run=shown_id, key=key, model_id=key)
+        source = module(f"{name}.js")
+        super().__init__(_esm=source, _css=css, _dom_classes=NO_TYPESETTING, run=shown_id, key=key, model_id=key)
         self._handle = handle
         if isinstance(handle, Book):
             self._service = handle.core.service

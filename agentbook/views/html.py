@@ -1,7 +1,7 @@
 """The frame and the style sheet of all static views.
 
 A reopened notebook, GitHub and nbconvert show this HTML, so it has no scripts and loads nothing. Text from models and
-tools is untrusted and always escaped.
+tools is untrusted and always escaped, and every view passes through `guarded`.
 
 The rules in `widgets/view_*.css` are scoped to one class. The theme follows JupyterLab and VS Code, which declare
 theirs on `body`, and otherwise the system.
@@ -10,31 +10,38 @@ theirs on `body`, and otherwise the system.
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from functools import cache
 from html import escape
 
-from agentbook.views.run_head import Head
+from agentbook.base.notices import printable
 from agentbook.views.widget_sources import module
 
 SCOPE = "agentbook-run"
 
+NO_TYPESETTING = ("tex2jax_ignore", "mathjax_ignore")
+"""The classes with which MathJax 2, and MathJax 3 and 4, skip an element and its descendants.
+
+A descendant's class, such as ``mathjax_process``, would cancel them. So untrusted text must never become a class.
+"""
+
 _CLASS = re.compile(r"\bab-[\w-]+")
 
 
-def figure(label: str, shown: str, *sheets: str) -> str:
-    """Wrap the HTML `shown` with the rules that it uses, from the base sheet and from `sheets`."""
+def guarded(shown: str, *classes: str, attributes: str = "") -> str:
+    """Wrap the HTML of a view in the element that keeps MathJax out.
+
+    Notebooks hand every HTML output to MathJax. It would read the text between two dollar signs as TeX, in which a
+    percent sign hides the rest, such as the amount of a payment.
+    """
+    return f'<div class="{" ".join([*classes, *NO_TYPESETTING])}"{attributes}>{shown}</div>'
+
+
+def figure(label: str, shown: str, *sheets: str, classes: Sequence[str] = (), role: str = "figure") -> str:
+    """Frame the HTML `shown`, with the rules that it uses from the base sheet and from `sheets`."""
     style = stylesheet(*sheets, of=shown)
-    return f'<div class="{SCOPE}" role="figure" aria-label="{escape(label)}"><style>{style}</style>{shown}</div>'
-
-
-def heading(head: Head) -> str:
-    name = f"<b><bdi>{escape(head.title or head.run)}</bdi></b>"
-    if head.agent is not None:
-        name += f' <span class="ab-dim"><bdi>{escape(head.agent)}</bdi></span>'
-    state = escape(head.headline)
-    if head.check:
-        state += f" · {escape(head.check)}"
-    return f'<div class="ab-head">{name} <span class="ab-state ab-tone-{head.tone}">● {state}</span></div>'
+    attributes = f' role="{role}" aria-label="{escape(printable(label))}"'
+    return guarded(f"<style>{style}</style>{shown}", SCOPE, *classes, attributes=attributes)
 
 
 @cache
@@ -57,6 +64,8 @@ def stylesheet(*more: str, of: str | None = None) -> str:
     rules = _scoped("".join(map(css, ("base", *more))), of)
     if "timeline" in more:
         rules += css("timeline_narrow").strip()
+    if "lists" in more:
+        rules += css("narrow").strip()
     light, dark = (_colours(theme, rules, of) for theme in re.findall(r"\{(.*)\}", css("colours")))
     return (
         f"{scope}{{{light}}}"

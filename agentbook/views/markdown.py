@@ -28,6 +28,7 @@ _DISPLAYED = re.compile(r"\$\$([^$]{1,1000})\$\$|\\\[((?:(?!\\\[).){1,1000}?)\\\
 # As in Pandoc, dollars must touch their formula, and no digit may follow. So "$5 and $6" are prices.
 _INLINE = re.compile(r"(?<!\w)\$(?![\s,.)])([^$`\n]{1,300})(?<![\s(*/-])\$(?!\w)|\\\((.{1,300}?)\\\)")
 _DEFINITION = re.compile(r"\\(def|newcommand|newenvironment|DeclareMathOperator)")  # macros can expand exponentially
+_COMMENT = re.compile(r"(?<!\\)(\\\\)*%")  # it would hide the rest of its line
 _MATH_TAGS = re.compile("m(frac|i|n|o|over|root|sqrt|sub|subsup|sup|table|td|text|tr|under|underover)")
 _MATH_ATTRIBUTES = ("accent", "linethickness", "stretchy")
 
@@ -61,7 +62,7 @@ def _formula(tex: str, display: str) -> str:
     from latex2mathml.converter import convert_to_element  # lazy: it reads its table of symbols
 
     source = f"<code>{escape(tex)}</code>"
-    if _DEFINITION.search(tex):
+    if _DEFINITION.search(tex) or _COMMENT.search(tex):
         return source
     try:
         typeset = _mathml(convert_to_element(tex.replace("{aligned}", "{align*}"), display=display)[0])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime
+from html import escape
 
 from agentbook.base.notices import what_happened
 from agentbook.base.usage import Spent, spent_by
@@ -48,6 +49,15 @@ class Head:
     spent: str | None = None
     title: str = ""
     seconds: float = 0.0
+
+    def to_html(self) -> str:
+        name = f"<b><bdi>{escape(self.title or self.run)}</bdi></b>"
+        if self.agent is not None:
+            name += f' <span class="ab-dim"><bdi>{escape(self.agent)}</bdi></span>'
+        state = escape(self.headline)
+        if self.check:
+            state += f" · {escape(self.check)}"
+        return f'<div class="ab-head">{name} <span class="ab-state ab-tone-{self.tone}">● {state}</span></div>'
 
 
 class HeadBuilder:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from html import escape
 
 from agentbook.base.notices import printable
-from agentbook.views.html import SCOPE, css, stylesheet
+from agentbook.views.html import figure
 
 _FOLDED = 400
 """A row of an approval request is collapsed if it has more characters than this, as in `widgets/chat_asks.js`."""
@@ -56,8 +56,7 @@ def framed(label: str, headline: str, tables: str, alarm: str = "") -> str:
     shown = f'<div class="ab-head">{head}</div>'
     if tables:
         shown += f'<div class="ab-turn ab-table">{tables}</div>'
-    style = stylesheet("lists", of=shown) + css("narrow").strip()
-    return f'<div class="{SCOPE}" role="figure" aria-label="{escape(label)}"><style>{style}</style>{shown}</div>'
+    return figure(label, shown, "lists")
 
 
 def approval(prompt: str) -> str:

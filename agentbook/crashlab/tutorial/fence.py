@@ -25,6 +25,7 @@ from agentbook.base.notices import printable
 from agentbook.crashlab.tutorial.fence_diagram import as_svg, as_text
 from agentbook.crashlab.tutorial.fence_rules import LEVELS, Flaw, ScheduledMove, first_world, successors
 from agentbook.crashlab.tutorial.fence_workers import UNKNOWN, Rejected, Watchdog, next_move
+from agentbook.views.html import guarded
 
 __all__ = ["UNKNOWN", "Grade", "Rejected", "check", "grade"]
 
@@ -74,7 +75,7 @@ class Grade:
         # An image, because JupyterLab strips inline SVG from a notebook that it does not trust yet.
         source = f"data:image/svg+xml;base64,{b64encode(self.svg().encode()).decode()}"
         diagram = f'<img src="{source}" alt="{escape(as_text(self.steps))}">' if self.steps else ""
-        return f"<p><b>{verdict}</b><br>{detail}</p>{diagram}"
+        return guarded(f"<p><b>{verdict}</b><br>{detail}</p>{diagram}")
 
 
 def check(level: int, work: Callable[..., object], *, crashes: int = 2) -> Grade:

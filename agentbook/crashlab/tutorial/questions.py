@@ -9,6 +9,7 @@ from importlib.resources import files
 from typing import Any
 
 from agentbook.base.errors import ConfigError
+from agentbook.views.html import guarded
 
 
 @dataclass(frozen=True, repr=False)
@@ -27,7 +28,8 @@ class Quiz:
         choices = "<br>".join(map(escape, self.choices))
         color = {None: "gray", True: "#2da44e", False: "#e5484d"}[self.correct]
         style = f"border-left:4px solid {color};padding-left:.7em"
-        return f'<p><b>{escape(self.question)}</b></p><p>{choices}</p><p style="{style}">{escape(self.feedback)}</p>'
+        feedback = f'<p style="{style}">{escape(self.feedback)}</p>'
+        return guarded(f"<p><b>{escape(self.question)}</b></p><p>{choices}</p>{feedback}")
 
 
 def questions() -> dict[str, Any]:

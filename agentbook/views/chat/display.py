@@ -47,7 +47,7 @@ from agentbook.views.cell_changes import CellFacts
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, InputStatus
 from agentbook.views.history.calls import Call
-from agentbook.views.html import SCOPE, stylesheet
+from agentbook.views.html import figure
 from agentbook.views.messages import Message, kept, to_json
 from agentbook.views.run_head import Head
 from agentbook.views.tables import approval
@@ -118,11 +118,7 @@ def render_html(chat: Chat, tabs: Mapping[str, str] | None = None) -> str:
             continue
         state = " open" if name == frame.tab else ""
         shown += f'<details class="ab-saved-tab"{state}><summary>{name.title()}</summary>{content}</details>'
-    style = stylesheet("chat", "graph", of=shown)
-    # Stop MathJax from reading the text between two dollar amounts as a formula.
-    kind = f"{SCOPE} agentbook-chat ab-card tex2jax_ignore mathjax_ignore"
-    label = f"Run: {escape(frame.title)}"
-    return f'<div class="{kind}" role="group" aria-label="{label}"><style>{style}</style>{shown}</div>'
+    return figure(f"Run: {frame.title}", shown, "chat", "graph", classes=["agentbook-chat", "ab-card"], role="group")
 
 
 def _html_top(frame: Frame) -> str:

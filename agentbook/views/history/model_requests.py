@@ -17,6 +17,7 @@ from agentbook.durable.journal.model_requests import resolved
 from agentbook.durable.journal.records import Record, WithRequest
 from agentbook.models import AssistantMessage, Message, ModelRequest, ToolMessage, ToolRequest, ToolSpec, UserMessage
 from agentbook.models.messages import arguments_of, restored
+from agentbook.views.html import guarded
 
 _BRIEF = 500
 """The number of characters of each section that `repr` shows, and that HTML shows without folding."""
@@ -83,7 +84,7 @@ class Request(ModelRequest):
                 shown = f"<details><summary>{summary}</summary>{shown}</details>"
             heading = f'<th scope="row" style="{style};min-width:7em">{escape(printable(label))}</th>'
             rows.append(f'<tr>{heading}<td style="{style}">{shown}</td></tr>')
-        return f'<table aria-label="Model request" style="table-layout:auto">{"".join(rows)}</table>'
+        return guarded(f'<table aria-label="Model request" style="table-layout:auto">{"".join(rows)}</table>')
 
 
 def serialized(message: Message) -> Message:

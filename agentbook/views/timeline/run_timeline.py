@@ -41,7 +41,7 @@ class Timeline(RunTree):
 
     def to_html(self, *, head: bool = True) -> str:
         """Return the table as a self-contained HTML fragment, below the status line if `head` is true."""
-        top = html.heading(self.head) if head else ""
+        top = self.head.to_html() if head else ""
         bottom = f'<div class="ab-bar ab-quiet">{escape(self.totals)}</div>'
         return html.figure(f"Run {self.head.run}", top + timeline_html.render(shortened(self)) + bottom, "timeline")
 
