@@ -1,11 +1,10 @@
 // Pending requests: unknown outcomes, approvals, questions, limits and halted runs. Each is a card with its actions.
 
 import { formField } from "./chat_forms.js";
-import { make, plural, unsent } from "./dom.js";
+import { inert, make, unsent } from "./dom.js";
 
 const TOOLBARS = 100; // px at the top of a notebook's window
 const SETTLE = 700; // ms, longer than a double click
-const FOLDED = 400; // characters of an approval's row beyond which it is folded, as in agentbook/views/tables.py
 
 const HAPPENED = {
   label: "It happened…", ask: "Return value: JSON or plain text (optional)", go: "Record that it happened",
@@ -73,14 +72,6 @@ let pointer;
 const pointOf = (event) => `${event.clientX} ${event.clientY}`;
 const trackPointer = (event) => (pointer = pointOf(event));
 
-function argument(line) {
-  const characters = [...line];
-  if (characters.length <= FOLDED) return make("div", { class: "ab-argument" }, line);
-  const more = make("i", {}, `… show all ${plural(characters.length, "character")} …`);
-  const ends = make("span", {}, `${characters.slice(0, 160).join("")} `, more, ` ${characters.slice(-120).join("")}`);
-  return make("details", { class: "ab-argument" }, make("summary", {}, ends), line);
-}
-
 export class Asks {
   // `send` sends a message, and calls back when it has succeeded or failed.
   constructor(send) {
@@ -141,13 +132,12 @@ export class Asks {
   }
 
   card(ask) {
-    const [question, ...lines] = ["approval", "mismatch"].includes(ask.kind) ? ask.title.split("\n") : [ask.title];
+    const [question, ...rows] = ask.html ? inert(ask.html) : [make("b", { class: "ab-text" }, ask.title)];
     const marked = (ask.held ?? []).map(([text, tag]) => (["b", "code", "ins", "del"].includes(tag) ? make(tag, {}, text) : text));
-    const title = marked.length > 0 ? make("div", { class: "ab-text ab-held" }, ...marked) : make("b", { class: "ab-text" }, question);
-    const rows = lines.map((line) => argument(line.trim()));
+    const title = marked.length > 0 ? make("div", { class: "ab-text ab-held" }, ...marked) : question;
     const detail = ask.detail ? make("div", { class: "ab-text" }, ask.detail) : undefined;
     const answers = make("div", { class: "ab-answers" });
-    const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": question }, title, ...rows, detail, answers);
+    const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": question.textContent }, title, ...rows, detail, answers);
     if (!["unreadable", "rerun"].includes(ask.kind)) this.choices(ask, answers);
     return card;
   }

@@ -21,6 +21,7 @@ from agentbook.base.halt_messages import how_to_resume
 from agentbook.base.notices import printable, what_happened
 from agentbook.book.base import BookBase
 from agentbook.durable.calls.mismatches import why_abandoned
+from agentbook.durable.journal.approval_requests import without_warning
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import Mismatch, Record
 from agentbook.durable.runs import inputs, storage
@@ -171,7 +172,7 @@ async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
     if run.fork is None:
         return ask
     original = (await load_original(connection, run.run, run.fork)).input_like(waiting.subject, waiting.prompt)
-    held = views.forms.held_call(title, arguments, original, FOR_REAL)
+    held = views.forms.held_call(without_warning(title), arguments, original, FOR_REAL)
     return replace(ask, choices=(("Run it for real", "true"),), held=held)
 
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from html import escape
 
+from agentbook.base.mixed_scripts import mixed_words
 from agentbook.base.notices import printable
+from agentbook.durable.journal.approval_requests import MIXED_SCRIPTS
 from agentbook.views.html import figure
 
 _FOLDED = 400
-"""A row of an approval request is collapsed if it has more characters than this, as in `widgets/chat_asks.js`."""
+"""A row of an approval request is collapsed if it has more characters than this."""
 
 Rows = Sequence[Sequence[str]]
 
@@ -59,18 +62,31 @@ def framed(label: str, headline: str, tables: str, alarm: str = "") -> str:
     return figure(label, shown, "lists")
 
 
+@lru_cache(maxsize=32)  # live views poll the pending approvals
 def approval(prompt: str) -> str:
     """Render the text of an approval: its first line, then a row for each further line. Long rows are folded."""
     title, *lines = prompt.split("\n")
-    rows = "".join(_argument(line.strip()) for line in lines)
-    return f'<b class="ab-text">{escape(title)}</b>{rows}'
+    rows = "".join(_row(line.strip()) for line in lines)
+    return f'<b class="ab-text">{_marked(title)}</b>{rows}'
 
 
-def _argument(line: str) -> str:
+def _row(line: str) -> str:
+    kind = "ab-argument ab-warning" if line.startswith(MIXED_SCRIPTS) else "ab-argument"
     if len(line) <= _FOLDED:
-        return f'<div class="ab-argument">{escape(line)}</div>'
+        return f'<div class="{kind}">{_marked(line)}</div>'
     ends = f"{escape(line[:160])} <i>… show all {len(line):,} characters …</i> {escape(line[-120:])}"
-    return f'<details class="ab-argument"><summary><span>{ends}</span></summary>{escape(line)}</details>'
+    return f'<details class="{kind}"><summary><span>{ends}</span></summary>{_marked(line)}</details>'
+
+
+def _marked(line: str) -> str:
+    """Escape a line, and underline the words that mix scripts."""
+    shown = ""
+    end = 0
+    for word in mixed_words(line):
+        shown += escape(line[end : word.start])
+        shown += f'<mark class="ab-mixed" title="Mixed scripts: {escape(str(word))}">{escape(word.text)}</mark>'
+        end = word.start + len(word.text)
+    return shown + escape(line[end:])
 
 
 def _one_line(text: str) -> str:

@@ -279,12 +279,11 @@ function timers() {
   return () => [...due].forEach(([id, callback]) => due.delete(id) && callback());
 }
 
-test("an approval shows every argument as text, and folds a long one", () => {
-  const body = `body="${"x".repeat(30_000)} middle ${"y".repeat(30_000)}"`;
-  const { el } = open({ asks: [approval("a", `May send run with these arguments?\n  to=${HOSTILE}\n  ${body}`)] });
-  const [to, folded] = el.querySelectorAll(".ab-argument");
-  assert.deepEqual([to.tagName, to.textContent, el.querySelector("img")], ["DIV", `to=${HOSTILE}`, null]);
-  assert.deepEqual([folded.tagName, folded.lastChild.textContent], ["DETAILS", body]);
+test("an approval shows the server's rows and marks, without a class that would let MathJax in", () => {
+  const html = `<b>May send run?</b><details class="ab-argument mathjax_process">to=<mark>x</mark>${HOSTILE}</details>`;
+  const { el } = open({ asks: [{ ...approval("a"), html }] });
+  assert.equal(el.querySelector(".ab-ask").ariaLabel, "May send run?");
+  assert.equal(el.querySelector(".ab-argument").outerHTML, '<details class="ab-argument">to=<mark>x</mark><img></details>');
 });
 
 for (const [ask, label, type] of [

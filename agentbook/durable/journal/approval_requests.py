@@ -11,11 +11,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Literal, cast
 
 from pydantic import JsonValue
 
 from agentbook.base import codec
+from agentbook.base.mixed_scripts import mixed_words
 from agentbook.durable.journal.fold import Facts
 from agentbook.durable.journal.records import Answer, Question, ToolIntent
 
@@ -26,6 +28,9 @@ BY_RULE = "the tool's rule"
 
 SUPPLIED = "supplied"
 """The `Call.source` of a call that did not run, because the user supplied its result instead of an approval."""
+
+MIXED_SCRIPTS = "Warning: a word in mixed scripts can imitate another: "
+"""The start of the line that `with_warning` adds to a prompt."""
 
 _LINE = 200
 
@@ -118,6 +123,23 @@ def approval_prompt(name: str, value: JsonValue, reason: str = "") -> str:
         question = f"{question} ({reason})"
         details = []
     return "\n  ".join(map(escape_invisible, [question, *details]))
+
+
+@lru_cache(maxsize=32)  # live views poll the pending approvals
+def with_warning(prompt: str) -> str:
+    """Return a recorded `approval_prompt` as the user sees it: a last line names any words that mix scripts.
+
+    The line is not recorded. It depends on the version of Unicode, and must not quote a part of a redacted secret.
+    """
+    words = {word.text: word for word in mixed_words(prompt)}
+    if not words:
+        return prompt
+    return f"{prompt}\n  {MIXED_SCRIPTS}{', '.join(map(str, words.values()))}"
+
+
+def without_warning(prompt: str) -> str:
+    recorded, _, last = prompt.rpartition("\n  ")
+    return recorded if last.startswith(MIXED_SCRIPTS) else prompt
 
 
 def call_in(prompt: str) -> str:

@@ -17,7 +17,7 @@ from agentbook.base import codec
 from agentbook.base.errors import FormatVersion, JournalError, ResumeHalt, RunEnded, RunNotFound
 from agentbook.base.ids import root_of, run_of
 from agentbook.base.notices import one_message
-from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, key_of_approval
+from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, key_of_approval, with_warning
 from agentbook.durable.journal.block_steps import Tries
 from agentbook.durable.journal.effect_ledger import read_key
 from agentbook.durable.journal.error_locations import describe_origin
@@ -55,7 +55,7 @@ class Waiting:
         subject: the call key, question id or limit name. For an ``error``, its ``{step}`` token.
         name: the name of the tool, step or question.
         since: when the call started, the question was asked or the run halted (RFC 3339).
-        prompt: the text of a question or approval request.
+        prompt: the text of a question or approval request. An approval ends with a warning if a word mixes scripts.
         schema: JSON Schema of the answer.
         input: the arguments of the halted call, or of the call to approve.
         parameters: JSON Schema of the arguments that an approval may change; None if it may change none.
@@ -372,7 +372,7 @@ def _question(run: str, question: Question) -> Waiting:
             question.at,
             code,
             command,
-            question.prompt,
+            with_warning(question.prompt),
             question.schema_,
             until=until,
             input=codec.plain(question.input),

@@ -50,7 +50,6 @@ from agentbook.views.history.calls import Call
 from agentbook.views.html import figure
 from agentbook.views.messages import Message, kept, to_json
 from agentbook.views.run_head import Head
-from agentbook.views.tables import approval
 from agentbook.views.untrusted_text import clipped, visible
 from agentbook.views.words import plural
 
@@ -291,10 +290,7 @@ def _details(entry: Entry) -> Iterator[str]:
 def _html_ask(ask: Ask) -> str:
     choices = " · ".join(label for label, _ in ask.choices)
     more = "".join(_lines(text) for text in (ask.detail, choices) if text)
-    if ask.kind in ("approval", "mismatch"):
-        title = approval(ask.title)
-    else:
-        title = f'<b class="ab-text">{escape(ask.title)}</b>'
+    title = ask.html or f'<b class="ab-text">{escape(ask.title)}</b>'
     return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{more}</div>'
 
 

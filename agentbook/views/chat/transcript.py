@@ -18,7 +18,7 @@ from pydantic_core import from_json
 
 from agentbook.base.codec.arrow_and_images import RichPart, outline
 from agentbook.base.usage import read_usage
-from agentbook.durable.journal.approval_requests import key_of_approval
+from agentbook.durable.journal.approval_requests import key_of_approval, without_warning
 from agentbook.durable.journal.block_steps import SENT
 from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.payloads import is_blob
@@ -163,7 +163,7 @@ def _asked_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry,
     if not asks:
         return entries
     marked = list(entries)
-    titles = [prose(ask.title) if ask.kind == "approval" else ask.title for ask in asks]
+    titles = [prose(without_warning(ask.title)) if ask.kind == "approval" else ask.title for ask in asks]
     halts = any(ask.kind not in ("question", "approval") for ask in asks)
     for at in reversed(range(len(entries))):
         entry = entries[at]

@@ -9,6 +9,7 @@ from agentbook.durable.journal.records import Replay
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.forms import FormField, Pieces
 from agentbook.views.history.calls import Origin
+from agentbook.views.tables import approval
 
 EntryKind = Literal["person", "agent", "call", "model", "question", "note", "handover"]
 EntryTone = Literal["ok", "replayed", "again", "bad", "quiet", "running"]
@@ -106,6 +107,7 @@ class Ask:
         fields: the arguments that an approval may change.
         pretend: whether an approval may supply the call's result.
         held: for a call that a fork holds, the text that replaces `title`; empty if `title` is shown.
+        html: the `title` of an approval or a mismatch, with one element for each line.
     """
 
     kind: AskKind
@@ -119,6 +121,11 @@ class Ask:
     fields: tuple[FormField, ...] | None = None
     pretend: bool = False
     held: Pieces | None = None
+    html: str | None = field(init=False, default=None)
+
+    def __post_init__(self) -> None:
+        if self.kind in ("approval", "mismatch"):
+            object.__setattr__(self, "html", approval(self.title))
 
 
 @dataclass(frozen=True, slots=True)

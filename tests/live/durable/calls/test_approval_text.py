@@ -1,6 +1,7 @@
 """An approval shows everything that it approves, wherever it is shown."""
 
 import html
+import re
 
 import pytest
 from deadlines import DEADLINE
@@ -25,17 +26,13 @@ def start(book, body):
     return book.start(Agent("office", model=model, tools=[send_mail]), "Send it.", run_id="mail")
 
 
-@pytest.mark.rule("approvals-come-first")
-@pytest.mark.parametrize("repeats", [15, 3000])
-def test_no_front_end_shortens_an_approval_or_shows_a_secret(book, repeats):
-    book.redact(SECRET)
-    letter = "<b>figures" * repeats
-    run = start(book, f"{letter} {SECRET}")
+def front_ends(book, run):
+    """Return the HTML pages, and all texts, in which a user decides on the run's approval."""
     with pytest.raises(RunWaiting) as waiting:
         run.wait(until="pause")
     pending, card = book.pending()._repr_mimebundle_(), run.chat._repr_mimebundle_()
-    pages = [pending["text/html"], card["text/html"]]
-    shown = [
+    pages = [pending["text/html"], card["text/html"], run.chat.to_json()["asks"][0]["html"]]
+    return pages, [
         run.pending(DEADLINE)[0].prompt,
         str(run.pending(DEADLINE)[0]),
         str(waiting.value),
@@ -45,11 +42,48 @@ def test_no_front_end_shortens_an_approval_or_shows_a_secret(book, repeats):
         "\n".join(next_steps(run)),
         "\n".join(reason.text for reason in book.core.service.call(waiting_reasons, book, run.id, set()).values()),
     ]
+
+
+@pytest.mark.rule("approvals-come-first")
+@pytest.mark.parametrize("repeats", [15, 3000])
+def test_no_front_end_shortens_an_approval_or_shows_a_secret(book, repeats):
+    book.redact(SECRET)
+    letter = "<b>figures" * repeats
+    pages, shown = front_ends(book, start(book, f"{letter} {SECRET}"))
     for text in shown:
         assert 'to="eve@example.org"' in text
         assert f'body="{letter} «redacted: secret»"' in text
         assert SECRET not in text
     assert not any("<b>figures" in page for page in pages)
+
+
+@pytest.mark.rule("approvals-come-first")
+@pytest.mark.parametrize("padding", ["", "Привет,\nмир. " * 100], ids=["short", "folded"])
+def test_every_front_end_marks_a_word_that_mixes_scripts_and_the_call_gets_it_unchanged(book, padding):
+    book.redact("sеcrеt-0123456789")
+    body = f"{padding}pаypal {padding}sеcrеt-0123456789"
+    run = start(book, body)
+    pages, shown = front_ends(book, run)
+    for text in shown:
+        assert text.count("can imitate another: p[а]ypal (Cyrillic among Latin letters)") == 1
+        assert "s[е]cr" not in text
+    for page in pages:
+        assert re.findall("<mark.*?>(.*?)</mark>", page) == ["pаypal"]
+    assert [entry.asked for entry in run.chat.entries if entry.kind == "question"] == [True], "shown only once"
+    run.approve("1.1")
+    run.wait()
+    assert f"{padding}pаypal " in run.calls().find("1.1").input["body"]
+
+
+def test_a_fork_that_holds_a_call_warns_of_mixed_scripts_too(book):
+    run = start(book, "pаypal")
+    run.approve(run.pending(DEADLINE)[0].subject)
+    run.wait()
+    fork = run.fork(at="1.0", value=ToolCall("send_mail", {"body": "pаypal!", "to": "eve@example.org"}))
+    fork.pending(DEADLINE)
+    (ask,) = fork.chat.asks
+    assert ('body="pаypal!"', "ins") in ask.held
+    assert "p[а]ypal" in ask.html
 
 
 def test_a_long_member_of_a_structure_does_not_hide_other_members():
