@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from html import escape
 
+from agentbook.base.notices import printable
 from agentbook.book import LoadedRun
 from agentbook.book.loop_thread import process_kind
 from agentbook.crashlab.faults import Fault, failpoints, place
@@ -55,7 +56,7 @@ class Trial:
 
     def __repr__(self) -> str:
         where = f"{_FAULTS[self.fault.kind]} at {place(self.fault)}" if self.fault else "without a fault"
-        return f"{where}: {self.problem or self.status}"
+        return printable(f"{where}: {self.problem or self.status}")
 
 
 @dataclass(repr=False)
@@ -89,7 +90,7 @@ class Exploration:
         if self.counterexamples:
             first = self.counterexamples[0]
             parts += [_explanation(first), str(first.timeline)]
-        return "\n\n".join(parts)
+        return printable("\n\n".join(parts))
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
         table = tables.table(_COLUMNS, self._rows())

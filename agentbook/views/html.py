@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from functools import cache
 from html import escape
 
-from agentbook.base.notices import printable
+from agentbook.views.untrusted_text import prose
 from agentbook.views.widget_sources import module
 
 SCOPE = "agentbook-run"
@@ -29,18 +29,19 @@ _CLASS = re.compile(r"\bab-[\w-]+")
 
 
 def guarded(shown: str, *classes: str, attributes: str = "") -> str:
-    """Wrap the HTML of a view in the element that keeps MathJax out.
+    """Wrap the HTML of a view in the element that keeps MathJax out, and escape its direction overrides.
 
     Notebooks hand every HTML output to MathJax. It would read the text between two dollar signs as TeX, in which a
     percent sign hides the rest, such as the amount of a payment.
     """
-    return f'<div class="{" ".join([*classes, *NO_TYPESETTING])}"{attributes}>{shown}</div>'
+    html = f'<div class="{" ".join([*classes, *NO_TYPESETTING])}"{attributes}>{shown}</div>'
+    return prose(html, len(html))
 
 
 def figure(label: str, shown: str, *sheets: str, classes: Sequence[str] = (), role: str = "figure") -> str:
     """Frame the HTML `shown`, with the rules that it uses from the base sheet and from `sheets`."""
     style = stylesheet(*sheets, of=shown)
-    attributes = f' role="{role}" aria-label="{escape(printable(label))}"'
+    attributes = f' role="{role}" aria-label="{escape(label)}"'
     return guarded(f"<style>{style}</style>{shown}", SCOPE, *classes, attributes=attributes)
 
 

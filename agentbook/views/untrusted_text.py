@@ -6,6 +6,7 @@ for names and other single lines, and `prose` for multi-line text. Neither escap
 
 from __future__ import annotations
 
+import re
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -14,8 +15,9 @@ from agentbook.base.notices import ESCAPES, printable
 
 _LABEL = 80
 _whole: ContextVar[bool] = ContextVar("whole", default=False)
-_IN_PROSE = {code: escape for code, escape in ESCAPES.items() if chr(code) not in "\u061c\u200e\u200f\u2028\u2029"}
-"""The escapes for multi-line text. The marks that Arabic and Hebrew need are kept: they affect only one paragraph."""
+_KEPT_IN_PROSE = "\u061c\u200e\u200f\u2028\u2029"
+"""The marks that Arabic and Hebrew need, and line separators. They affect only one paragraph."""
+_ESCAPED_IN_PROSE = re.compile(f"[{''.join(chr(code) for code in ESCAPES if chr(code) not in _KEPT_IN_PROSE)}]")
 PROSE = 20_000
 
 
@@ -72,7 +74,8 @@ def visible(text: str, limit: int = _LABEL) -> str:
 
 def prose(text: str, limit: int = PROSE) -> str:
     """Return untrusted multi-line text with control characters escaped, and a note if it was truncated."""
-    shown = text[:limit].translate(_IN_PROSE).encode("utf-8", "backslashreplace").decode()
+    shown = _ESCAPED_IN_PROSE.sub(lambda found: printable(found[0]), text[:limit])
+    shown = shown.encode("utf-8", "backslashreplace").decode()
     if len(text) > limit:
         shown += f"… truncated: {len(text):,} characters in total"
     return shown

@@ -354,6 +354,10 @@ def test_prices_and_code_are_not_formulas(text: str) -> None:
     assert markdown.render(text).count("$") == 2
 
 
+def test_a_formula_hides_nothing_in_a_comment() -> None:
+    assert markdown.render(r"$x% 990$ and $5\%$").startswith("<p><code>x% 990</code> and <math")
+
+
 @pytest.mark.parametrize(
     "tex",
     [

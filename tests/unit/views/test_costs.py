@@ -86,16 +86,6 @@ def test_a_long_run_keeps_its_first_and_newest_turns_and_loses_no_request():
     assert sum(each.requests for each in found.by_turn) == 1000
 
 
-def test_hostile_model_names_and_counts_are_text():
-    story = Story()
-    story.claim("kernel 1", "aaaa")
-    story.records.append(story.model(0).model_copy(update={"model": "<script>x</script>", "seq": 2}))
-    story.records.pop(-2)
-    html = spent(story, **{"<img src=x>": 1})._repr_mimebundle_()["text/html"]
-    assert "<script" not in html
-    assert "<img" not in html
-
-
 def test_dataframe_has_holders_replays_and_tokens():
     story = stories.killed_after_the_result()
     used = {"usage": {"input_tokens": 5, "output_tokens": 2}}

@@ -108,14 +108,6 @@ def test_the_result_of_a_conversation_is_its_latest_answer(book):
     assert "+ result: {+No+}." in str(agentbook.compare(*runs))
 
 
-def test_hostile_text_is_inert(book):
-    hostile = "<img src=x onerror=alert(1)>\x1b[2J\u202e"
-    attacked = ended(book, clerk(hostile, instructions=hostile), hostile)
-    comparison = agentbook.compare(ended(book, clerk("Fine.")), attacked)
-    assert "<img" not in comparison._repr_html_()
-    assert not {"\x1b", "\u202e"} & set(str(comparison) + comparison._repr_html_())
-
-
 def test_many_runs_become_a_frame(book):
     runs = [ended(book, clerk(*replies)) for replies in [(1, "One."), (1, "One."), (1, "Two.")]]
     frame = agentbook.compare(*runs).to_frame()

@@ -45,17 +45,6 @@ def test_the_shortest_schedule_is_drawn_in_text_and_in_svg():
     assert f"bank  <-- {payments[1]}" in repr(grade)
 
 
-def test_a_students_text_is_never_markup_or_a_control_character():
-    def work(log, bank):
-        log.append("<script>\x1b")
-        log.read()
-        raise ValueError("<script>\x1b")
-
-    grade = fence.check(1, work)
-    assert "<script>" not in grade._repr_html_() + grade.svg()
-    assert "\x1b" not in repr(grade) + grade._repr_html_() + grade.svg()
-
-
 @pytest.mark.parametrize(
     ("body", "cause"),
     [

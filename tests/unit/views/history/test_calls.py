@@ -142,12 +142,3 @@ def test_a_call_is_found_by_position_key_or_unique_name():
     with pytest.raises(UsageError, match=r'a string such as "2\.2"'):
         calls.find(2.2)
     assert calls[:0].to_frame().empty
-
-
-def test_the_list_never_renders_a_name_or_value_as_markup():
-    story = claimed()
-    story.result(story.intent(0, "<b>\x1b[2J"), "<script>")
-    calls = CallList("r", History(story.records).calls)
-    assert "&lt;script&gt;" in calls._repr_html_()
-    assert "<script>" not in calls._repr_html_()
-    assert "\x1b" not in repr(calls)

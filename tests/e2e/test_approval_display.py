@@ -1,0 +1,53 @@
+"""JupyterLab shows an approval as it is: MathJax leaves it alone, and a word that mixes scripts is marked."""
+
+from __future__ import annotations
+
+from playwright.sync_api import expect
+
+AGENTS = r'''
+from IPython.display import HTML
+from agentbook import Agent, ScriptedModel, ToolCall, tool
+%load_ext agentbook
+book = %agentbook up --durability process
+
+
+@tool(replay="unsafe", approve=True)
+def transfer(memo: str, to: str, cents: int, note: str) -> str:
+    """Transfer money."""
+    return "Sent."
+
+
+call = ToolCall("transfer", {"memo": "rent$%", "to": "billing@p\u0430ypal.com", "cents": 990000, "note": "$ Привет"})
+run = book.start(Agent("payer", model=ScriptedModel([call, "Done."]), tools=[transfer]), "Pay the rent.", run_id="rent")
+asked = run.pending(120)
+'''
+VIEWS = {
+    "card": "book.get('rent')",
+    "saved-card": "run.chat",
+    "pending": "book.pending()",
+    "saved-pending": "display(book.pending()._repr_mimebundle_(), raw=True)",
+}
+
+
+def test_mathjax_leaves_an_approval_alone_and_a_mixed_word_is_marked(open_cells, shoot):
+    page = open_cells(*VIEWS.values(), "run.timeline", "HTML('$x$')")
+    page.run_all()
+    page.await_all()
+    page.cell("HTML('$x$')").locator("mjx-container").first.wait_for()
+    outputs = {name: page.cells.nth(at).locator(".jp-OutputArea") for at, name in enumerate(VIEWS, 1)}
+    for output in outputs.values():
+        expect(output.locator("mark:visible")).to_have_text("p\u0430ypal")
+        expect(output.locator(".ab-warning:visible")).to_contain_text("Cyrillic among Latin letters")
+        assert "cents=990000" in output.inner_text()
+    # Other front ends typeset the whole page, with its widgets.
+    assert page.page.locator(".agentbook-run:not(.mathjax_ignore, .mathjax_ignore *)").count() == 0
+    assert page.page.locator(".agentbook-run mjx-container").count() == 0
+
+    expect(outputs["pending"].get_by_text("Show more")).to_be_hidden()
+    page.command("application:toggle-left-area")
+    for theme, width in (("Light", 1300), ("Dark", 1300), ("Dark", 480), ("Light", 480)):
+        page.theme(theme)
+        page.page.set_viewport_size({"width": width, "height": 950})
+        assert page.violations(outputs["card"].locator(".ab-ask:visible")) == []
+        for name, output in outputs.items():
+            shoot(output, f"approval-{name}-{theme.lower()}-{width}")

@@ -1,0 +1,262 @@
+"""Every view shows untrusted text as text: it is never markup, a formula or a control code.
+
+To add a view, add a cell that displays it to `VIEWS`.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from bs4 import BeautifulSoup, Tag
+from kernels import WIDGET, Cell, Kernel
+
+import agentbook
+
+MARKER = "Zq"
+ATTACKS = {
+    "tex": r"$%9$ \(x\)",
+    "html": '"><p onclick=go class=mathjax_process>',
+    "markdown": "**b** ![i](//x.y) [j](data:,)",
+    "direction": "\u202e\u2067\x1b[2J\x9b",
+}
+
+SCENE = '''
+import contextlib, dataclasses, shlex
+import agentbook
+from commands import run_agentbook
+from IPython.display import SVG, display
+from pydantic_evals import Case, Dataset
+from agentbook import ModelReply, RunHalted, workflow
+from agentbook.book.sample_counts import Explanation
+from agentbook.crashlab.trials import CallCounts, Exploration, Trial
+from agentbook.crashlab.tutorial import fence
+from agentbook.notebook.widgets import RunCard
+
+
+@tool(replay="safe")
+def read(text: str) -> list[dict]:
+    """Read a page."""
+    print(text)
+    return [{text: text}, {text: text}]
+
+
+@tool(replay="unsafe", approve=True)
+def send(text: str) -> str:
+    return text
+
+
+@workflow()
+async def fails(run, text):
+    await run.step(LINE, lambda: text, replay="unsafe", once=f"{NAME}:{LINE}")
+    raise ValueError(text)
+
+
+@workflow()
+async def questions(run, text):
+    return await run.ask("question", text)
+
+
+def command(*arguments):
+    without_colors = {name: value for name, value in os.environ.items() if "COLOR" not in name}
+    finished = run_agentbook(*arguments, env=without_colors)
+    finished.check_returncode()
+    return finished.stdout
+
+
+def student(log, bank):
+    log.append(EVIL)
+    raise ValueError(EVIL)
+
+
+QUOTED = shlex.quote(EVIL)
+LINE = "".join(filter(str.isprintable, EVIL))  # for names that refuse control codes
+calls = [ToolCall("read", {"text": EVIL}), ToolCall(EVIL, {EVIL: EVIL})]
+replies = [ModelReply(text=EVIL, tool_calls=calls, usage={"input_tokens": 1, EVIL: 1}), EVIL]
+reader = Agent("reader", model=ScriptedModel(replies, name=EVIL), tools=[read], instructions=EVIL)
+sender = Agent("sender", model=ScriptedModel([ToolCall("send", {"text": EVIL})]), tools=[send])
+
+done = book.start(reader, EVIL, title=EVIL)
+greeted = book.start(greeter, EVIL)
+halted = book.start(fails, EVIL)
+asking = book.start(sender, EVIL)
+done.wait(), greeted.wait(), asking.pending(DEADLINE), book.start(questions, EVIL).pending(DEADLINE)
+with contextlib.suppress(RunHalted):
+    halted.wait()
+loaded = agentbook.load(done.export(f"{NAME}.jsonl"))
+trial = Trial(None, True, CallCounts({EVIL: 1}), "failed", loaded, halted.timeline, EVIL)
+dataset = Dataset(name=EVIL, cases=[Case(name=EVIL, inputs=EVIL, expected_output=EVIL)])
+'''
+
+SNAPSHOT = {"type": "snapshot"}
+PANELS = [{"type": "panel", "position": position} for position in ("1.0", "1.1", "1.2")]
+TABS = [{**SNAPSHOT, "part": "timeline"}, {**SNAPSHOT, "part": "graph"}]
+
+# The classes and functions that make a view, the cell that displays it, and the requests of its front end.
+# The gateway's page gets the messages of the card and the dashboard.
+VIEWS = [
+    ("Run CardWidget LiveWidget", "done", [SNAPSHOT, *PANELS, *TABS]),
+    ("RunCard", "RunCard(asking)", [SNAPSHOT, *TABS]),
+    ("CellRun", "async with book.run(NAME) as block:\n    await block.step(LINE, lambda: EVIL)\nblock", [SNAPSHOT]),
+    ("_ShownRun", "%%turn greeter --wait\n{EVIL}", [SNAPSHOT]),
+    ("LoadedRun LoadedRunWidget", "loaded", [SNAPSHOT, *PANELS]),
+    ("Book DashboardWidget RunTableWidget show_book", "book", [SNAPSHOT]),
+    ("WaitingList show_pending", "book.pending()", [SNAPSHOT]),
+    ("BatchWidget BatchCard", "_ = book.map(greeter, [EVIL], name=f'map-{NAME}')", []),
+    ("Report", "book.evaluate(greeter, dataset, name=f'evaluation-{NAME}', progress=False)", []),
+    (
+        "ExperimentWidget _with_bar",
+        "get_ipython().run_line_magic('crash', f'run greeter {QUOTED}')",
+        [SNAPSHOT],
+    ),
+    ("Readable", "display(halted._repr_mimebundle_(), raw=True)", []),
+    ("Chat", "display(done.chat, asking.chat, halted.chat)", []),
+    ("Timeline", "display(done.timeline, asking.timeline, halted.timeline)", []),
+    ("CallList", "done.calls()", []),
+    ("Request", "done.calls()[-1].request", []),
+    ("Costs", "done.costs()", []),
+    ("RunList Dashboard", "book.runs()", []),
+    ("EffectList", "book.effects()", []),
+    ("shown_in_short _bundle", "%journal {done.id}", []),
+    ("BaseAgent", "reader", []),
+    ("Graph", "display(*(dataclasses.replace(done.graph(), shown_as=to) for to in (None, 'svg', 'mermaid')))", []),
+    ("Comparison", "display(agentbook.compare(done, greeted), agentbook.compare(done, greeted, halted))", []),
+    ("_Plot", "display(done.sample(done.calls()[-1], 1), Explanation('r', 1, 1, {EVIL: 0}, [EVIL], []))", []),
+    ("Exploration", "Exploration('fails', [trial])", []),
+    ("Grade", "grade = fence.check(1, student)\ndisplay(grade, SVG(grade.svg()))", []),
+    ("", "print(command('pending'), command('show', done.id), command('runs'))", []),
+]
+
+# These show no untrusted text, or only pass on a view of the table.
+EXEMPT = {
+    "Bank": "a count and a sum",
+    "Image": "a raster image",
+    "LaboratoryWidget": "adds a form with the notebook's agents to `ExperimentWidget`",
+    "Quiz": "the tutorial's questions",
+    "_finish_card": "shows a `Chat`",
+    "_format": "turns what a call displays into a value",
+    "_notebook_bar": "two counts",
+    "display_static": "shows a `BatchCard`",
+    "get_graph": "serves a `Graph`",
+    "progress": "the name of an agent, and two counts",
+}
+
+RICH = re.compile(r"_repr_(?!pretty_)\w+_|_ipython_display_|_display_|_mime_")
+MIME = re.compile(r"text/(html|markdown|latex)|image/svg\+xml")
+CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+GUARD = {"tex2jax_ignore", "mathjax_ignore"}
+HTML_FIELDS = {"html", "head", "heading", "summary", "cells", "tabs"}
+
+
+def makes_a_view(node: ast.AST) -> bool:
+    match node:
+        case ast.FunctionDef(name=name) | ast.Name(id=name, ctx=ast.Store()):
+            return bool(RICH.fullmatch(name))
+        case ast.ClassDef(bases=bases):
+            return any(ast.unparse(base).endswith("Widget") for base in bases)
+        case ast.Constant(value=str(text)):
+            return bool(MIME.fullmatch(text))
+        case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name)):
+            return name in ("display", "publish_display_data", "HTML", "Markdown")
+    return False
+
+
+def test_the_table_has_every_view():
+    found = Counter[str]()
+    for file in Path(agentbook.__file__).parent.rglob("*.py"):
+        source = file.read_text("utf-8")
+        if not re.search("(?i)_repr_|_mime_|display|widget|html|markdown|latex|svg", source):
+            continue  # parsing every file takes seconds
+        for node in ast.parse(source).body:
+            if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+                found[node.name] += any(map(makes_a_view, ast.walk(node)))
+    listed = [name for names, _, _ in VIEWS for name in names.split()]
+    assert +found == Counter([*listed, *EXEMPT])
+
+
+def markup_faults(html: str) -> Iterator[str]:
+    """Yield what an attack has added to some HTML. Only an answer may have emphasis and formulas."""
+    for tag in BeautifulSoup(html, "html.parser").find_all():
+        classes = tag.get_attribute_list("class")
+        is_formatted = tag.name in ("strong", "math") and not tag.find_parent(class_="ab-md")
+        loads = tag.has_attr("href") or not tag.get("src", "data:image/").startswith("data:image/")
+        if tag.has_attr("onclick") or "mathjax_process" in classes or is_formatted or loads:
+            yield f"markup: {tag}"
+
+
+def is_guarded(tag: Tag) -> bool:
+    return any(set(around.get_attribute_list("class")) >= GUARD for around in [tag, *tag.parents])
+
+
+def output_faults(bundle: dict) -> Iterator[str]:
+    yield from (f"front ends typeset {kind}" for kind in bundle.keys() & {"text/markdown", "text/latex"})
+    for kind in bundle.keys() - {WIDGET}:
+        yield from (f"{kind}: {found!r}" for found in set(CONTROLS.findall(bundle[kind])))
+    yield from markup_faults(bundle.get("text/html", "") + bundle.get("image/svg+xml", ""))
+    for text in BeautifulSoup(bundle.get("text/html", ""), "html.parser").find_all(string=True):
+        if text.parent.name != "style" and not is_guarded(text.parent):
+            yield f"MathJax reads {text!r}"
+    for label in re.findall(f"{MARKER}.*", bundle.get("text/vnd.mermaid", "")):
+        yield from (f"Mermaid reads {label}" for _ in re.findall(r"[$*`\\]|<(?!br/>)", label))
+
+
+def message_faults(value: object, field: str = "") -> Iterator[str]:
+    """Yield the faults of a message to a widget. Its front end inserts the other fields as text."""
+    if isinstance(value, dict):
+        for name, member in value.items():
+            yield from message_faults(member, name)
+    elif isinstance(value, list):
+        for item in value:
+            yield from message_faults(item, field)
+    elif isinstance(value, str):
+        if CONTROLS.search(value):
+            yield f"{field}: {value!r}"
+        if field in HTML_FIELDS or field == "svg":
+            yield from markup_faults(value)
+
+
+def messages_of(kernel: Kernel, comm: str, requests: list[dict]) -> list[dict]:
+    """Send the requests of a front end, and return the widget's state and all its messages."""
+
+    def heard(kind: str) -> list[dict]:
+        mine = [each.content for each in list(kernel.heard) if each.kind == kind]
+        return [content["data"] for content in mine if content["comm_id"] == comm]
+
+    def replies(request: str) -> list[dict]:
+        sent = [data.get("content", {}) for data in heard("comm_msg")]
+        return [message for message in sent if message.get("id") == request and message["type"] != "heard"]
+
+    for number, request in enumerate(requests):
+        kernel.send(comm, {**request, "id": str(number)})
+        reply, *_ = kernel.until(lambda number=number: replies(str(number)))
+        assert reply["type"] != "error", reply
+    return [*heard("comm_open"), *heard("comm_msg")]
+
+
+def faults(cell: Cell, requests: list[dict]) -> Iterator[str]:
+    assert not cell.errors, cell.errors[0]
+    bundles = [output.content["data"] for output in cell.outputs if "data" in output.content]
+    bundles.append({"text/plain": cell.text})
+    if MARKER not in str(bundles):
+        yield "the view does not show the text"
+    for bundle in bundles:
+        yield from output_faults(bundle)
+        if WIDGET in bundle:
+            opened, *messages = messages_of(cell.kernel, bundle[WIDGET]["model_id"], requests)
+            if not set(opened["state"]["_dom_classes"]) >= GUARD:
+                yield "MathJax reads the widget"
+            yield from message_faults(messages)
+
+
+@pytest.mark.parametrize("first", ATTACKS)
+def test_no_view_interprets_untrusted_text(kernel, first):
+    """Each case has all attacks. Another one comes first, because some views truncate a text."""
+    evil = " ".join([MARKER, *{first: ATTACKS[first], **ATTACKS}.values()])
+    scene = kernel.execute(f"NAME, EVIL = {first!r}, {evil!r}\n{SCENE}")
+    assert not scene.errors, scene.errors[0]
+    found = [f"{cell}: {fault}" for _, cell, asked in VIEWS for fault in faults(kernel.execute(cell), asked)]
+    assert found == [], "\n".join(found)
