@@ -39,9 +39,9 @@ def test_mathjax_leaves_an_approval_alone_and_a_mixed_word_is_marked(open_cells,
         expect(output.locator("mark:visible")).to_have_text("p\u0430ypal")
         expect(output.locator(".ab-warning:visible")).to_contain_text("Cyrillic among Latin letters")
         assert "cents=990000" in output.inner_text()
+    assert page.page.locator(".agentbook-run mjx-container").count() == 0
     # Other front ends typeset the whole page, with its widgets.
     assert page.page.locator(".agentbook-run:not(.mathjax_ignore, .mathjax_ignore *)").count() == 0
-    assert page.page.locator(".agentbook-run mjx-container").count() == 0
 
     expect(outputs["pending"].get_by_text("Show more")).to_be_hidden()
     page.command("application:toggle-left-area")
