@@ -155,6 +155,20 @@ def test_a_run_is_started_steered_answered_and_stopped_across_a_killed_server(ne
             look(page, "runs")
 
 
+def test_an_approval_marks_a_word_that_mixes_scripts(served, visit, shoot):
+    @tool(replay="unsafe", approve=True)
+    def pay(to: str) -> None:
+        """Sends money."""
+
+    model = ScriptedModel([ToolCall("pay", {"to": f"p\u0430ypal {HOSTILE}"})])
+    served.book.start(Agent("payer", model=model, tools=[pay]), "Pay.")
+    page = visit(f"{served.page}#/pending?token={served.issue('ada', 'talk')}")
+    expect(page.locator(".ab-ask mark")).to_have_text("p\u0430ypal")
+    shows(page, HOSTILE, ".ab-ask")
+    shows(page, "Cyrillic among Latin letters", ".ab-warning")
+    shoot(page, "approval-page")
+
+
 def test_a_link_offers_what_it_may_do_and_says_when_it_has_ended(served, visit, shoot):
     book = served.book
     asking = book.start(order, "tea", run_id="tea")
