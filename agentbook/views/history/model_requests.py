@@ -17,7 +17,6 @@ from agentbook.durable.journal.model_requests import resolved
 from agentbook.durable.journal.records import Record, WithRequest
 from agentbook.models import AssistantMessage, Message, ModelRequest, ToolMessage, ToolRequest, ToolSpec, UserMessage
 from agentbook.models.messages import arguments_of, restored
-from agentbook.views.html import guarded
 
 _BRIEF = 500
 """The number of characters of each section that `repr` shows, and that HTML shows without folding."""
@@ -75,6 +74,8 @@ class Request(ModelRequest):
         return "\n".join(lines)
 
     def _repr_html_(self) -> str:
+        from agentbook.views.html import guarded  # lazy: a process that only runs agents loads no views
+
         style = "text-align:left;vertical-align:top;white-space:pre-wrap;overflow-wrap:anywhere"
         rows: list[str] = []
         for label, text in self.sections():
