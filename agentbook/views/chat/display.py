@@ -47,10 +47,9 @@ from agentbook.views.cell_changes import CellFacts
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, InputStatus
 from agentbook.views.history.calls import Call
-from agentbook.views.html import SCOPE, stylesheet
+from agentbook.views.html import figure
 from agentbook.views.messages import Message, kept, to_json
 from agentbook.views.run_head import Head
-from agentbook.views.tables import approval
 from agentbook.views.untrusted_text import clipped, visible
 from agentbook.views.words import plural
 
@@ -118,11 +117,7 @@ def render_html(chat: Chat, tabs: Mapping[str, str] | None = None) -> str:
             continue
         state = " open" if name == frame.tab else ""
         shown += f'<details class="ab-saved-tab"{state}><summary>{name.title()}</summary>{content}</details>'
-    style = stylesheet("chat", "graph", of=shown)
-    # Stop MathJax from reading the text between two dollar amounts as a formula.
-    kind = f"{SCOPE} agentbook-chat ab-card tex2jax_ignore mathjax_ignore"
-    label = f"Run: {escape(frame.title)}"
-    return f'<div class="{kind}" role="group" aria-label="{label}"><style>{style}</style>{shown}</div>'
+    return figure(f"Run: {frame.title}", shown, "chat", "graph", classes=["agentbook-chat", "ab-card"], role="group")
 
 
 def _html_top(frame: Frame) -> str:
@@ -295,10 +290,7 @@ def _details(entry: Entry) -> Iterator[str]:
 def _html_ask(ask: Ask) -> str:
     choices = " · ".join(label for label, _ in ask.choices)
     more = "".join(_lines(text) for text in (ask.detail, choices) if text)
-    if ask.kind in ("approval", "mismatch"):
-        title = approval(ask.title)
-    else:
-        title = f'<b class="ab-text">{escape(ask.title)}</b>'
+    title = ask.html or f'<b class="ab-text">{escape(ask.title)}</b>'
     return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{more}</div>'
 
 

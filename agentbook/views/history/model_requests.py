@@ -74,6 +74,8 @@ class Request(ModelRequest):
         return "\n".join(lines)
 
     def _repr_html_(self) -> str:
+        from agentbook.views.html import guarded  # lazy: a process that only runs agents loads no views
+
         style = "text-align:left;vertical-align:top;white-space:pre-wrap;overflow-wrap:anywhere"
         rows: list[str] = []
         for label, text in self.sections():
@@ -83,7 +85,7 @@ class Request(ModelRequest):
                 shown = f"<details><summary>{summary}</summary>{shown}</details>"
             heading = f'<th scope="row" style="{style};min-width:7em">{escape(printable(label))}</th>'
             rows.append(f'<tr>{heading}<td style="{style}">{shown}</td></tr>')
-        return f'<table aria-label="Model request" style="table-layout:auto">{"".join(rows)}</table>'
+        return guarded(f'<table aria-label="Model request" style="table-layout:auto">{"".join(rows)}</table>')
 
 
 def serialized(message: Message) -> Message:
