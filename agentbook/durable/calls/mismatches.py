@@ -123,7 +123,7 @@ def _how_to_confirm(run: str, recorded: str, attempted: str, step: NamedStep | N
     added = f".override('added', {attempted!r}) for a new call"
     resume = f"call {handle_code(run)}.resume(), or run the cell again."
     if has_same_name and OTHER_RUN in recorded:
-        return [f"Pass the recorded id as run_id=. Then {resume}", f"{SET_ORDER} Use {added}."]
+        return [f"Pass the recorded id as run_id=. Then {resume}", f"{SET_ORDER} Or use {added}."]
     if step is None or OTHER_RUN in recorded or OTHER_RUN in attempted:  # no recorded result can replace the call
         others = f"Otherwise use {added}, or .override('removed', {recorded!r}) for a deleted one."
         return [f"Restore the old code. Then {resume}", others]
