@@ -6,14 +6,22 @@ import asyncio
 import functools
 import re
 from argparse import Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from IPython.core.error import UsageError
-from IPython.core.magic import Magics, cell_magic, line_cell_magic, line_magic, magics_class, no_var_expand
+from IPython.core.magic import (
+    Magics,
+    cell_magic,
+    line_cell_magic,
+    line_magic,
+    magics_class,
+    needs_local_scope,
+    no_var_expand,
+)
 
 import agentbook
 from agentbook.agents.authoring import BaseAgent
@@ -46,7 +54,7 @@ from agentbook.notebook.laboratory_widget import LaboratoryWidget, show_experime
 from agentbook.notebook.magic_lines import Arguments, split_flags, usage_of
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turn_magic import TurnCell
-from agentbook.notebook.variables import expand
+from agentbook.notebook.variables import Part, expand, expand_line, user_variables
 from agentbook.notebook.widgets import RunCard, settle
 from agentbook.views.chat.types import Mode
 
@@ -75,14 +83,17 @@ def magic(
     Args:
         usage: its `Arguments`, which the method receives parsed. None passes the line unparsed.
         hint: one more sentence for an error in the arguments.
-        expands: whether IPython replaces ``$name`` and ``{name}`` in the line.
+        expands: whether ``$name`` and ``{name}`` in the line are replaced, as in IPython's magics.
         kind: IPython's decorator for a line magic, a cell magic, or both.
     """
 
     def register(method: Method) -> Method:
         @functools.wraps(method)
-        def call(self: Magics, line: str, *text: str) -> object:
+        def call(self: Magics, line: str, *text: str, local_ns: Mapping[str, object] | None = None) -> object:
             prefix = "%%" if text else "%"
+            if expands:
+                assert self.shell is not None
+                line = expand_line(self.shell, line, local_ns or {})
             try:
                 if usage is None:
                     return method(self, line, *text)
@@ -91,7 +102,7 @@ def magic(
             except AgentbookError as error:
                 raise UsageError(str(error)) from None
 
-        return kind(call if expands else no_var_expand(call))
+        return kind(needs_local_scope(no_var_expand(call)))
 
     return register
 
@@ -104,6 +115,11 @@ class AgentbookMagics(Magics):
         """The notebook's variables."""
         assert self.shell is not None
         return cast("dict[str, Any]", self.shell.user_ns)  # pyright: ignore[reportUnknownMemberType] - IPython leaves it untyped
+
+    def expanded(self, text: str) -> str | list[Part]:
+        """Return a message with the user's variables in place of their names."""
+        assert self.shell is not None
+        return expand(text, user_variables(self.shell))
 
     def handle(self, text: str | None) -> Run:
         """Return a run by its id or its variable; for None, the notebook's last run."""
@@ -241,7 +257,7 @@ class TurnMagics(AgentbookMagics):
         if not text:
             raise UsageError(f"The cell is empty. Write the message to {args.agent} below the first line.")
         agent = self.agent_of(args.agent)
-        content = text if args.raw else expand(text, self.user_namespace)
+        content = text if args.raw else self.expanded(text)
         noted = {
             "trail": trail[-1],
             "text": text_token(text),
@@ -322,7 +338,7 @@ class TurnMagics(AgentbookMagics):
         return flags | more_flags, word, text
 
     def _send_once(self, mode: Mode, word: str | None, text: str, flags: set[str]) -> RunCard:
-        content = text if "--raw" in flags else expand(text, self.user_namespace)
+        content = text if "--raw" in flags else self.expanded(text)
         request, run = self.addressed(mode, text, word)
         message = CellMessage(request, run, mode, content)
         again = "--again" in flags

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import ast
+import builtins
 import csv
 import inspect
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from io import StringIO
 from types import ModuleType
 from typing import Any, cast
 
 from IPython import display
+from IPython.core.interactiveshell import InteractiveShell
+from IPython.utils.text import DollarFormatter
 
 from agentbook.base.errors import UsageError
 from agentbook.base.notices import echo
@@ -69,6 +73,50 @@ def expand(text: str, namespace: Mapping[str, object]) -> str | list[Part]:
     if len(message) == 1 and isinstance(message[0], str):
         return message[0]
     return message
+
+
+def user_variables(shell: InteractiveShell) -> dict[str, object]:
+    """Return the notebook's variables without IPython's own, such as ``In``, which holds the text of every cell."""
+    namespace = cast("dict[str, object]", cast("Any", shell).user_ns)
+    return {name: value for name, value in namespace.items() if not _is_ipythons(shell, name, value)}
+
+
+def expand_line(shell: InteractiveShell, line: str, local_variables: Mapping[str, object]) -> str:
+    """Replace ``$name`` and ``{expression}`` as IPython does, except those that use one of IPython's own names."""
+    namespace = {**vars(builtins), **cast("Any", shell).user_ns, **local_variables}
+    own = {name for name, value in namespace.items() if _is_ipythons(shell, name, value)}
+    try:
+        return _LineFormatter(own).vformat(line, [], namespace)
+    except Exception:  # noqa: BLE001 - an expression may raise anything, and IPython then leaves the line as it is
+        return line
+
+
+class _LineFormatter(DollarFormatter):
+    def __init__(self, excluded: Set[str]) -> None:
+        self._excluded = excluded
+
+    def parse(self, fmt_string: str) -> Iterator[tuple[Any, Any, Any, Any]]:
+        for text, field, spec, conversion in super().parse(fmt_string):
+            if field is None or self._excluded.isdisjoint(_names_in(field)):
+                yield text, field, spec, conversion
+                continue
+            written = "{" + field + (f"!{conversion}" if conversion else "") + (f":{spec}" if spec else "") + "}"
+            yield text + (written if text + written in fmt_string else f"${field}"), None, None, None
+
+
+def _names_in(field: str) -> set[str]:
+    try:
+        return {node.id for node in ast.walk(ast.parse(field.strip())) if isinstance(node, ast.Name)}
+    except SyntaxError:  # a slice, which the formatter has split at its colon
+        return set(re.findall(r"\w+", field))
+
+
+def _is_ipythons(shell: InteractiveShell, name: str, value: object) -> bool:
+    """Return whether a variable is IPython's or Python's. As in ``%who``, an assignment makes it the user's."""
+    if name.startswith("__") and name.endswith("__") and name.strip("_"):
+        return True
+    hidden = cast("dict[str, object]", cast("Any", shell).user_ns_hidden)
+    return name in hidden and hidden[name] is value and not isinstance(value, Book)  # the extension hides `book`
 
 
 def _is_code(value: object) -> bool:

@@ -201,6 +201,16 @@ def test_a_changed_variable_only_offers_a_new_try(kernel, cell):
     assert cell(2, "%followup --wait pay {order}").answer == "find 2+pay 2"
 
 
+def test_ipythons_own_names_are_not_expanded(kernel, cell):
+    own = "{In} {Out} {_} {__} {_i} {_i1} {_ih} {_oh} {_dh} {exit} {get_ipython} {__name__} {__doc__}"
+    cell(0, "_order = 7\n'a result'")
+    cell(1, f"%%turn talker --wait -o run\n{own} {{_order}}")
+    cell(2, "%followup --wait {In} {_order}")
+    assert heard(kernel) == f"{own} 7+{{In}} 7"
+    assert "'{In[-1]}-7-$_i-{__name__}'" in kernel.execute("%chat {In[-1]}-$_order-$_i-{__name__}").text
+    assert "'8'" in kernel.execute("def show(number):\n    %chat $number\nshow(8)").text
+
+
 @pytest.mark.slow
 def test_a_message_with_an_image_is_recognized_again(kernel, cell):
     cell(0, "from agentbook import Image\nphoto = Image(url='https://example.org/a.png')")
