@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Mapping
 from typing import Any, NamedTuple, cast
 
 from pydantic import JsonValue
@@ -24,7 +23,7 @@ from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.limits import LoopBounds
 from agentbook.durable.runs.retries import RetryPolicy
-from agentbook.models.api_keys import keys
+from agentbook.models.api_keys import redact_environment
 from agentbook.models.plain_values import as_json
 
 
@@ -94,11 +93,6 @@ class SessionAgent(WrappedAgent):
         raise NotImplementedError
 
     @property
-    def secrets(self) -> Mapping[str, str]:
-        """The agent's own secrets by name, which are kept out of the journal."""
-        return {}
-
-    @property
     def lacks(self) -> str | None:
         fault = output_type_error(self.returns)
         return f"has an output type that cannot be serialized: {fault}" if fault else None
@@ -106,8 +100,7 @@ class SessionAgent(WrappedAgent):
     def prepare(self, redactor: Redactor) -> None:
         if self.lacks is not None:
             raise ConfigError(f"Agent {self.name} {self.lacks}")
-        for name, secret in {**keys(), **self.secrets}.items():
-            redactor.add(secret, name)
+        redact_environment(redactor)
 
     async def first_new_call(self, run_input: object) -> str | None:
         try:
@@ -119,6 +112,7 @@ class SessionAgent(WrappedAgent):
         return None
 
     async def turn(self, ctx: Turn) -> None:
+        ctx.redactor.learn(self.secrets)
         run = await ctx.durable_run()
         await ctx.tally(self.budget)
         state = await self._load_state(ctx)

@@ -7,6 +7,7 @@ therefore passes through `printable`, and `guard_log` redacts secrets from log r
 from __future__ import annotations
 
 import sys
+from contextvars import ContextVar
 
 TYPE_CHECKING = False  # every `import agentbook` loads this module, so avoid importing `typing` and `logging`
 if TYPE_CHECKING:
@@ -25,6 +26,9 @@ ESCAPES = {code: ascii(chr(code))[1:-1] for code in _CONTROLS + _MARKS_AND_SEPAR
 _redactors: list[WeakMethod[Callable[[str], str]]] = []
 # a strong reference: asyncio may log about a task after its book has been collected
 _newest_redactor: Callable[[str], str] | None = None
+
+local_redaction: ContextVar[Callable[[str], str] | None] = ContextVar("local_redaction", default=None)
+"""Redacts the secrets that only the run or block around the current code knows."""
 
 
 class AgentbookWarning(UserWarning):
@@ -55,6 +59,12 @@ def echo(text: object) -> None:
 
 
 def redacted(text: str) -> str:
+    """Replace the secrets of the open books, and those of the run or block around the caller."""
+    redact = local_redaction.get()
+    return redacted_by_books(text if redact is None else redact(text))
+
+
+def redacted_by_books(text: str) -> str:
     for known in _redactors.copy():
         redact = known()
         if redact is not None:

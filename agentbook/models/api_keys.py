@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
+from agentbook.durable.journal.redaction import LocalRedactor, Redactor
+
 _ENDINGS = ("_API_KEY", "_AUTH_TOKEN", "_ACCESS_TOKEN")
 
 
@@ -21,7 +23,14 @@ def bare(key: str) -> str:
     return key.removeprefix("\ufeff").strip()
 
 
-def without_keys(text: str, known: Mapping[str, str]) -> str:
-    for name, key in known.items():
-        text = text.replace(key, f"«redacted: {name}»")
-    return text
+def redact_environment(redactor: Redactor) -> None:
+    """Redact the API keys in the environment in all runs of a book."""
+    for name, key in keys().items():
+        redactor.of_book.add(key, name)
+
+
+def without_keys(text: str, secrets: Mapping[str, str]) -> str:
+    """Redact secrets, each given with its name."""
+    redactor = LocalRedactor(Redactor(environ={}))
+    redactor.learn(secrets)
+    return redactor.text(text)

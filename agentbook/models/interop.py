@@ -7,7 +7,7 @@ from agentbook.base.usage import usage_of
 from agentbook.models.context_window import MAX_RESULT_CHARACTERS, truncated
 from agentbook.models.messages import arguments_of
 from agentbook.models.plain_values import readable
-from agentbook.models.provider_client import on_this_loop, own_key
+from agentbook.models.provider_client import on_this_loop, secrets_of
 from agentbook.models.provider_messages import (
     check_complete,
     content_of,
@@ -24,11 +24,11 @@ __all__ = [
     "check_complete",
     "content_of",
     "on_this_loop",
-    "own_key",
     "readable",
     "recordable_message",
     "recordable_request",
     "response_of",
+    "secrets_of",
     "sent_of",
     "text_of",
     "truncated",

@@ -76,7 +76,7 @@ class RemoteModel(Protocol):
         ...
 
     def secrets(self) -> Mapping[str, str]:
-        """Return the secrets to redact, keyed by the name that replaces each one."""
+        """Return the secrets to redact in the runs that use this model, each with the name that replaces it."""
         ...
 
 

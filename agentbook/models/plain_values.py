@@ -23,7 +23,7 @@ from pydantic_core import to_json, to_jsonable_python
 from agentbook.base import codec
 from agentbook.base.codec import arrow_and_images
 from agentbook.base.errors import JournalError, UsageError
-from agentbook.durable.journal.model_requests import HasParts, RequestPart, without_credentials
+from agentbook.durable.journal.model_requests import HasParts, RequestPart, credentials_of, without_credentials
 from agentbook.models.messages import (
     IMAGE_KINDS,
     Image,
@@ -84,6 +84,9 @@ class Sent(HasParts):
     request: ModelRequest
     settings: object = None
     schemas: Mapping[str, object] = dataclasses.field(default_factory=dict)
+
+    def credentials(self) -> dict[str, str]:
+        return credentials_of(self.settings)
 
     def stored_parts(self) -> list[RequestPart]:
         request = self.request

@@ -92,10 +92,8 @@ class ProviderModel:
             fallback.check()
 
     def secrets(self) -> dict[str, str]:
-        """Return the API keys of this model and its fallbacks for redaction, keyed by environment variable."""
-        found = keys()
-        if self._client is not None:
-            found = found | self._client.keys
+        """Return the credentials of this model and its fallbacks for redaction, each with its name."""
+        found = {} if self._client is None else dict(self._client.secrets)
         for fallback in self.fallback:
             found |= fallback.secrets()
         return found

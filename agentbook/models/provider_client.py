@@ -22,6 +22,7 @@ from pydantic_ai.providers import Provider, infer_provider
 from pydantic_ai.settings import ModelSettings
 
 from agentbook.base.errors import ConfigError, MissingExtra, ModelError
+from agentbook.durable.journal.model_requests import credentials_of
 from agentbook.models.api_keys import MIN_KEY_LENGTH, bare, keys, without_keys
 from agentbook.models.messages import ModelReply, ModelRequest
 from agentbook.models.provider_messages import messages_of, parameters_of, reply_of, text_of
@@ -82,7 +83,12 @@ _MAX_MESSAGE_CHARS = 500
 
 
 class Client:
-    """The client for one provider model. `keys` are the API keys to redact from error messages."""
+    """The client for one provider model.
+
+    Attributes:
+        keys: the API keys that the environment had when the client was created, by variable.
+        secrets: these and the model's own credentials, each with its name. They are redacted from error messages.
+    """
 
     def __init__(self, name: str, model: object, settings: Mapping[str, Any]) -> None:
         self.name = name
@@ -92,7 +98,9 @@ class Client:
         self._connections: WeakKeyDictionary[asyncio.AbstractEventLoop, Connections] = WeakKeyDictionary()
         built = self._built = self._make()
         self.streams = not (isinstance(built, FunctionModel) and built.stream_function is None)
-        self.keys = {**keys(), **own_key(built)}
+        self.keys = keys()
+        variables = {key: name for name, key in reversed(self.keys.items())}  # the first that holds a key names it
+        self.secrets = credentials_of(settings) | secrets_of(built) | variables
 
     def schemas_for(self, request: ModelRequest) -> dict[str, Any]:
         """Return the schema of each tool in the provider's dialect, by name."""
@@ -102,7 +110,7 @@ class Client:
         return {}
 
     async def respond(self, request: ModelRequest) -> ModelReply:
-        with failures(self.name, self.keys):
+        with failures(self.name, self.secrets):
             async with self._loop_connections() as model:
                 response = await direct.model_request(
                     model,
@@ -113,7 +121,7 @@ class Client:
             return reply_of(response, self.name)
 
     async def stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
-        with failures(self.name, self.keys):
+        with failures(self.name, self.secrets):
             async with (
                 self._loop_connections() as model,
                 direct.model_request_stream(
@@ -195,12 +203,22 @@ def _provider(name: str) -> Provider[Any]:
     return infer_provider(name)
 
 
-def own_key(model: Model) -> dict[str, str]:
+def secrets_of(model: Model) -> dict[str, str]:
+    """Return the credentials in a model's settings and client, and in those of its fallbacks, each with its name."""
     client: object = getattr(model.provider, "client", None)
+    described = {
+        "settings": model.settings,
+        "base_url": str(getattr(client, "base_url", "")),
+        "headers": getattr(client, "default_headers", None),
+        "extra_query": getattr(client, "default_query", None),
+    }
+    found = credentials_of(described)
+    for fallback in getattr(model, "models", ()):
+        found |= secrets_of(fallback)
     key = getattr(client, "api_key", None)
     if isinstance(key, str) and len(key) >= MIN_KEY_LENGTH:
-        return {"API key": key}
-    return {}
+        found[key] = "API key"
+    return found
 
 
 def maker_of(model: Model) -> Callable[[], Model] | None:
@@ -297,19 +315,19 @@ class Connections:
 
 
 @contextmanager
-def failures(model: str, keys: Mapping[str, str]) -> Generator[None]:
+def failures(model: str, secrets: Mapping[str, str]) -> Generator[None]:
     """Convert any SDK exception to `ModelError`. The cause is dropped, because it holds the request and its API key."""
     try:
         yield
     except ModelError:
         raise
     except Exception as error:  # noqa: BLE001 - any exception may contain a key
-        raise _failure(model, error, keys) from None
+        raise _failure(model, error, secrets) from None
 
 
-def _failure(model: str, error: Exception, keys: Mapping[str, str]) -> ModelError:
+def _failure(model: str, error: Exception, secrets: Mapping[str, str]) -> ModelError:
     status = error.status_code if isinstance(error, ai_errors.ModelHTTPError) else None
-    message = without_keys(" ".join(_provider_message(error).split()), keys)[:_MAX_MESSAGE_CHARS]
+    message = without_keys(" ".join(_provider_message(error).split()), secrets)[:_MAX_MESSAGE_CHARS]
     if _NO_IMAGES.search(message):
         return ModelError(
             f"Request to {model} failed: the model cannot read images. Use one that can, or start a new run without "

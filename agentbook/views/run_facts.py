@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from pydantic import JsonValue
 
+from agentbook.durable.journal.records import Redactions
 from agentbook.durable.runs.snapshots import Fork, RunSnapshot, Status, StepSnapshot
 
 
@@ -53,6 +54,7 @@ class RunFacts:
     title: str = ""
     fork: Fork | None = None
     taken_by: Mapping[str, str] = field(default_factory=dict[str, str])
+    redacted: Redactions = field(default_factory=Redactions)
 
 
 def facts_of(run: RunSnapshot) -> RunFacts:
@@ -74,6 +76,7 @@ def facts_of(run: RunSnapshot) -> RunFacts:
         title=run.shown_title,
         fork=run.fork,
         taken_by=run.taken_by,
+        redacted=run.redacted,
     )
 
 

@@ -7,7 +7,7 @@ from datetime import datetime
 
 from agentbook.base.notices import what_happened
 from agentbook.base.usage import Spent, spent_by
-from agentbook.durable.journal.records import Claim, Commit, Pause, Stopped
+from agentbook.durable.journal.records import Claim, Commit, Pause, Redactions, Stopped, merged_redactions
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.views import words
 from agentbook.views.history.calls import Call, Event
@@ -29,7 +29,7 @@ class Head:
     Attributes:
         headline: the status in words, with what is running or awaited.
         detail: the totals: ``3 turns · 2 tools · 11 ms``.
-        check: a warning about skipped steps and, once the run has answered, about calls whose outcome is unknown.
+        check: a warning about skipped steps, redacted values and, once the run has answered, unknown outcomes.
         since: when the current activity started (RFC 3339); None unless the run is running.
         journal: the number of records.
         spent: the tokens and cost of the run's own model requests, if any were reported.
@@ -61,6 +61,7 @@ class HeadBuilder:
         self._steps: set[str] = set()
         self._tools: set[str] = set()  # by key, which a call that ran again keeps
         self._skipped: dict[str, str | None] = {}
+        self._redacted: Redactions = {}
         self._open: dict[Call, Event] = {}
         self._spent = Spent()
         self._worked_ms = 0.0
@@ -125,6 +126,8 @@ class HeadBuilder:
         if event.usage:
             self._spent += spent_by(event.usage)
         self._add_time(event)
+        if record.redacted:
+            self._redacted = merged_redactions(self._redacted, record.redacted)
         if isinstance(record, Commit | Pause | Stopped):
             self._ending = record
         elif isinstance(record, Claim):
@@ -216,7 +219,8 @@ class HeadBuilder:
         unknown = None
         if label in (words.FINISHED, words.YOUR_TURN, "cancelled") or (facts.in_cell and status == "waiting"):
             unknown = words.calls_to_check(self._history.unknown_calls())
-        return words.joined(unknown, words.skipped_steps(self._skipped)) or None
+        redacted = words.redactions(merged_redactions(facts.redacted, self._redacted))
+        return words.joined(unknown, words.skipped_steps(self._skipped), redacted) or None
 
 
 def paused(pause: Pause, history: History) -> str:

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import json
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
@@ -14,8 +15,9 @@ from agentbook.adapters.any_library.formats import UNREADABLE
 from agentbook.adapters.any_library.matching import Outgoing, RequestFailed, RequestLeft
 from agentbook.adapters.any_library.offered_tools import journaled_names
 from agentbook.adapters.any_library.routes import HttpRequest, read_request
-from agentbook.adapters.any_library.streams import EventReader, with_joined_secrets
+from agentbook.adapters.any_library.streams import EventReader, join_secrets, json_in, with_joined_secrets
 from agentbook.adapters.any_library.wire import HttpResponse
+from agentbook.adapters.base import CredentialFinder
 
 
 class HttpCall(ABC):
@@ -98,11 +100,11 @@ async def async_send(block: OpenBlock, http: HttpRequest, call: HttpCall) -> Any
 
 def _exchange_for(block: OpenBlock, http: HttpRequest, call: HttpCall) -> Exchange | None:
     """Return the exchange for a request to a provider. Report any other request that may have an effect."""
-    block.journal.session.redact(http.secrets)
+    block.journal.session.redactor.learn(http.secrets)
     found = read_request(http, block.resources.uploaded_parts(http))
     if found is not None:
         request, identity = found
-        return Exchange(block, http.method, Outgoing(request, identity), call)
+        return Exchange(block, http, Outgoing(request, identity), call)
     if http.may_have_effect:
         block.journal.warn(
             f"A {http.method} request to {http.host} is not journaled, and each execution of the block will send it "
@@ -131,11 +133,13 @@ def _failure(error: BaseException, *, was_left: bool = False) -> RequestFailed:
 class Exchange:
     """One request to a provider, and its step."""
 
-    def __init__(self, block: OpenBlock, method: str, outgoing: Outgoing, call: HttpCall) -> None:
+    def __init__(self, block: OpenBlock, http: HttpRequest, outgoing: Outgoing, call: HttpCall) -> None:
         self.block = block
         self.outgoing = outgoing
         self.call = call
-        self.step = block.step(block.resources.request, method, outgoing)
+        self._redactor = block.journal.session.redactor
+        self._is_download = http.path.endswith(("/content", ":download"))
+        self.step = block.step(block.resources.request, http.method, outgoing)
 
     def relay_for(self, live: Any) -> StreamRelay | None:
         """Return a relay if a response is a stream that its caller reads as it arrives."""
@@ -157,13 +161,28 @@ class Exchange:
                     reader.feed(content)
                 self.accept(response, reader)
                 return None
-        text = with_joined_secrets(content.decode(errors="replace"), self.block.journal.session.redacted)
+        self._note_credentials(response)
+        text = with_joined_secrets(content.decode(errors="replace"), self._redactor.text)
         return RequestFailed(f"HTTP {response.status}: {text}", response.status, text)
 
     def accept(self, response: HttpResponse, reader: EventReader | None) -> None:
         """Make a successful response the step's result. Raises one of `UNREADABLE`."""
         events = reader.finished() if reader else None
-        self.step.result = self.outgoing.request.reply(response, events, self.block.journal.session.redacted)
+        self._note_credentials(response)
+        self.step.result = self.outgoing.request.reply(response, events, self._redactor.text)
+
+    def _note_credentials(self, response: HttpResponse) -> None:
+        """Learn the credentials in a reply. It may echo an earlier request, which this block has never seen."""
+        if self._is_download:  # a file is the user's data
+            return
+        text = response.content.decode(errors="replace")
+        reply = json_in(text)
+        finder = CredentialFinder(guesses=False)
+        finder.body(reply)
+        self._redactor.learn(finder.secrets)
+        if join_secrets(reply, self._redactor.text):
+            text = json.dumps(reply)
+        self._redactor.note_reply("\n".join([text, *response.headers.values()]))
 
     def outcome(self, live: Any) -> Any:
         """Return the live response or raise the live error, if there is one. Otherwise use the recorded one."""

@@ -11,12 +11,11 @@ import hashlib
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from agentbook.adapters.any_library.formats import UNREADABLE, Json, format_at
+from agentbook.adapters.any_library.formats import UNREADABLE, format_at
 from agentbook.adapters.any_library.wire import OpaqueRequest, WireRequest, json_object
-from agentbook.adapters.base import digest
+from agentbook.adapters.base import CredentialFinder, digest
 
 # Bedrock's streams are left out: a secret in their binary frames could not be redacted.
 _GENERATION = re.compile(
@@ -37,16 +36,7 @@ _PROVIDER_CLIENT = re.compile(r"(OpenAI|Anthropic|Agents)\w*/Python |google-gena
 _MODEL_IN_PATH = re.compile(r"/(?:models|tunedModels|endpoints|deployments)/([^/:]+)|/model/(.+)/")
 _OLLAMA_SETUP = re.compile(r"/api/(show|pull|chat|generate)$")
 
-_CREDENTIAL = re.compile(
-    r"(.*[-_])?(api[-_]?key|authorization|password|secret|(access|auth\w*|refresh|security)[-_]?token"
-    r"|(subscription|virtual)-key|auth)",
-    re.IGNORECASE,
-)
-_PROVIDER_CREDENTIAL = re.compile(r"key|token|code|sig|signature", re.IGNORECASE)
-"""Names that are credentials in a request to a provider, but may be ordinary data for another service."""
-
-_KEY = re.compile(r"\S{16,}|(?=.*\d)(?=.*[A-Za-z])\S{8,}")
-"""Anything else is a placeholder for a local server, such as "ollama", whose redaction would damage replies."""
+_FORM_FIELD = re.compile(rb'; name="([^"\r\n]+)"\r\n\r\n([^\r\n]{1,8192})\r\n--')
 
 
 class HttpRequest:
@@ -56,8 +46,8 @@ class HttpRequest:
         content: None if the body is a stream that has not been read.
 
     Attributes:
-        body: the JSON object in `content`; empty if there is none.
-        secrets: the credentials by name. They must be redacted, because an error may quote them.
+        body: the JSON object in `content`, without credentials if the request may be journaled; empty if there is none.
+        secrets: the credentials, each with its name. They must be redacted, because a reply may quote them.
     """
 
     def __init__(self, method: str, url: str, headers: Mapping[str, str], content: bytes | None) -> None:
@@ -67,59 +57,34 @@ class HttpRequest:
         self.path = unquote(parts.path)
         self.headers = {name.lower(): value for name, value in headers.items() if isinstance(value, str)}
         self.content = content
-        self.secrets: dict[str, str] = {}
         self.is_from_provider_client = _is_provider_client(self.headers)
         self.is_listed = needs_content(self.path, self.headers)
-        self._note_secret("password", unquote(parts.password or ""))
-        query = parse_qsl(parts.query, keep_blank_values=True)
+        finder = CredentialFinder(guesses=self.is_listed)
+        self.secrets = finder.secrets
+        finder.fields(self.headers.items())
+        query = parse_qsl(urlsplit(finder.url(url)).query, keep_blank_values=True)
         self.upload_id = dict(query).get("upload_id")
-        self.query = []
-        for name, value in query:
-            if _CREDENTIAL.fullmatch(name) or (self.is_listed and _PROVIDER_CREDENTIAL.fullmatch(name)):
-                self._note_secret(name, value)
-            elif name != "upload_id":
-                self.query.append([name, value])
+        self.query = [[name, value] for name, value in query if name != "upload_id"]
         self.body = json_object(content or b"")
-        if self.is_listed:  # a book keeps its secrets for good, and a web server passes on a token for each user
-            self._remove_credentials()
+        if self.is_listed:  # the body of another service is that service's data
+            self.body = finder.body(self.body)
+            finder.fields(self._form_fields())
 
-    def _remove_credentials(self) -> None:
-        self.headers = self._without_credentials(self.headers)
-        self.body = self._without_credentials(self.body)
-        for name in self.body.keys() & {"tools", "mcp_servers"}:
-            self.body[name] = self._without_server_credentials(self.body[name])
-
-    def _note_secret(self, name: str, value: object) -> None:
-        key = re.sub(r"^\w+ ", "", value) if isinstance(value, str) else ""  # without a scheme, such as "Bearer"
-        if not _KEY.fullmatch(key):
-            return
-        if name in self.secrets:
-            name = f"{name} {len(self.secrets)}"
-        self.secrets[name] = key
-
-    def _without_credentials(self, fields: Json) -> Json:
-        kept = {}
-        for name, value in fields.items():
-            if _CREDENTIAL.fullmatch(name) and isinstance(value, str):
-                self._note_secret(name, value)
-            else:
-                kept[name] = value
-        return kept
-
-    def _without_server_credentials(self, value: Any) -> Any:
-        """Remove the tokens of MCP servers from declarations of tools. A schema's properties are not strings."""
-        if isinstance(value, list):
-            return [self._without_server_credentials(item) for item in value]
-        if not isinstance(value, dict):
-            return value
-        kept = self._without_credentials(value)
-        return {name: self._without_server_credentials(item) for name, item in kept.items()}
+    def _form_fields(self) -> list[tuple[str, str]]:
+        media_type = self.headers.get("content-type", "")
+        if media_type.startswith("multipart/"):
+            found = _FORM_FIELD.findall(self.content or b"")
+            return [(name.decode(errors="replace"), value.decode(errors="replace")) for name, value in found]
+        return []
 
     @property
     def content_digest(self) -> str:
-        """A digest of the body, without the random boundary of a form."""
+        """A digest of the body, without the random boundary and the credentials of a form."""
         boundary = self.headers.get("content-type", "").partition("boundary=")[2].strip('"')
         content = (self.content or b"").replace(boundary.encode(), b"")
+        for _, value in self._form_fields():
+            if value in self.secrets:
+                content = content.replace(value.encode(), b"")
         return hashlib.sha256(content).hexdigest()
 
     @property

@@ -126,16 +126,26 @@ def with_joined_secrets(body: str, redact: Redact) -> str:
         value = json.loads(body)
         return json.dumps(value) if join_secrets(value, redact) else body
     lines = body.split("\n")
-    events = []
-    for number, line in enumerate(lines):
-        found = _JSON_LINE.fullmatch(line)
-        if found:
-            with suppress(ValueError):
-                events.append((number, found, json.loads(found[2])))
+    events = list(_events_in(lines))
     if join_secrets([event for _, _, event in events], redact):
         for number, found, event in events:
             lines[number] = (found[1] or "") + json.dumps(event) + found[3]
     return "\n".join(lines)
+
+
+def json_in(body: str) -> Any:
+    """Return the JSON value of a reply's text, or else a list of its lines of JSON or its server-sent events."""
+    with suppress(ValueError):
+        return json.loads(body)
+    return [event for _, _, event in _events_in(body.split("\n"))]
+
+
+def _events_in(lines: list[str]) -> Iterator[tuple[int, re.Match[str], Json]]:
+    for number, line in enumerate(lines):
+        found = _JSON_LINE.fullmatch(line)
+        if found:
+            with suppress(ValueError):
+                yield number, found, json.loads(found[2])
 
 
 def _strings_in(value: Any, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Json]]:

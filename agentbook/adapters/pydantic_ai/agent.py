@@ -23,7 +23,7 @@ from agentbook.adapters.base import OnUnknown, Replay, SessionAgent
 from agentbook.adapters.pydantic_ai.durable import Durable
 from agentbook.adapters.pydantic_ai.messages import has_library_content, history_of, history_of_stopped, prompt_of
 from agentbook.adapters.pydantic_ai.tools import function_tools
-from agentbook.models.interop import MAX_RESULT_CHARACTERS, content_of, own_key, readable, truncated
+from agentbook.models.interop import MAX_RESULT_CHARACTERS, content_of, readable, secrets_of, truncated
 
 _OPTIONS = (
     "capabilities",
@@ -199,7 +199,10 @@ class PydanticAgent(SessionAgent):
 
     @property
     def secrets(self) -> dict[str, str]:
-        return own_key(self._model) if isinstance(self._model, Model) else {}
+        found = base.credentials_of({"settings": self.model_settings})
+        if isinstance(self._model, Model):
+            found |= secrets_of(self._model)
+        return found
 
     async def answer(self, turn: base.ConversationTurn) -> tuple[object, Any]:
         options = dict(self._options)

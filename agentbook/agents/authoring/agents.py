@@ -22,13 +22,14 @@ from agentbook.base.ids import check_name
 from agentbook.base.wrappers import ForeignAgent, wrap_foreign
 from agentbook.durable.calls.code_fingerprints import Declared
 from agentbook.durable.calls.tool_call_types import Reconcile, function_name
+from agentbook.durable.journal.model_requests import credentials_of
 from agentbook.durable.journal.records import Replay
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.limits import LoopBounds
 from agentbook.durable.runs.retries import RetryPolicy
 from agentbook.models import Model, ScriptedModel, ToolSpec, as_model
-from agentbook.models.api_keys import keys
+from agentbook.models.api_keys import redact_environment
 from agentbook.models.context_window import MAX_RESULT_CHARACTERS, HistoryHook, KeepRecent
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.model import FunctionModel, ModelLike, RemoteModel, answering
@@ -66,8 +67,13 @@ class BaseAgent(Declared):
         raise NotImplementedError
 
     def prepare(self, redactor: Redactor) -> None:
-        """Check that the agent can run here, and register its API keys for redaction. Raises `ConfigError`."""
+        """Check that the agent can run here, and redact the API keys in the environment. Raises `ConfigError`."""
         raise NotImplementedError
+
+    @property
+    def secrets(self) -> Mapping[str, str]:
+        """The agent's own credentials, each with its name. Only its runs redact them: they may be a customer's."""
+        return {}
 
     def models(self, settings: dict[str, Any]) -> Sequence[Model]:
         """Return the models that may have received a request with these `settings`, for `Run.sample`."""
@@ -328,9 +334,16 @@ class Agent(BaseAgent):
         if isinstance(self.model, ScriptedModel):
             return
         # A custom model may read a provider's key itself.
-        secrets = self.model.secrets() if isinstance(self.model, RemoteModel) else keys()
-        for name, secret in secrets.items():
-            redactor.add(secret, name)
+        redact_environment(redactor)
+
+    @property
+    def secrets(self) -> Mapping[str, str]:
+        found: dict[str, str] = {}
+        for model in self.models({}):
+            found |= credentials_of(getattr(model, "settings", None))
+        if isinstance(self.model, RemoteModel):
+            found |= self.model.secrets()
+        return found
 
     @property
     def read_only(self) -> bool:

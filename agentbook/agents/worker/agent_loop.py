@@ -77,6 +77,7 @@ _EMPTY = "Your reply was empty. Answer the last message, or call a tool."
 
 async def agent_turn(ctx: Turn, agent: Agent, sub_agents: SubAgents) -> None:
     """Execute one turn of an agent. The checkpoint is the conversation: ``{"messages": [...]}``."""
+    ctx.redactor.learn(agent.secrets)
     may_have_inputs = await ctx.claim_and_check_inputs()
     journal = await ctx.journal()
     journal.tool_names = agent.toolbox

@@ -43,7 +43,8 @@ async def attempt(context: Turn, handler: Callable[[Turn], Awaitable[None]]) -> 
         Signal: The turn has paused, was ended from outside, or belongs to another holder.
         JournalError: The journal cannot be written. The task is redelivered later.
     """
-    await in_time(context, partial(_attempt, context, handler))
+    with context.redactor.activated():
+        await in_time(context, partial(_attempt, context, handler))
 
 
 async def _attempt(context: Turn, handler: Callable[[Turn], Awaitable[None]]) -> None:

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from agentbook.agents.worker.event_loops import Loops, enter_run
 from agentbook.agents.worker.registry import sub_agents_of
-from agentbook.agents.worker.skipped_steps import report_skipped
+from agentbook.agents.worker.run_warnings import report_warnings
 from agentbook.agents.worker.time_limits import grace_period, has_unsafe_call
 from agentbook.agents.worker.turn import Turn, TurnTask
 from agentbook.agents.worker.usage_tally import Tally
@@ -56,6 +56,7 @@ class EndedCell:
         self._status = status
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
+        self._journal.writer.redactor.activate()
         return await work
 
     async def complete(self, output: object) -> None:
@@ -125,6 +126,7 @@ class HeldCell:
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
         enter_run(self._book, self.run, self.snapshot.fork)
+        self._journal.writer.redactor.activate()
         self._calls.add(task)
         try:
             return await work
@@ -145,12 +147,12 @@ class HeldCell:
             await self._stop_watching()
 
     @property
-    def has_skipped_steps(self) -> bool:
-        return bool(self._journal.skipped)
+    def has_warnings(self) -> bool:
+        return bool(self._journal.skipped or self._journal.writer.fold.redacted)
 
-    async def report_skipped(self) -> None:
+    async def report_warnings(self) -> None:
         await self.stopped()
-        await report_skipped(self._journal)
+        await report_warnings(self._journal)
 
     async def undone(self) -> None:
         """Finish a rollback after the cell's code has been replayed and its sagas have compensated."""

@@ -46,6 +46,8 @@ def record_late_result(connection: Connection, loop: asyncio.AbstractEventLoop, 
     Thread-safe. `connection` and `loop` are the turn's, and may be closed.
     """
 
+    redactor = late.writer.redactor
+
     async def record() -> None:
         own = await connect(connection.target, connection.settings)
         try:
@@ -55,13 +57,14 @@ def record_late_result(connection: Connection, loop: asyncio.AbstractEventLoop, 
             await own.close()
 
     def work() -> None:
+        redactor.activate()
         try:
             asyncio.run(record())
         except (Exception, Signal) as error:  # noqa: BLE001 - this thread has no caller, so every failure is reported
             notify(
                 log,
                 f"Conflict in run {late.start.run}: {late.start.name} returned "
-                f"{late.writer.redactor.text(repr(late.value)):.200} late, and the result was not recorded: {error}. "
+                f"{redactor.text(repr(late.value)):.200} late, and the result was not recorded: {error}. "
                 "The call did happen: check that its effect was not repeated or left uncompensated.",
             )
 
@@ -72,8 +75,9 @@ async def _record(connection: Connection, loop: asyncio.AbstractEventLoop, late:
     start = late.start
     writer = late.writer
     interval = 0.02
-    value = writer.redactor.value(codec.encode(late.value, f"the result of {start.name}"))
-    resolution = Resolution(of=start.seq, outcome="happened", value=value, by="late result")
+    encoded = codec.encode(late.value, f"the result of {start.name}")
+    resolution = Resolution(of=start.seq, outcome="happened", value=encoded, by="late result")
+    value = writer.redactor.value(encoded)
     while True:
         root = await _snapshot(connection, root_of(start.run))
         run = await _snapshot(connection, start.run)

@@ -34,7 +34,7 @@ from agentbook.base.errors import (
     Signal,
     UsageError,
 )
-from agentbook.base.ids import child_id, depth_of
+from agentbook.base.ids import child_id, depth_of, root_of
 from agentbook.durable.calls.model_concurrency import ModelSlots
 from agentbook.durable.calls.step_functions import AgentLike
 from agentbook.durable.calls.tool_call_types import ToolCall, ToolFunction
@@ -42,6 +42,8 @@ from agentbook.durable.calls.turn_journal import TurnJournal
 from agentbook.durable.journal.fenced_writer import Place, Writer
 from agentbook.durable.journal.fold import PastCall
 from agentbook.durable.journal.records import Commit, ErrorInfo, ToolIntent
+from agentbook.durable.journal.redaction import LocalRedactor
+from agentbook.durable.journal.redaction_notices import announce, redactions_of
 from agentbook.durable.journal.repeated_calls import EarlierCall
 from agentbook.durable.journal.saga_compensation import RollbackSummary
 from agentbook.durable.runs import storage
@@ -270,6 +272,9 @@ class SubAgents:
         journal = await self._parent.journal()
         first = self._first(run, agent, run_input)
         child = await self._runs.begin(first)
+        if first.redacted:
+            known = await storage.note_redactions(self._parent.connection, root_of(run), first.redacted)
+            announce(root_of(run), known, first.redacted)
         if child.status == "halted":
             await allow_as(self._parent.connection, first)
         if call is not None and _failed_before(child, call):
@@ -351,6 +356,9 @@ class SubAgents:
 
     def _first(self, run: str, agent: BaseAgent, run_input: object) -> RunSnapshot:
         step = StepSnapshot(retry=agent.retry, timeout=agent.timeout, loop=agent.loop, self_timed=True)
+        encoded = codec.encode(run_input, "input")
+        redactor = LocalRedactor(self._parent.redactor)
+        redactor.learn(agent.secrets)
         return RunSnapshot(
             run=run,
             parent=self._parent.run,
@@ -358,7 +366,8 @@ class SubAgents:
             what="agent",
             type=agent.name,
             code=agent.code,
-            input=self._parent.redactor.value(codec.encode(run_input, "input")),
+            input=redactor.value(encoded),
+            redacted=redactions_of(redactor, f"the input of {agent.name}", encoded),
             created=now_of(self._parent.connection),
             step=step,
             trace=tracing.carried(),

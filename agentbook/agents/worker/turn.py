@@ -21,7 +21,7 @@ from pydantic import JsonValue
 from agentbook.agents.worker.forks import ForkInterceptor, ask_before_each, load_original
 from agentbook.agents.worker.late_results import record_late_result
 from agentbook.agents.worker.originals import input_place
-from agentbook.agents.worker.skipped_steps import report_skipped
+from agentbook.agents.worker.run_warnings import report_warnings
 from agentbook.agents.worker.usage_tally import Tally, spent_below
 from agentbook.agents.worker.user_code import UserCode
 from agentbook.base import codec, tracing
@@ -54,7 +54,8 @@ from agentbook.durable.calls.workflow_control import ToolContext, WorkflowContro
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.reader import FoldCache
 from agentbook.durable.journal.records import Commit, ErrorInfo, Pause, Replay, Wait, decode
-from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.redaction import LocalRedactor, Redactor
+from agentbook.durable.journal.redaction_notices import announce, redactions_of
 from agentbook.durable.journal.repeated_calls import EarlierCall, earlier_calls
 from agentbook.durable.journal.tool_results import error_info
 from agentbook.durable.runs import storage
@@ -199,7 +200,7 @@ class Turn:
         self.slots = ModelSlots(connection.settings.model_concurrency)
         self.task = task
         self.cache = cache
-        self.redactor = redactor
+        self.redactor = LocalRedactor(redactor.of_book)
         self._held_elsewhere = held_elsewhere
         self._observe = observe
         self._journal: TurnJournal | None = None
@@ -371,10 +372,10 @@ class Turn:
             if self.sub_agents is not None:
                 await self.sub_agents.close_interrupted_calls()
             await self.code.cancel()
-            await report_skipped(self._journal)
+            await report_warnings(self._journal)
 
     def _new_preview(self) -> PreviewSender:
-        return PreviewSender(self.connection, self.connection.names.tokens(self.run, self.step), self.redactor)
+        return PreviewSender(self.connection, self.connection.names.tokens(self.run, self.step))
 
     def _equip(self, journal: TurnJournal) -> None:
         self._durable = self._execution_context()
@@ -450,7 +451,7 @@ class Turn:
             await self.sub_agents.close_interrupted_calls()
         if self._journal is not None:
             await self._journal.close_interrupted_calls()
-            await report_skipped(self._journal)
+            await report_warnings(self._journal)
 
     async def record_known(self, *, by_stop: bool = False) -> None:
         if self.sub_agents is not None:
@@ -503,7 +504,7 @@ class Turn:
 
     async def _end(self, record: Commit | Pause) -> None:
         assert self._journal is not None, "a record that ends a turn has a claim"
-        await report_skipped(self._journal)
+        await report_warnings(self._journal)
         event = event_of(record)
         if self.continue_here is not None and await self.continue_here(event):
             self.outcome = event.type
@@ -541,6 +542,9 @@ class Turn:
                 "open the journal with `await ctx.journal()`, which has no such limit",
                 by="loop_state_max_bytes",
             )
+        redacted = redactions_of(self.redactor, "the run's state or result", [event.state, event.output])
+        if redacted:
+            announce(self.run, await storage.note_redactions(self.connection, self.run, redacted), redacted)
         await self._publish(event, data)
         self.ended = True
 
@@ -577,7 +581,7 @@ class Turn:
             raise UsageError(f"ctx.stream() expects a string, not {type(text).__name__}.")
         place = self._preview_place(name)
         if self._preview is not None:
-            self._preview.write(place, text)
+            self._preview.write(place, text, self.redactor.for_caller())
         if self._journal is not None and self.conversation:
             self._streamed.add(self._journal.writer.fold.upto, name, text)
 
@@ -830,7 +834,7 @@ class Turn:
         if retry_after is not None and (not retriable or not 0 <= retry_after < math.inf):
             raise ConfigError(f"Invalid retry_after={retry_after}: expected 0 or more seconds, and retriable=True.")
         info = error_info(error)
-        tracing.failed(self.traced.span, error, self.redactor.text)
+        tracing.failed(self.traced.span, error, self.redactor.report)
         await self.cancel_steps()
         if self.journaled:
             journal = await self.journal()
@@ -859,7 +863,7 @@ class Turn:
 
     async def halt(self, raised: BaseException, cause: str, error: ErrorInfo | None = None) -> None:
         """Halt the run without using up an attempt. `cause` is the explanation for the user."""
-        tracing.failed(self.traced.span, raised, self.redactor.text)
+        tracing.failed(self.traced.span, raised, self.redactor.report)
         self.halted_by = HaltSignal(self.run, cause)
         if error is not None and isinstance(raised, Exception):
             self.halted_by.error = raised

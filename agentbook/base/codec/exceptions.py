@@ -22,6 +22,7 @@ from pydantic_core.core_schema import ErrorType
 from agentbook.base.codec.class_names import find_class, known_class
 from agentbook.base.codec.encoding import decode, encode
 from agentbook.base.codec.scalars import Fields
+from agentbook.base.credentials import names_credential
 from agentbook.base.errors import JournalError, ValueNotJournalable
 from agentbook.base.notices import redacted
 
@@ -29,7 +30,6 @@ _MAX_CAUSES = 8
 
 
 _MAX_BODY_CHARS = 16_000
-_CREDENTIALS = ("authorization", "proxy-authorization", "cookie", "set-cookie")
 
 
 class DroppedAttribute:
@@ -299,7 +299,7 @@ def _http_to_stored(name: str, value: Any) -> dict[str, object] | None:
     with suppress(AttributeError, TypeError, ValueError):
         if name in ("headers", "hdrs"):
             headers = {str(key): str(item) for key, item in value.items()}
-            return {"headers": {key: item for key, item in headers.items() if key.lower() not in _CREDENTIALS}}
+            return {"headers": {key: item for key, item in headers.items() if not names_credential(key)}}
         status = http_status(value)
         if status is not None:
             text = _body_of(value)

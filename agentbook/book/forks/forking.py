@@ -24,6 +24,8 @@ from agentbook.book.run import Run
 from agentbook.book.starting import Starting, check_startable
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.journal.payloads import store_value
+from agentbook.durable.journal.records import Redactions
+from agentbook.durable.journal.redaction_notices import redactions_of
 from agentbook.durable.runs import control, idempotent_start, storage
 from agentbook.durable.runs.snapshots import Fork, Origin, RunSnapshot, StepSnapshot
 from agentbook.durable.runs.timers import now_of
@@ -64,39 +66,43 @@ class Forking(Starting):
         what = None
         if was.driver != "cell":
             what = self._code_of_fork(was, change, elsewhere)
-        fork, frozen = self._frozen(original, change)
+        fork, frozen, redacted = self._frozen(original, change)
         labels = {"fork": was.run}
         budget = change.budget or was.budget
         if what is None:
             first = self._first_without_code(was, run_id, change).model_copy(update={"budget": budget})
             first = first.model_copy(update={"labels": first.labels | labels, "origin": origin or first.origin})
+            first = _with_redactions(first, redacted)
             return run_id, self.core.service.call(self._create, first, fork, frozen, None)
         run_input = codec.Encoded(was.input) if change.input is NO_VALUE else change.input
         modes: dict[str, Any] = {"conversation": was.conversation, "saga": was.saga, "budget": budget}
         check_startable(what, **modes)
         with self._first(what, run_input, run_id, labels, None, {**modes, "fork": fork}) as snapshot:
-            first = snapshot.model_copy(update={"origin": origin})
+            first = _with_redactions(snapshot.model_copy(update={"origin": origin}), redacted)
             started = self.core.definitions.as_started(what)
             return run_id, self.core.service.call(self._create, first, fork, frozen, started)
 
-    def _frozen(self, original: LoadedRun, change: ForkChange) -> tuple[Fork, bytes]:
-        """Return the settings of a fork, and its serialized list of the original's calls."""
+    def _frozen(self, original: LoadedRun, change: ForkChange) -> tuple[Fork, bytes, Redactions]:
+        """Return the settings of a fork, its serialized list of the original's calls, and what was redacted in them."""
         histories = {run.id: History(run.filled()) for run in (original, *original.below.values())}
         calls = views.call_list.CallList(original.id, call_tree(histories[original.id], histories.get))
         point = None if change.at is None else calls.find(change.at)
         fork = fork_of_nothing(self.core.redactor, change.live, change.pretend).model_copy(update={"of": original.id})
         value: list[JsonValue] = []  # empty unless the user replaces the outcome, which may be None
+        changes = [codec.encode(change.pretend, "pretend"), str(change.instructions or "")]
         if point is not None:
             originals.check_point(point)
             if change.value is not NO_VALUE:
                 of_agent = point.run != original.id or original.snapshot.what == "agent"
                 stored = originals.stored_value(point, change.value, of_agent=of_agent)
+                changes.append(stored)
                 value.append(self.core.redactor.value(stored))
             where = {"at": point.position, "place": originals.place_of_call(point), "change": codec.digest(value)}
             fork = fork.model_copy(update=where)
         fork = fork.model_copy(update={"instructions": self._instructions(original.snapshot, point, change)})
         frozen = originals.original_of(list(histories.values()), point, value, change.outdated)
-        return fork, frozen.model_dump_json(exclude_defaults=True).encode()
+        redacted = redactions_of(self.core.redactor, "the fork's change", changes)
+        return fork, frozen.model_dump_json(exclude_defaults=True).encode(), redacted
 
     def _instructions(self, was: RunSnapshot, point: Call | None, change: ForkChange) -> dict[str, str]:
         """Return a fork's edited instructions. It keeps those of its original, unless it has other code."""
@@ -142,8 +148,11 @@ class Forking(Starting):
                 run_id, book=self.core.id, created=now, origin=here(), agent=was.labels.get("agent")
             )
         run_input = was.input
+        redacted: Redactions = {}
         if change.input is not NO_VALUE:
-            run_input = self.core.redactor.value(codec.encode(change.input, "input"))
+            encoded = codec.encode(change.input, "input")
+            run_input = self.core.redactor.value(encoded)
+            redacted = redactions_of(self.core.redactor, "the input", encoded)
         step = StepSnapshot(
             retry=was.step.retry,
             timeout=was.step.timeout,
@@ -157,6 +166,7 @@ class Forking(Starting):
             code=was.pin or was.code,
             made_by=was.made_by,
             input=run_input,
+            redacted=redacted,
             created=now,
             step=step,
             conversation=was.conversation,
@@ -178,6 +188,10 @@ class Forking(Starting):
         else:
             idempotent_start.attachable(existing.snapshot, first)
         return existing is None
+
+
+def _with_redactions(first: RunSnapshot, redacted: Redactions) -> RunSnapshot:
+    return first.model_copy(update={"redacted": first.redacted | redacted})
 
 
 def _id_of_fork(was: RunSnapshot, change: ForkChange, origin: Origin | None) -> str:

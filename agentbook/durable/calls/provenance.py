@@ -19,7 +19,8 @@ from operator import attrgetter, call
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import NamedTuple, cast
 
-from agentbook.base.notices import redacted
+from agentbook.base.credentials import names_credential
+from agentbook.base.notices import redacted_by_books
 from agentbook.base.wrappers import try_wrap_foreign
 from agentbook.durable.calls.code_fingerprints import EMPTY_CELL, Declared, captured_values, compiled
 from agentbook.durable.journal.error_locations import warn
@@ -347,12 +348,12 @@ def _is_users(holder: object) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _is_secret(name: str) -> bool:
-    return _SECRET_NAME.search(name.lower()) is not None
+    return names_credential(name) or _SECRET_NAME.search(name.lower()) is not None
 
 
 @functools.lru_cache(maxsize=_MOST_CACHED, typed=True)
 def _digest(*items: object) -> str:
     # In hexadecimal, because a very long integer has no `repr`.
     spelled = " ".join(hex(item) if type(item) is int else repr(item) for item in items)
-    text = _URL_PASSWORD.sub("", redacted(spelled))
+    text = _URL_PASSWORD.sub("", redacted_by_books(spelled))
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:_DIGITS]

@@ -94,6 +94,6 @@ def _note_skipped(journal: TurnJournal, call: StepCall, reason: SkipReason) -> N
     record = StepSkipped(name=call.name, reason=reason, replay=call.replay, number=number)
     if number == 1:
         journal.skipped += (record,)
-    # A cancelled run may have paused and given up its claim, so `report_skipped` writes its records.
+    # A cancelled run may have paused and given up its claim, so `report_warnings` writes its records.
     if not journal.cancelled and record.identity not in writer.fold.facts.skipped:
         writer.append_soon(record)

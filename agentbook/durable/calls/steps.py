@@ -612,7 +612,7 @@ class DurableStep(DurableCall[StepOutcome]):
 
     async def _call_in_span(self) -> FunctionResult:
         call = self.call
-        redact = self.writer.redactor.text
+        redact = self.writer.redactor.report
         request = ()
         if call.described is not None:
             self._role_failpoint(call.described.role, tool="after_intent")

@@ -372,7 +372,7 @@ class DurableToolCall(DurableCall[ToolOutcome | Blocked]):
             "agentbook.how": self._how,
         }
         call_id = self._prepared.call.id or self._key
-        return tracing.tool_span(self._name, call_id, attributes, self.writer.redactor.text)
+        return tracing.tool_span(self._name, call_id, attributes, self.writer.redactor.report)
 
     async def _call_tool(self, binding: Binding) -> object:
         """Call the tool, and return its value once every durable call that it started has finished."""

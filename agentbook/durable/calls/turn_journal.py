@@ -63,7 +63,7 @@ from agentbook.durable.journal import replay_by_position
 from agentbook.durable.journal.checkpoints import copied
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Fold
-from agentbook.durable.journal.model_requests import RequestPart, digest_of, parts_of
+from agentbook.durable.journal.model_requests import RequestPart, credentials_of, digest_of, parts_of
 from agentbook.durable.journal.records import (
     Action,
     Commit,
@@ -150,7 +150,7 @@ class TurnJournal:
         holds: the `interceptors` that hold calls for an approval: the `fork`, and that of ``step=True``.
         record_late: records a late result in the background; None without a worker.
         earlier_calls: returns the calls in this run's tree that a new call could repeat.
-        skipped: the skipped steps that the worker has yet to report (`agents/worker/skipped_steps.py`).
+        skipped: the skipped steps that the worker has yet to report (`agents/worker/run_warnings.py`).
         unknown_below: the names of sub-agents' calls with an unknown outcome, which the commit also reports.
         tool_names: the agent's current tools; None for a handler.
         check_unsafe_tool: raises if a saga forbids an unsafe tool call here; None until the code uses a saga.
@@ -332,6 +332,7 @@ class TurnJournal:
             ReplayMismatch: A tool call is recorded at this position.
             Fenced: Another worker has claimed the run.
         """
+        self.writer.redactor.learn(credentials_of(sent))
         with self._using():
             position = self._take()
             past = replay_by_position.decide_model_call(self.writer.fold, self.writer.place.attempt, position)

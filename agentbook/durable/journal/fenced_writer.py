@@ -46,7 +46,8 @@ from agentbook.durable.journal.records import (
     decode,
     timestamp,
 )
-from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.redaction import LocalRedactor, Redactor
+from agentbook.durable.journal.redaction_notices import announce, with_redactions
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.outages import impatiently, is_patient
 from agentbook.jetstream.client.refusals import (
@@ -150,7 +151,7 @@ class Writer:
     ) -> None:
         self.place = place
         self.parent = parent
-        self.redactor = redactor
+        self._redactor = redactor if isinstance(redactor, LocalRedactor) else LocalRedactor(redactor)
         self.claim = claim
         self.claimed_at = 0
         self.book = fold.book
@@ -166,7 +167,7 @@ class Writer:
         self._stored_at = -math.inf
         self._ended = ""
         self._pending: _Pending | None = None
-        self._orphaned: tuple[tuple[Record | StepDraft, str], ...] = ()
+        self._orphaned: tuple[tuple[Record | StepDraft, str, LocalRedactor], ...] = ()
         self._sending: asyncio.Task[None] | None = None
         self._outcomes_in_flight = 0
         self._lock = asyncio.Lock()
@@ -176,6 +177,11 @@ class Writer:
     @property
     def connection(self) -> Connection:
         return self._connection
+
+    @property
+    def redactor(self) -> LocalRedactor:
+        """The run's redactor or, for a caller inside one of the run's blocks, that of the block."""
+        return self._redactor.for_caller()
 
     @property
     def tail(self) -> int:
@@ -235,7 +241,7 @@ class Writer:
     def append_soon(self, record: Record) -> None:
         """Queue a record without waiting for it. It is stored at once, and before any later call starts."""
         if not self._ended:
-            self._orphaned += ((record, "a record"),)
+            self._orphaned += ((record, "a record", self.redactor),)
             self._sending = self._sending or asyncio.create_task(self._send(), name=f"records of {self.place.run}")
 
     async def _send(self) -> None:
@@ -255,7 +261,7 @@ class Writer:
     def _keep(self, record: Record | StepDraft, what: str) -> None:
         """Queue a result whose caller was cancelled before sending it. The writer's next operation stores it."""
         if record.kind in _RESULTS and (self._pending is None or self._pending.record is not record):
-            self._orphaned += ((record, what),)
+            self._orphaned += ((record, what, self.redactor),)
 
     @contextmanager
     def closing(self) -> Generator[None]:
@@ -423,14 +429,15 @@ class Writer:
             # A cancelled caller left this record pending. It keeps its number until it is confirmed or rejected.
             await self._decide(self._pending)
         while self._orphaned and not self._ended:
-            orphan = self._orphaned[0]
-            try:
-                await self._append(*orphan)
-            except asyncio.CancelledError:
-                self._keep(*orphan)
-                raise
-            finally:
-                self._orphaned = self._orphaned[1:]
+            record, what, redactor = self._orphaned[0]
+            with redactor.activated():  # the caller may be in another block than the record's author
+                try:
+                    await self._append(record, what)
+                except asyncio.CancelledError:
+                    self._keep(record, what)
+                    raise
+                finally:
+                    self._orphaned = self._orphaned[1:]
 
     def _encoded(self, record: Record | StepDraft, at: str) -> bytes:
         place = self.place
@@ -446,8 +453,13 @@ class Writer:
         return record.encode_with(envelope)
 
     async def _append(self, record: Record | StepDraft, what: str, ttl: str | None = None) -> Record:
-        whole = self.redactor.encoded(self._encoded(record, timestamp(self.clock.now())))
+        redactor = self.redactor
+        plain = self._encoded(record, timestamp(self.clock.now()))
+        whole = redactor.encoded(plain)
         read = record.read_back(whole)  # validate first, so that nothing unreadable is stored
+        if whole is not plain:
+            whole = with_redactions(read, plain, whole, redactor, self.fold)
+            read = record.read_back(whole)
         data = await spill(self._connection, self.place.run, whole, what)
         self._pending = _Pending(record, self._next, data, read, what, ttl)
         return await self._decide(self._pending)
@@ -461,6 +473,8 @@ class Writer:
         self._pending = None
         self._next = pending.n + 1
         stored = pending.read.stored_at(seq)
+        if stored.redacted:
+            announce(self.place.run, self.fold.redacted, stored.redacted)
         self.fold.add(stored, len(pending.data))
         if self._folded is not None:
             self._folded.set()

@@ -38,6 +38,7 @@ from agentbook.durable.journal.records import (
     Question,
     QuestionClosed,
     Record,
+    Redactions,
     Resolution,
     SagaCompensated,
     SagaFailed,
@@ -55,6 +56,7 @@ from agentbook.durable.journal.records import (
     ToolPartial,
     ToolResult,
     WithRequest,
+    merged_redactions,
 )
 
 _READ_OVERHEAD = 200
@@ -102,6 +104,7 @@ class Fold:
         facts: the named records of all turns.
         spent: the run's own model usage, across all turns and attempts.
         below: the model usage of its sub-agents, up to the last commit.
+        redacted: the `Envelope.redacted` of the records. Not stored in memos: the snapshot has them by then.
         bytes_since_memo: the cost in bytes of reading the records since the last memo. Not stored in memos.
         memo_size: the size of the last memo in bytes. Not stored in memos.
     """
@@ -135,6 +138,7 @@ class Fold:
     spent: Spent = field(default_factory=Spent)
     below: Spent = field(default_factory=Spent)
     purged: bool = False
+    redacted: Redactions = field(default_factory=Redactions, compare=False)
     bytes_since_memo: int = field(default=0, compare=False)
     memo_size: int = field(default=0, compare=False)
 
@@ -202,6 +206,8 @@ class Fold:
         if self.head is None:
             self.head = record.seq
             self.began = record.at
+        if record.redacted:
+            self.redacted = merged_redactions(self.redacted, record.redacted)
         self.bytes_since_memo += size + _READ_OVERHEAD
         self.claims_in_row = self._claims_in_row(record)
         closed_by = self.closed_by

@@ -7,7 +7,6 @@ their first use, and later requests refer to them by ranges of these numbers.
 from __future__ import annotations
 
 import hashlib
-import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, cast
@@ -16,6 +15,7 @@ from pydantic import JsonValue
 from pydantic_core import to_json, to_jsonable_python
 
 from agentbook.base import codec
+from agentbook.base.credentials import CredentialFinder
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import ModelResponse, Record, StepValue, ToolResult
 
@@ -27,9 +27,6 @@ Values = Mapping[str, tuple[int, int]]
 
 _SHORTEST_SHARED = 100
 """The size in bytes from which a reference replaces a repeated value."""
-
-_CREDENTIALS = re.compile(r"headers|api.?key|auth|secret|password|credential|cookie|(^|[_-])token$", re.IGNORECASE)
-_NESTED_SETTINGS = ("extra_body", "extra_query", "settings", "model_settings", "config", "http_options")
 
 
 class RequestPart(NamedTuple):
@@ -55,6 +52,9 @@ class HasParts(ABC):
     """A request in agentbook's own format (`models.plain_values.Sent`)."""
 
     @abstractmethod
+    def credentials(self) -> dict[str, str]: ...
+
+    @abstractmethod
     def stored_parts(self) -> list[RequestPart]: ...
 
 
@@ -77,12 +77,19 @@ def parts_of(request: object) -> list[RequestPart]:
 
 
 def without_credentials(settings: Mapping[str, object]) -> dict[str, Any]:
-    """Return settings as plain JSON, without HTTP headers and without settings that are named like a credential."""
-    kept = cast("dict[str, Any]", _as_json(dict(settings)))
-    for name in _NESTED_SETTINGS:
-        if isinstance(kept.get(name), dict):
-            kept[name] = without_credentials(kept[name])
-    return {name: value for name, value in kept.items() if not _CREDENTIALS.search(name)}
+    """Return settings as plain JSON, without HTTP headers and credentials at any depth."""
+    return CredentialFinder(keeps_headers=False).body(_as_json(dict(settings)))
+
+
+def credentials_of(request: object) -> dict[str, str]:
+    """Return the credentials in a request as `parts_of` takes it, or in a model's settings, each with its name."""
+    if isinstance(request, HasParts):
+        return request.credentials()
+    if not request or not isinstance(request, Mapping):
+        return {}
+    finder = CredentialFinder()
+    finder.body(_as_json(dict(cast("Mapping[str, object]", request))))
+    return finder.secrets
 
 
 def _as_json(value: object) -> Any:

@@ -27,6 +27,11 @@ Action = Literal["continue", "complete", "abort", "fail"]
 ErrorOutcome = Literal["not_started", "failed", "unknown"]
 """What an error implies about the effect: it did not start, it failed, or it may have happened."""
 
+Redactions = dict[str, list[str]]
+"""The names of the secrets that were replaced in values, by a description such as ``the result of login``."""
+
+_MOST_REDACTIONS = 10
+
 _ENVELOPE = frozenset({"v", "kind", "run", "step", "iteration", "attempt", "claim", "n", "at"})
 
 
@@ -35,6 +40,15 @@ def timestamp(instant: datetime) -> str:
     if instant.tzinfo is not UTC:
         instant = instant.astimezone(UTC)
     return instant.isoformat(timespec="milliseconds").removesuffix("+00:00") + "Z"
+
+
+def merged_redactions(known: Redactions, new: Redactions) -> Redactions:
+    """Return the redactions of both. Only the first values are kept, because a run may have any number of steps."""
+    both = dict(known)
+    for what, names in new.items():
+        if what in both or len(both) < _MOST_REDACTIONS:
+            both[what] = sorted({*both.get(what, ()), *names})
+    return both
 
 
 _no_numbers = cast("Callable[[], list[int]]", list)  # calling `list[int]` is ten times slower
@@ -145,7 +159,11 @@ class Role(Part, frozen=True):
 
 
 class Envelope(Part, frozen=True):
-    """The fields common to all records. `seq` is the stream sequence and is not serialized."""
+    """The fields common to all records. `seq` is the stream sequence and is not serialized.
+
+    Attributes:
+        redacted: set by the writer if redaction has changed a value that code or a model receives.
+    """
 
     v: int = FORMAT_VERSION
     kind: str
@@ -156,6 +174,7 @@ class Envelope(Part, frozen=True):
     claim: str = ""
     n: int = Field(default=-1, ge=0)
     at: str = ""
+    redacted: Redactions | None = None
     seq: int = Field(default=0, exclude=True)
 
     def stamped(

@@ -2,6 +2,9 @@
 
 Secrets are found in strings, bytes and arrays: verbatim, in base64 or hexadecimal, and with any characters escaped as
 in URLs, JSON, HTML or Python's `repr`.
+
+A book's `Redactor` holds only what the book's owner has declared. A secret that comes from a request or from a model's
+settings may have been chosen by a stranger, so it goes to the `LocalRedactor` of one run or block.
 """
 
 from __future__ import annotations
@@ -15,7 +18,9 @@ import logging
 import os
 import re
 import threading
-from collections.abc import Callable, Iterable, Mapping
+import traceback
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping
+from contextvars import ContextVar
 from typing import cast
 
 from pydantic import JsonValue
@@ -24,6 +29,7 @@ from pydantic_core import from_json, to_json
 from agentbook.base import system
 from agentbook.base.codec.scalars import FROM_STORED, TAG, TYPES, Fields, bytes_to_text
 from agentbook.base.errors import ConfigError
+from agentbook.base.notices import local_redaction
 
 log = logging.getLogger(__name__)
 
@@ -65,6 +71,9 @@ _STRUCTURAL_FIELDS = frozenset(
 _CODEC_FIELDS = frozenset({TAG, "class", "kind", "zone", "dtype", "unset", "factory", TYPES})
 """Structural fields of a serialized value."""
 
+_ERROR_FIELDS = frozenset({"error", "raised", "cause", "interrupted"})
+_ENDING_FIELDS = _ERROR_FIELDS | {"output"}
+
 _BINARY = ("bytes", "bytearray", "numpy.array", "arrow.ipc")
 
 _names_secrets = system.variable_check("AGENTBOOK_SECRETS")
@@ -101,15 +110,21 @@ class Redactor:
                 "match ordinary text"
             )
         with self._adding:
-            secrets = {**self._secrets, secret: _secret(secret, f"«redacted: {name}»")}
-            # Longest first, because one secret can contain another.
-            self._secrets = dict(sorted(secrets.items(), key=lambda pair: -len(pair[0])))
+            self._secrets = _longest_first({**self._secrets, secret: _secret(secret, name)})
+
+    @property
+    def of_book(self) -> Redactor:
+        """The redactor that all runs of the book share."""
+        return self
 
     def encoded(self, data: bytes) -> bytes:
         """Redact an encoded record. A record without secrets costs only a few substring searches per secret.
 
         Structural fields are never redacted, because a record without its kind, run or key could not be read.
         """
+        return self._encoded(data, None)
+
+    def _encoded(self, data: bytes, only: Collection[str] | None) -> bytes:
         if not self._refresh():
             return data
         text = data.decode()
@@ -118,7 +133,7 @@ class Redactor:
         fields = cast("Fields", from_json(data))
         clean = dict(fields)
         for name, value in fields.items():
-            if name not in _STRUCTURAL_FIELDS:
+            if name not in _STRUCTURAL_FIELDS and (only is None or name in only):
                 clean[name] = self._walk(value)
         return data if clean == fields else to_json(clean)
 
@@ -127,6 +142,12 @@ class Redactor:
 
     def text(self, text: str) -> str:
         return self._text(text) if self._refresh() else text
+
+    def names_in(self, value: JsonValue) -> list[str]:
+        """Return the names of the secrets that a serialized value contains."""
+        if self.value(value) == value:
+            return []
+        return _names_in(value, self._secrets)
 
     def refuse_in_name(self, name: str) -> None:
         """Raise `ConfigError` if a name contains a secret. Names form keys, so they cannot be redacted."""
@@ -233,9 +254,148 @@ class Redactor:
         return text.encode(*encoding)
 
 
+class LocalRedactor(Redactor):
+    """Redacts a book's secrets, and those that one run or block has learned. Nothing else is affected by the latter.
+
+    Args:
+        parent: the book's redactor for a run, or the run's for a block.
+    """
+
+    def __init__(self, parent: Redactor) -> None:
+        # Not `super().__init__`: the environment is the book's to read, and a process may host thousands of runs.
+        self._parent = parent
+        self._adding = parent._adding
+        self._secrets = self._inherited = parent._secrets
+        self._learned: dict[str, _Secret] = {}
+        self._escaped: dict[frozenset[str], Redactor] = {}
+
+    @property
+    def of_book(self) -> Redactor:
+        return self._parent.of_book
+
+    @property
+    def of_run(self) -> LocalRedactor:
+        """This redactor if it is a run's, or that of the run around its block."""
+        return self._parent if isinstance(self._parent, LocalRedactor) else self
+
+    def add(self, secret: str, name: str = "secret") -> None:
+        self.learn({secret: name})
+
+    def learn(self, secrets: Mapping[str, str]) -> None:
+        """Redact these secrets from now on. Each maps to its name. A known secret keeps its name."""
+        new = [secret for secret in secrets if secret not in self._learned and len(secret) >= SHORTEST]
+        if new:
+            with self._adding:
+                self._learned = self._learned | {secret: _secret(secret, secrets[secret]) for secret in new}
+                self._merge()
+
+    def for_caller(self) -> LocalRedactor:
+        """Return the redactor of the block around the current code if that block is part of this run, or else self."""
+        active = _active.get()
+        return active if active is not None and active._parent is self else self
+
+    def activate(self) -> None:
+        """Make the rest of the current task part of this run or block, for its logs and for `for_caller`."""
+        _activate(self)
+
+    @contextlib.contextmanager
+    def activated(self) -> Generator[None]:
+        """Like `activate`, for a ``with`` block."""
+        outer = _active.get()
+        _activate(self)
+        try:
+            yield
+        finally:
+            _activate(outer)  # not a token: a generator may leave the block in another context
+
+    def note_reply(self, text: str) -> None:
+        """Keep a block's secrets that a reply quotes out of its run's errors and result: the code may pass it on."""
+        self.of_run._note_escaped(self._quoted_in(text), _ENDING_FIELDS)
+
+    def note_error(self, error: BaseException) -> None:
+        """Keep the secrets that an error quotes out of the errors of the caller's run. Call it after the block."""
+        quoted = self._quoted_in("".join(traceback.format_exception(error)))
+        self.of_run._note_escaped(quoted, _ENDING_FIELDS)
+        outer = _active.get()
+        if outer is not None:
+            outer._note_escaped(quoted, _ERROR_FIELDS)
+
+    def encoded(self, data: bytes) -> bytes:
+        data = self._encoded(data, None)
+        for fields, escaped in self._escaped.items():
+            data = escaped._encoded(data, fields)
+        return data
+
+    def names_in(self, value: JsonValue) -> list[str]:
+        return super().names_in(value) or _names_in(value, self._own())
+
+    def report(self, text: str) -> str:
+        """Redact a log message or an error, which may also quote the secrets of a block that has ended."""
+        text = self.text(text)
+        for escaped in self._escaped.values():
+            text = escaped.text(text)
+        return text
+
+    def _own(self) -> dict[str, _Secret]:
+        own = dict(self._learned)
+        for escaped in self._escaped.values():
+            own |= escaped._secrets
+        return own
+
+    def _quoted_in(self, text: str) -> dict[str, _Secret]:
+        return {value: secret for value, secret in self._own().items() if secret.replaced(text) != text}
+
+    def _note_escaped(self, secrets: Mapping[str, _Secret], fields: frozenset[str]) -> None:
+        if not secrets:
+            return
+        with self._adding:
+            escaped = self._escaped.get(fields) or Redactor(environ={})
+            escaped._secrets = _longest_first({**escaped._secrets, **secrets})
+            self._escaped = self._escaped | {fields: escaped}
+
+    def _refresh(self) -> bool:
+        self._parent._refresh()
+        if self._parent._secrets is not self._inherited:
+            with self._adding:
+                self._merge()
+        return bool(self._secrets)
+
+    def _merge(self) -> None:
+        inherited = self._parent._secrets
+        self._secrets = _longest_first(self._learned | inherited) if self._learned else inherited
+        self._inherited = inherited
+
+
+_active: ContextVar[LocalRedactor | None] = ContextVar("redactor", default=None)
+"""The redactor of the run or block around the current code. It is no `Scope`, because journals are below those."""
+
+
+def _activate(redactor: LocalRedactor | None) -> None:
+    _active.set(redactor)
+    local_redaction.set(None if redactor is None else redactor.report)
+
+
+def _longest_first(secrets: Mapping[str, _Secret]) -> dict[str, _Secret]:
+    """Sort secrets for redaction. One secret can contain another."""
+    return dict(sorted(secrets.items(), key=lambda pair: -len(pair[0])))
+
+
+def _names_in(value: JsonValue, secrets: Mapping[str, _Secret]) -> list[str]:
+    names: set[str] = set()
+    for text, secret in secrets.items():
+        single = Redactor(environ={})
+        single.add(text, secret.name)
+        rest = single.value(value)
+        if rest != value:
+            names.add(secret.name)
+        value = rest
+    return sorted(names)
+
+
 class _Secret:
-    def __init__(self, secret: str, mark: str) -> None:
-        self.mark = mark
+    def __init__(self, secret: str, name: str) -> None:
+        self.name = name
+        self.mark = f"«redacted: {name}»"
         # A key read from a file is usually sent without its trailing newline.
         self._secret = secret.strip() if len(secret.strip()) >= SHORTEST else secret
         data = self._secret.encode("utf-8", "surrogateescape")

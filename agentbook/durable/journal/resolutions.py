@@ -93,7 +93,7 @@ async def resolve(
         RunEnded: the run has ended.
     """
     run, step = place
-    stated = replace(stated, value=redactor.value(stated.value))  # redact first, so that a repeat compares equal
+    as_stored = replace(stated, value=redactor.value(stated.value))
 
     async def is_at_rest(fold: Fold) -> bool:
         if fold.closed_by:
@@ -109,7 +109,7 @@ async def resolve(
             recorded = _last_resolution(calls) or await _older_resolution(connection, place, subject, calls)
             if recorded is None:
                 raise _rejection(fold, run, subject, calls)
-            if not stated.same_as(recorded):
+            if not as_stored.same_as(recorded):
                 raise _already_resolved(subject, recorded)
             return await _resuming_resolution(connection, place, fold)
 
@@ -225,13 +225,13 @@ async def resolve_as_holder(
     Returns:
         The record, or None if the same resolution is already recorded. Raises as `resolve` does.
     """
-    stated = replace(stated, value=writer.redactor.value(stated.value))
+    as_stored = replace(stated, value=writer.redactor.value(stated.value))
     await writer.decide_pending()
     step = writer.fold.facts.by_key(subject)
     if step is None:
         raise OperationRejected(f"Run {writer.place.run} has no halted call {subject}", "not_halted")
     if step.resolution is not None:
-        if not stated.same_as(step.resolution):
+        if not as_stored.same_as(step.resolution):
             raise _already_resolved(subject, step.resolution)
         return None
     if in_flight:

@@ -12,6 +12,7 @@ from agentbook.base.errors import OperationRejected, RunEnded
 from agentbook.base.failpoints import failpoint
 from agentbook.base.ids import check_any_run_id, check_name
 from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.redaction_notices import announce
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.dispatching import ensure
 from agentbook.durable.runs.snapshots import CELL_TYPE, PURGED_HOURS, RunSnapshot
@@ -49,6 +50,7 @@ async def start(
             # This create-only write reserves the id, so exactly one of several concurrent callers creates the run.
             created = await storage.create(connection, with_clocks_started(snapshot))
             if created is not None:
+                announce(snapshot.run, {}, snapshot.redacted)
                 failpoint("after_save")
                 await ensure(connection, created)
                 return created, True

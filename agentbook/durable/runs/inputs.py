@@ -33,7 +33,7 @@ from agentbook.base.errors import (
     ValueNotJournalable,
 )
 from agentbook.base.failpoints import failpoint
-from agentbook.base.ids import CELL_REQUEST, FORMAT_VERSION, check_any_run_id, other_format, run_of
+from agentbook.base.ids import CELL_REQUEST, FORMAT_VERSION, check_any_run_id, other_format, root_of, run_of
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Fold
@@ -41,6 +41,7 @@ from agentbook.durable.journal.payloads import spilled, unspilled
 from agentbook.durable.journal.reader import look_at_fold, read_journal
 from agentbook.durable.journal.records import InputPlaced, StepRuling, timestamp
 from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.redaction_notices import announce, redactions_of
 from agentbook.durable.journal.resolutions import rule
 from agentbook.durable.journal.tool_results import shortened
 from agentbook.durable.runs import storage
@@ -193,7 +194,8 @@ async def submit(
         OperationRejected: (``inputs_full``) the run has reached `max_queued_inputs`.
     """
     _check(request_id, mode, by)
-    value = redactor.value(codec.encode(content, "content"))
+    encoded = codec.encode(content, "content")
+    value = redactor.value(encoded)
     snapshot, step = await place_of(connection, run, step)
     existing = await get(connection, run, step, request_id)
     if existing is not None:
@@ -220,6 +222,9 @@ async def submit(
     stored, created = await create(connection, new_input)
     if not created:
         return stored, False
+    redacted = redactions_of(redactor, "an answer" if mode in ("answer", EARLY) else "a message", encoded)
+    if redacted:
+        announce(run, await storage.note_redactions(connection, root_of(run), redacted), redacted)
     # The run may have ended in the meantime, and the engine may have settled its inputs without seeing this one.
     latest, _ = await place_of(connection, run, step)
     if latest.ended:

@@ -385,7 +385,7 @@ def _groups(entries: Iterable[Entry]) -> list[Group]:
 
 def _traits(run: RunSnapshot) -> Traits:
     cause = run.final and (run.final.error or run.final.reason)
-    has_note = bool(cause or run.step.doubts or run.skipped)
+    has_note = bool(cause or run.step.doubts or run.skipped or run.redacted)
     return Traits(run.shown.status, run.shown_type, run.batch, run.unfinished, is_judge(run.run, run.title), has_note)
 
 

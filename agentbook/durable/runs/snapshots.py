@@ -14,7 +14,7 @@ from agentbook.base import codec
 from agentbook.base.halt_messages import handle_code
 from agentbook.base.ids import AGENT_STEP as AGENT_STEP
 from agentbook.base.ids import FORMAT_VERSION, is_generated_id
-from agentbook.durable.journal.records import ErrorInfo, Overrun, SkipReason, Wait
+from agentbook.durable.journal.records import ErrorInfo, Overrun, Redactions, SkipReason, Wait
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.limits import LoopBounds
 from agentbook.durable.runs.retries import RetryPolicy
@@ -298,6 +298,7 @@ class RunSnapshot(_SnapshotPart):
         fork: set if the run is a fork, or a sub-agent of one.
         stepping: True if each tool call and step waits for an approval (``step=True``).
         skipped: the newest steps that the code has called but that were not executed, each with the reason.
+        redacted: the values that code or a model receives with a placeholder instead of a secret.
         final: how the run ended or, during a rollback, how it will end.
     """
 
@@ -331,6 +332,7 @@ class RunSnapshot(_SnapshotPart):
     fork: Fork | None = None
     stepping: bool = False
     skipped: dict[str, SkipReason] = Field(default_factory=dict[str, SkipReason])
+    redacted: Redactions = Field(default_factory=Redactions)
     status: Status = "running"
     final: Final | None = None
     created: str

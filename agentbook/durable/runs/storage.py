@@ -27,7 +27,7 @@ from agentbook.durable.journal.block_steps import answers_in
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.payloads import filled, spilled, unspilled
 from agentbook.durable.journal.reader import look_at_fold
-from agentbook.durable.journal.records import Commit, Pause, Record, decode
+from agentbook.durable.journal.records import Commit, Pause, Record, Redactions, decode, merged_redactions
 from agentbook.durable.runs.events import StepEvent, event_of
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import QUIET, Connection
@@ -110,6 +110,20 @@ async def change(connection: Connection, run: str, changed: Callable[[RunSnapsho
         saved = await save(connection, updated, current.seq)
         if saved is not None:
             return saved
+
+
+async def note_redactions(connection: Connection, run: str, new: Redactions) -> Redactions:
+    """Add redactions to a run's snapshot, even if the run has ended. Return those that it had before."""
+    while True:
+        current = await load(connection, run)
+        if current is None or current.snapshot.status == "purged":
+            return {}
+        known = current.snapshot.redacted
+        both = merged_redactions(known, new)
+        if both == known:
+            return known
+        if await save(connection, current.snapshot.model_copy(update={"redacted": both}), current.seq) is not None:
+            return known
 
 
 async def fold_of(connection: Connection, run: RunSnapshot) -> Fold:

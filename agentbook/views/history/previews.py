@@ -167,6 +167,7 @@ class UnrecordedReply:
 @dataclass(slots=True)
 class _Unsent:
     of: Preview
+    redactor: Redactor
     text: str = ""
     at: int = 0
 
@@ -178,28 +179,28 @@ class _Unsent:
 class PreviewSender:
     """Batches and sends the streamed text of one turn. Runs on the user loop."""
 
-    def __init__(self, connection: Connection, subject: str, redactor: Redactor) -> None:
+    def __init__(self, connection: Connection, subject: str) -> None:
         self._loop = asyncio.get_running_loop()
         self._connection = connection
         self._subject = subject
-        self._redactor = redactor
         self._unsent: dict[str, _Unsent] = {}  # by step name: several steps can stream concurrently
         self._sending: asyncio.Task[None] | None = None
 
-    def write(self, of: Preview, text: str) -> None:
+    def write(self, of: Preview, text: str, redactor: Redactor) -> None:
         """Queue text for sending. Thread-safe, non-blocking, and never raises.
 
         Args:
             of: a preview without text that identifies the stream.
+            redactor: that of the run or block which streams the text.
         """
-        self._loop.call_soon_threadsafe(self._add, of, text)
+        self._loop.call_soon_threadsafe(self._add, of, text, redactor)
 
-    def _add(self, of: Preview, text: str) -> None:
+    def _add(self, of: Preview, text: str, redactor: Redactor) -> None:
         unsent = self._unsent.get(of.name)
         if unsent is None or unsent.of.request != of.request:
-            unsent = self._unsent[of.name] = _Unsent(of)
+            unsent = self._unsent[of.name] = _Unsent(of, redactor)
         # Redact before truncating, because a partial secret would not be recognized.
-        unsent.text = self._redactor.text(unsent.text + text)
+        unsent.text = redactor.text(unsent.text + text)
         if len(unsent.text) > 2 * _MAX_CHARS:
             unsent.advance(len(unsent.text) - _MAX_CHARS)
         if self._sending is None or self._sending.done():
@@ -222,7 +223,7 @@ class PreviewSender:
 
     def _take(self, unsent: _Unsent) -> Preview:
         """Take the text that is ready to send, holding back a suffix that could be the start of a secret."""
-        end = min(len(unsent.text) - self._redactor.partial_match_length(unsent.text), _MAX_CHARS)
+        end = min(len(unsent.text) - unsent.redactor.partial_match_length(unsent.text), _MAX_CHARS)
         chunk = unsent.of.model_copy(update={"at": unsent.at, "text": unsent.text[:end]})
         unsent.advance(end)
         return chunk

@@ -307,7 +307,7 @@ async def test_a_recording_streams_the_text_and_events_of_pydantic_ai(book, prov
         agentbook.record(file, recorded=True)
         # Observed at the sender, because a subscriber drops a preview that its record has overtaken.
         previews, write = [], PreviewSender.write
-        monkeypatch.setattr(PreviewSender, "write", lambda *args: previews.append(args[-1]) or write(*args))
+        monkeypatch.setattr(PreviewSender, "write", lambda *args: previews.append(args[2]) or write(*args))
         assert await streamed(agent, how, "again") == (answer, received)
     assert (answer, answer in received, len(provider.asked)) == ("Ada ordered tea.", True, 2)
     assert "".join(previews) == answer

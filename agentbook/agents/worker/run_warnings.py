@@ -1,7 +1,7 @@
-"""Report the steps that a run's code has called in vain (`durable/calls/reruns.py`).
+"""Report a run's skipped steps and redacted values (`durable/calls/reruns.py`, `redaction_notices.py`).
 
-The journal's records make them part of the run's calls. The snapshot has their names for the run's warning, because a
-list of runs reads no journals.
+The journal has their records. The snapshot has their names for the run's warning, because a list of runs reads no
+journals.
 """
 
 from __future__ import annotations
@@ -25,8 +25,15 @@ log = logging.getLogger(__name__)
 _MOST_NAMES = 10
 
 
-async def report_skipped(journal: TurnJournal) -> None:
-    """Store what the code has skipped since the last report. Call it while the code is idle, or has ended."""
+async def report_warnings(journal: TurnJournal) -> None:
+    """Store what was skipped or redacted since the last report. Call it while the code is idle, or has ended."""
+    await _report_skipped(journal)
+    writer = journal.writer
+    if writer.fold.redacted:
+        await storage.note_redactions(writer.connection, root_of(writer.place.run), writer.fold.redacted)
+
+
+async def _report_skipped(journal: TurnJournal) -> None:
     skipped = journal.skipped
     if not skipped:
         return
