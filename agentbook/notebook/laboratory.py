@@ -22,7 +22,8 @@ from agentbook.book.run import execute
 from agentbook.crashlab import Fault, HolderProcess, failpoints, holder
 from agentbook.crashlab.faults import place
 from agentbook.crashlab.processes import joining, temporary_file
-from agentbook.durable.runs.snapshots import TERMINAL, Origin
+from agentbook.durable.journal.records import TERMINAL
+from agentbook.durable.runs.snapshots import Origin
 from agentbook.views.untrusted_text import visible
 
 _START_SECONDS = 30.0

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from agentbook.durable.runs.snapshots import TERMINAL
+from agentbook.durable.journal.records import TERMINAL
 from agentbook.views import words
 from agentbook.views.cell_changes import CellFacts
 from agentbook.views.timeline.run_timeline import Timeline

@@ -28,7 +28,8 @@ from itertools import chain, compress
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
-from agentbook.durable.runs.snapshots import TERMINAL, RunSnapshot
+from agentbook.durable.journal.records import TERMINAL
+from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.views import tables, words
 from agentbook.views.chat.types import Ask
 from agentbook.views.messages import Message

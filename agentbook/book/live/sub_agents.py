@@ -9,9 +9,8 @@ from dataclasses import dataclass, field, replace
 from agentbook.base.errors import JournalError
 from agentbook.book.base import BookBase
 from agentbook.book.live_facts import facts
-from agentbook.durable.journal.records import Record, decode
+from agentbook.durable.journal.records import TERMINAL, Record, decode
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.snapshots import TERMINAL
 from agentbook.jetstream.client.streams import JOURNAL
 from agentbook.views.history.run_history import History
 from agentbook.views.run_facts import RunFacts

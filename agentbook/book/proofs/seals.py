@@ -39,11 +39,11 @@ from agentbook.durable.journal.block_steps import answers_in
 from agentbook.durable.journal.check import CheckReport, Violation
 from agentbook.durable.journal.payloads import filled, store_value
 from agentbook.durable.journal.reader import read_journal
-from agentbook.durable.journal.records import Claim, Commit, Record, SagaCompensated
+from agentbook.durable.journal.records import TERMINAL, Claim, Commit, Record, SagaCompensated
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.consumer import SERVER_ERRORS
-from agentbook.durable.runs.snapshots import TERMINAL, RunSnapshot
+from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.timers import now_of
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import read_book_id

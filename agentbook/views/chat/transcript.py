@@ -23,6 +23,7 @@ from agentbook.durable.journal.block_steps import SENT
 from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import (
+    TERMINAL,
     Answer,
     Claim,
     Commit,
@@ -39,7 +40,6 @@ from agentbook.durable.journal.records import (
     StepRuling,
     Stopped,
 )
-from agentbook.durable.runs.snapshots import TERMINAL
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.views import values, words
 from agentbook.views.card import frame_of

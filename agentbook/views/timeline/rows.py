@@ -13,6 +13,7 @@ from agentbook.base.usage import is_auxiliary
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.records import (
+    TERMINAL,
     Answer,
     Claim,
     Commit,
@@ -26,7 +27,6 @@ from agentbook.durable.journal.records import (
     Stopped,
     Timer,
 )
-from agentbook.durable.runs.snapshots import TERMINAL
 from agentbook.models.model import RECORDED
 from agentbook.views import words
 from agentbook.views.history.calls import Call, Origin

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from tiers import times
 
 from agentbook import LoopBounds, RetryPolicy
-from agentbook.durable.journal.records import Wait
+from agentbook.durable.journal.records import TERMINAL, Wait
 from agentbook.durable.runs.events import StepEvent
-from agentbook.durable.runs.snapshots import TERMINAL, Final
+from agentbook.durable.runs.snapshots import Final
 from agentbook.durable.runs.transitions import Accepted, Again, advance, dispatched, finish
 from agentbook.durable.runs.wake_conditions import Arrival, Wake, timers_of
 

@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tiers import times
 
-from agentbook.durable.journal.records import ErrorInfo, Wait
+from agentbook.durable.journal.records import TERMINAL, ErrorInfo, Wait
 from agentbook.durable.runs.events import StepEvent
-from agentbook.durable.runs.snapshots import TERMINAL, Final, RunSnapshot, StepSnapshot
+from agentbook.durable.runs.snapshots import Final, RunSnapshot, StepSnapshot
 from agentbook.durable.runs.transitions import Accepted, Again, Dropped, advance, dispatched, finish
 
 AT = "2026-01-01T00:00:00.000Z"
