@@ -122,7 +122,7 @@ class Network(Proxy):
 async def faulty(server, settings, rng: random.Random, share: float = 0.4):
     """A network, and a connection that goes through it."""
     async with Network(server.target, rng, share) as network:
-        connection = await connect(replace(server.target, url=network.url, lease=None), settings)
+        connection = await connect(replace(server.target, url=network.url, lease=None, fingerprint=None), settings)
         try:
             yield network, connection
         finally:

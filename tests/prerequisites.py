@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from agentbook.base import system
+
 WIDGETS = Path(__file__).parents[1] / "widgets"
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 
@@ -12,6 +14,16 @@ CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shuti
 def require_browser() -> None:
     if CHROMIUM is None:
         pytest.skip("Browser tests need chromium or google-chrome on the PATH: sudo apt-get install chromium")
+
+
+def require_second_user() -> None:
+    if not system.is_root():
+        pytest.skip("Only root can start a second-user process, which these attacks need: run the tests with sudo")
+
+
+def require_bindfs() -> None:
+    if not (system.is_root() and shutil.which("bindfs") and Path("/dev/fuse").exists()):
+        pytest.skip("A mount without modes needs FUSE and bindfs: sudo apt-get install bindfs, then test with sudo")
 
 
 def require_node() -> None:

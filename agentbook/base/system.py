@@ -11,6 +11,7 @@ import gc
 import os
 import select
 import signal
+import stat
 import subprocess
 import sys
 import threading
@@ -36,6 +37,9 @@ KILLED = -9
 FORKS = sys.platform == "linux"
 """Whether a forked child can run arbitrary code. On macOS, system libraries may crash after a fork."""
 
+HAS_MODES = sys.platform != "win32"
+"""Whether a file's owner and mode say who can open it. On Windows, every file appears to belong to `user_id`."""
+
 FSYNC_FLUSHES_THE_DRIVE = sys.platform != "darwin"
 
 EVENT_LOOP = "ProactorEventLoop" if sys.platform == "win32" else "SelectorEventLoop"
@@ -57,7 +61,7 @@ _ORPHAN_MS = 5000
 _DETACHED = "AGENTBOOK_DETACHED"
 _PR_SET_PDEATHSIG = 1
 _FILE_SHARE_READ = 1
-_CREATE_ALWAYS = 2
+_CREATE_NEW = 1
 _OPEN_ALWAYS = 4
 _SHARING_VIOLATION = 32
 _OWN_TOKEN = -4
@@ -100,10 +104,10 @@ def lock(path: Path, *, shared: bool = False) -> int | None:
                 return None
             raise
     if shared:
-        descriptor = os.open(path, os.O_RDONLY)
+        descriptor = open_plain(path, os.O_RDONLY)
         operation = fcntl.LOCK_SH
     else:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+        descriptor = open_plain(path, os.O_RDWR | os.O_CREAT)
         operation = fcntl.LOCK_EX
     try:
         fcntl.flock(descriptor, operation | fcntl.LOCK_NB)
@@ -128,9 +132,56 @@ def locked(path: Path) -> bool:
 
 def create_private(path: Path) -> int:
     """Open a new file for writing that only this user can read, regardless of the folder's permissions."""
+    path.unlink(missing_ok=True)  # A leftover would keep its permissions, and a link would be followed.
     if sys.platform == "win32":
-        return _create_file(path, _winapi.GENERIC_WRITE, _CREATE_ALWAYS, _for_this_user_only())
-    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        return _create_file(path, _winapi.GENERIC_WRITE, _CREATE_NEW, _for_this_user_only())
+    return open_plain(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+
+
+def open_plain(path: str | Path, flags: int) -> int:
+    """Like `os.open`, but neither follow a link nor wait for a pipe. A new file gets mode 600."""
+    if sys.platform != "win32":
+        flags |= os.O_NOFOLLOW | os.O_NONBLOCK
+    return os.open(path, flags, 0o600)
+
+
+def is_link(found: os.stat_result) -> bool:
+    """Return whether an `lstat` describes a symbolic link or, on Windows, a junction."""
+    if sys.platform == "win32" and found.st_reparse_tag == stat.IO_REPARSE_TAG_MOUNT_POINT:
+        return True
+    return stat.S_ISLNK(found.st_mode)
+
+
+def user_id() -> int:
+    return 0 if sys.platform == "win32" else os.geteuid()
+
+
+def is_private(found: os.stat_result) -> bool:
+    """Return whether only this user can open an entry. On Windows, ask only about entries in `user_folders`."""
+    if sys.platform == "win32":
+        return True
+    return found.st_uid == user_id() and not found.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+
+
+def keeps_modes(descriptor: int) -> bool:
+    """Return whether a file's mode can be changed, by trying it. The file ends with mode 600 if so."""
+    if sys.platform == "win32":
+        return False
+    for mode in (0o640, 0o600):
+        with contextlib.suppress(OSError):  # Some file systems refuse the change, and others ignore it.
+            os.fchmod(descriptor, mode)
+        if stat.S_IMODE(os.fstat(descriptor).st_mode) != mode:
+            return False
+    return True
+
+
+def user_folders(name: str) -> Iterator[Path]:
+    """Yield the paths at which this user may keep a private folder of the given name, best first."""
+    state = "AppData/Local" if sys.platform == "win32" else ".local/state"
+    with contextlib.suppress(RuntimeError):  # The user has no home folder.
+        yield Path.home() / state / "agentbook" / name
+    if sys.platform != "win32":
+        yield Path(f"/tmp/agentbook-{user_id()}-{name}")  # noqa: S108 - callers check `is_private`
 
 
 def replace(draft: Path, path: Path) -> None:

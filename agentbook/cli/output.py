@@ -31,7 +31,7 @@ from agentbook.base.settings import Settings, url_from_environment
 from agentbook.book import Book, Run, code_loading
 from agentbook.book import open as open_book
 from agentbook.book.options import Options
-from agentbook.jetstream.server.nats_server import Folder as EmbeddedFolder
+from agentbook.jetstream.server.folder import Folder as EmbeddedFolder
 
 BAD_NEWS = 1
 """Exit code: the command found a problem, such as a damaged journal or a failed run."""
@@ -153,7 +153,7 @@ def settings_for(folder: Path | None) -> Settings:
         return settings
     # Also accept the parent folder, which contains the user's notebooks.
     within = folder / settings.dir.name
-    if EmbeddedFolder(within).config.exists():
+    if EmbeddedFolder(within).holds_book():
         return replace(settings, dir=within)
     return replace(settings, dir=folder)
 
@@ -230,7 +230,7 @@ def _declare_parameters(command: Callable[..., None], parameters: Collection[ins
 
 
 def refuse_no_book(settings: Settings) -> None:
-    if not EmbeddedFolder(settings.dir).config.exists():
+    if not EmbeddedFolder(settings.dir).holds_book():
         raise UsageError(
             f"No book found in {settings.dir.absolute()}. Change to the folder of your notebook or script, or pass "
             "--dir. A book is created by the first run, or by `agentbook up`."

@@ -24,7 +24,8 @@ from agentbook.cli.worker import Stops
 from agentbook.durable.runs import storage
 from agentbook.gateway import require_extra, tokens
 from agentbook.gateway.tokens import Grant
-from agentbook.jetstream.server.nats_server import Folder as BookFolder
+from agentbook.jetstream.server.folder import Folder as BookFolder
+from agentbook.jetstream.server.folder import read_small, write_private
 
 _HOST = "127.0.0.1"
 _PORT = 8080
@@ -116,21 +117,23 @@ def agents_in(sources: list[str]) -> dict[str, Runnable]:
 
 
 def _own_token(book: Book) -> tuple[str, Path]:
-    """Return the owner's token and its file. A new token is issued only if the stored one is invalid."""
+    """Return the owner's token and its file. A new token is issued if the stored one is invalid or not private."""
     folder = BookFolder(book.settings.dir)
-    if book.core.embedded and book.settings.namespace is None:
-        path = folder.path / "token"
-    else:
-        book_id = book.core.service.call(book.core.connection.book_id)
-        path = folder.path / f"token-{book_id}"
+    name = "token"
+    if not book.core.embedded or book.settings.namespace is not None:
+        name += "-" + book.core.service.call(book.core.connection.book_id)
+    folder.prepare()
     try:
-        own = path.read_text("utf-8", "replace").strip() if path.exists() else ""
+        path = folder.private_folder() / name
+        stored = read_small(path).decode("utf-8", "replace").strip()
+        own = read_small(path, secret=True).decode("utf-8", "replace").strip()
+        if stored and not own:  # other users could read it
+            book.core.service.call(tokens.revoke_one, book.core.connection, stored)
         if book.core.service.call(tokens.verify, book.core.connection, own) is None:
-            folder.prepare()
             own = book.core.service.call(tokens.issue, book.core.connection, Grant(name=current_user(), right="all"))
-            folder.write_private(path, own)
+            write_private(path, own)
     except OSError as error:
-        raise ServerError(f"Cannot store the token in {path}: {error.strerror}", "store_unavailable") from None
+        raise ServerError(f"Cannot store the token in {folder.path}: {error.strerror}", "store_unavailable") from None
     return own, path
 
 

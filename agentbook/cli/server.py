@@ -23,7 +23,7 @@ from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, opened,
 from agentbook.jetstream import doctor as jetstream_doctor
 from agentbook.jetstream.client.connection import Connection, parse
 from agentbook.jetstream.server import embedded
-from agentbook.jetstream.server.nats_server import Folder as EmbeddedFolder
+from agentbook.jetstream.server.folder import Folder as EmbeddedFolder
 
 _SIGNS = {"ok": ("✓", "green"), "warn": ("!", "yellow"), "fail": ("✗", "bold red")}
 
@@ -131,7 +131,7 @@ def _count_offline(settings: Settings) -> dict[str, int]:
         async with existing_book(settings.dir, None) as (connection, _):
             return await count_runs(connection)
 
-    if not EmbeddedFolder(settings.dir).config.exists():
+    if not EmbeddedFolder(settings.dir).holds_book():
         return {}
     try:
         counts = asyncio.run(count())

@@ -133,6 +133,13 @@ async def revoke(connection: Connection, name: str) -> list[Grant]:
     return list(found.values())
 
 
+async def revoke_one(connection: Connection, token: str) -> None:
+    """Revoke a token, if it is valid. Other tokens of its name stay valid."""
+    if await verify(connection, token) is not None:
+        await connection.publish_decided(await _subject(connection, "grant", text_token(token)), b"")
+        await connection.send(connection.names.revoked(), b"")
+
+
 async def signing_key(connection: Connection) -> bytes:
     """Return the secret with which all gateways of a book sign task ids."""
     while True:
@@ -145,8 +152,9 @@ async def signing_key(connection: Connection) -> bytes:
 
 
 async def _subject(connection: Connection, *path: str) -> str:
-    # Includes the book's id, so that tokens are invalid in a copy of the folder.
-    return connection.names.subject("access", await connection.book_id(), *path)
+    # With these ids, tokens are invalid in a restored book, and in a folder that was copied, cloned or unpacked.
+    scope = await connection.book_id() + connection.target.folder_id
+    return connection.names.subject("access", scope, *path)
 
 
 async def _read(connection: Connection, *path: str) -> bytes:

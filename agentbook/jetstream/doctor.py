@@ -43,7 +43,8 @@ from agentbook.jetstream.client.streams import (
     not_served,
 )
 from agentbook.jetstream.server import embedded
-from agentbook.jetstream.server.nats_server import MIN_FREE_BYTES, Folder, explain, find_server, server_version
+from agentbook.jetstream.server.folder import MIN_FREE_BYTES, Folder, explain
+from agentbook.jetstream.server.nats_server import find_server, server_version
 
 Verdict = Literal["ok", "warn", "fail"]
 
@@ -154,14 +155,12 @@ async def _embedded(settings: Settings, more: Examine | None) -> list[Check]:
         checks.append(Check("server", "warn", found, f"see {status.dir / 'server.log'} for the cause"))
     else:
         checks.append(Check("server", "ok", found))
-    checks.append(_durability(settings))
+    checks.append(_durability(status))
     return checks + await _server(target, settings, more, status.server_pid)
 
 
-def _durability(settings: Settings) -> Check:
-    # Report the server's actual configuration, which may differ from `settings`.
-    config = Folder(settings.dir).config.read_text("utf-8")
-    flushes = "sync_interval: always" in config
+def _durability(status: embedded.Status) -> Check:
+    flushes = status.durability == "disk"
     if flushes and not system.FSYNC_FLUSHES_THE_DRIVE:
         return Check("durability", "ok", "disk: fsync before each ack (the drive's own cache is not flushed)")
     if flushes:

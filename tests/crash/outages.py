@@ -156,12 +156,14 @@ class Disk:
 class Link:
     """The network between another machine and the server: a TCP proxy.
 
+    It hides that the embedded server has a new port and password after each restart, as a remote server would not.
+
     Attributes:
         url: the server as that machine knows it.
     """
 
     def __init__(self, target) -> None:
-        self._port = int(target.url.rpartition(":")[2])
+        self._target = target
         self._ends: set[asyncio.StreamWriter] = set()
         self._passing = asyncio.Event()
         self._passing.set()
@@ -198,7 +200,8 @@ class Link:
         try:
             with suppress(OSError, asyncio.CancelledError):
                 await self._passing.wait()
-                from_server, to_server = await asyncio.open_connection("127.0.0.1", self._port)
+                port = int(self._target.current.url.rpartition(":")[2])
+                from_server, to_server = await asyncio.open_connection("127.0.0.1", port)
                 ends.add(to_server)
                 if not self._resetting:
                     self._ends |= ends
@@ -212,6 +215,8 @@ class Link:
         with suppress(OSError):
             while data := await reader.read(65536):
                 await self._passing.wait()
+                if data.startswith(b"CONNECT "):
+                    data = data.replace(self._target.password.encode(), self._target.current.password.encode())
                 writer.write(data)
                 await writer.drain()
         await self._passing.wait()

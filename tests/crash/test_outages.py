@@ -276,7 +276,7 @@ async def test_a_large_value_is_whole_though_the_server_has_forgotten_a_chunks_i
     config = (await connection.api.call(f"STREAM.INFO.{stream}"))["config"]
     await connection.api.call(f"STREAM.UPDATE.{stream}", config | {"duplicate_window": 10**8})
     async with Line(server.target) as line:
-        lossy = await connect(replace(server.target, url=line.url, lease=None), settings)
+        lossy = await connect(replace(server.target, url=line.url, lease=None, fingerprint=None), settings)
         line.down = line.cut = True
         line.lose = lambda payload: b'"seq":' in payload
         putting = asyncio.create_task(lossy.blobs.put("large", b"x" * LARGE))

@@ -162,7 +162,8 @@ class Proxy:
 async def through_proxy(server, settings):
     """A proxy, and a connection that goes through it."""
     async with Proxy(server.target) as proxy:
-        connection = await connect(dataclasses.replace(server.target, url=proxy.url, lease=None), settings)
+        target = dataclasses.replace(server.target, url=proxy.url, lease=None, fingerprint=None)
+        connection = await connect(target, settings)
         try:
             yield proxy, connection
         finally:

@@ -6,19 +6,25 @@ Keys are written as by Go's ``sumdb/note``. `cryptography` takes 30 ms to import
 from __future__ import annotations
 
 import hmac
+import logging
 import os
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
 from agentbook.base import system
-from agentbook.base.errors import ConfigError, InvalidProof
+from agentbook.base.errors import ConfigError, InvalidProof, ServerError
+from agentbook.base.notices import notify
 from agentbook.base.settings import Settings
 from agentbook.book.proofs.tlog import from_base64, to_base64
+from agentbook.jetstream.server.folder import Folder, ignore_in_git, read_small
+
+log = logging.getLogger(__name__)
 
 VARIABLE = "AGENTBOOK_KEY"
 DEFAULT_NAME = "agentbook"
@@ -155,7 +161,8 @@ class Keyring(NamedTuple):
     """The keys of a process: those in ``AGENTBOOK_KEY``, or else the files in the folder ``keys`` of its book.
 
     Attributes:
-        signer: the last private key, which signs new seals.
+        signer: the last private key, which signs new seals. A file that other users can open signs nothing: it may
+            have come from a repository or an archive, so its key is no secret.
         trusted: the public keys of all entries, oldest first.
     """
 
@@ -165,18 +172,60 @@ class Keyring(NamedTuple):
     @classmethod
     def load(cls, settings: Settings) -> Keyring:
         """Read the keys. Without any, this costs one failed system call. Raises `ConfigError` for an invalid key."""
-        sources = {VARIABLE: os.environ.get(VARIABLE, "").strip()}
-        if not sources[VARIABLE]:
-            sources = {str(file): file.read_text("utf-8", "replace") for file in _key_files(settings)}
-        keys: list[PublicKey | PrivateKey] = []
-        for source, texts in sources.items():
-            for text in texts.split():
+        variable = os.environ.get(VARIABLE, "").strip()
+        sources = [_Source(VARIABLE, variable, is_exposed=False)] if variable else _read_files(settings)
+        signer = None
+        trusted: list[PublicKey] = []
+        exposed = None
+        for source in sources:
+            for text in source.text.split():
                 key = _parse_key(text)
                 if key is None:
-                    raise ConfigError(f"Invalid key in {source}: expected {_PRIVATE}NAME+ID+KEY or NAME+ID+KEY.")
-                keys.append(key)
-        signer = next((key for key in reversed(keys) if isinstance(key, PrivateKey)), None)
-        return cls(signer, [*map(_public, keys)])
+                    raise ConfigError(f"Invalid key in {source.name}: expected {_PRIVATE}NAME+ID+KEY or NAME+ID+KEY.")
+                trusted.append(_public(key))
+                if isinstance(key, PrivateKey) and source.is_exposed:
+                    exposed = source.name
+                elif isinstance(key, PrivateKey):
+                    signer = key
+                    exposed = None
+        if exposed is not None:
+            _warn_once(exposed)
+        return cls(signer, trusted)
+
+
+class _Source(NamedTuple):
+    name: str
+    text: str
+    is_exposed: bool
+
+
+def _read_files(settings: Settings) -> list[_Source]:
+    files = _key_files(settings)
+    if not files:
+        return []
+    folder = Folder(settings.dir)
+    sources: list[_Source] = []
+    try:
+        folder.check_owner()
+        folder.check_entry(_folder(settings))
+        for file in files:
+            is_exposed = folder.is_exposed(folder.check_entry(file))
+            text = read_small(file).decode("utf-8", "replace")
+            if not text:
+                raise ConfigError(f"The key file {file} is empty or unreadable. Restore it, or remove it.")
+            sources.append(_Source(str(file), text, is_exposed))
+    except ServerError as error:
+        raise ConfigError(f"Cannot read the signing keys: {error}.") from None
+    return sources
+
+
+@cache
+def _warn_once(file: str) -> None:
+    notify(
+        log,
+        f"Other users can open the signing key {file}, so it signs no more runs. If only you have ever had it, run "
+        "`chmod 600` on it. Otherwise run `agentbook key --new`.",
+    )
 
 
 def secrets_in_environment() -> list[str]:
@@ -194,9 +243,8 @@ def signing_key(settings: Settings) -> PrivateKey:
 
 
 def _folder(settings: Settings) -> Path:
-    if settings.namespace:
-        return settings.dir / f"keys-{settings.namespace}"
-    return settings.dir / "keys"
+    name = f"keys-{settings.namespace}" if settings.namespace else "keys"
+    return Folder(settings.dir).path / name
 
 
 def _key_files(settings: Settings) -> list[Path]:
@@ -210,6 +258,7 @@ def create_key(settings: Settings, name: str = DEFAULT_NAME) -> Path:
 
     Raises:
         ConfigError: the name is invalid, or ``AGENTBOOK_KEY`` is set, so that the file would be ignored.
+        ServerError: the book's folder is unusable, or another user controls it.
     """
     if not re.fullmatch(_NAME, name) or not name.isprintable() or name == "PRIVATE":
         raise ConfigError(f"Invalid key name {name!r}: expected no spaces and no '+', such as example.com/billing.")
@@ -217,8 +266,12 @@ def create_key(settings: Settings, name: str = DEFAULT_NAME) -> Path:
         raise ConfigError(f"Cannot create a signing key while {VARIABLE} is set. Add a private key to it, or unset it.")
     key = PrivateKey(name, os.urandom(32))
     folder = _folder(settings)
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    (folder / ".gitignore").write_text("*\n", "utf-8")
+    book_folder = Folder(settings.dir)
+    book_folder.prepare()
+    with suppress(FileExistsError):
+        folder.mkdir(mode=0o700)
+    book_folder.check_entry(folder)
+    ignore_in_git(folder)
     # Each key has its own file, so two processes that create one at the same time cannot lose either.
     prefixes = [file.name[:4] for file in _key_files(settings)]
     last = max((int(prefix) for prefix in prefixes if prefix.isdecimal()), default=0)

@@ -59,6 +59,8 @@ class Target:
 
     Attributes:
         url: Comma-separated ``scheme://host:port`` addresses, without credentials.
+        fingerprint: The SHA-256 digest of the only certificate that the embedded server may present.
+        folder_id: Identifies the embedded server's folder. A folder that has come from elsewhere gets a new one.
         lease: The embedded server's lease, which tracks its current address and any failure.
     """
 
@@ -67,15 +69,23 @@ class Target:
     password: str | None = field(default=None, repr=False)
     token: str | None = field(default=None, repr=False)
     embedded: bool = False
+    fingerprint: str | None = None
+    folder_id: str = ""
     lease: ServerLocator | None = field(default=None, repr=False, compare=False)
 
     @property
     def servers(self) -> list[str]:
         return self.url.split(",")
 
+    @property
+    def current(self) -> Target:
+        """This target, or its successor if the embedded server has restarted."""
+        return self.lease.locate() if self.lease else self
+
 
 class ServerLocator(Protocol):
     """The current address of an embedded server, or the reason why it is down. `embedded.Lease` implements it."""
 
-    target: Target
     trouble: str
+
+    def locate(self) -> Target: ...

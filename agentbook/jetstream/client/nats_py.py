@@ -12,7 +12,7 @@ if _hidden:
 try:
     from nats import errors
     from nats.aio import transport
-    from nats.aio.client import Client
+    from nats.aio.client import DEFAULT_BUFFER_SIZE, Client
 finally:
     if _hidden:
         del sys.modules["aiohttp"]
@@ -24,4 +24,4 @@ def enable_websockets() -> None:
         setattr(transport, name, import_module(name))
 
 
-__all__ = ["Client", "enable_websockets", "errors", "transport"]
+__all__ = ["DEFAULT_BUFFER_SIZE", "Client", "enable_websockets", "errors", "transport"]

@@ -17,11 +17,13 @@ import logging
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
+from urllib.parse import urlparse
 from weakref import WeakKeyDictionary
 
 from agentbook.base import system
 from agentbook.jetstream.client.messages import Message, Target, encode_headers
-from agentbook.jetstream.client.nats_py import Client, enable_websockets, errors, transport
+from agentbook.jetstream.client.nats_py import DEFAULT_BUFFER_SIZE, Client, enable_websockets, errors, transport
+from agentbook.jetstream.client.pinning import check_pin, pinned_context
 from agentbook.jetstream.client.refusals import NotConnected, TooLarge
 
 log = logging.getLogger(__name__)
@@ -39,6 +41,8 @@ NATS_PY_PRIVATE = {
     "Client._flush_pending": "overridden: every nats-py write ends here, and would wait for the flusher task",
     "Client._read_loop": "overridden: no hook sees incoming bytes before the parser",
     "Client._process_err": "overridden: nats-py does not reconnect after most server errors",
+    "Client._connect_to_server": "overridden: nats-py believes a server's greeting before it has seen its certificate",
+    "Client._transport_encrypted": "keeps nats-py from starting TLS a second time",
     "Client._process_op_err": "starts a reconnect",
     "Client._transport": "gives access to the socket's reader and writer",
     "Subscription._id": "incoming messages identify their subscription by this number",
@@ -129,7 +133,8 @@ class Transport:
         if target.url.startswith("ws"):
             enable_websockets()
         self.target = target
-        self._leased = target.lease.target if target.lease else None
+        if target.fingerprint is not None:
+            self._client.pinned = target
         try:
             await self._client.connect(
                 target.servers,
@@ -282,10 +287,6 @@ class Transport:
             return
         log.debug("nats: %s", error)
         self.login_refused = "authorization" in str(error).lower()
-        lease = self.target.lease
-        if lease is not None and lease.target != self._leased and not self.closed:
-            self.target = self._leased = lease.target  # The server has moved to another port.
-            self._client.set_server_pool(self.target.servers)
         self._on_error(str(error))
 
     async def _disconnected(self) -> None:
@@ -362,9 +363,25 @@ class DirectClient(Client):
     def __init__(self) -> None:
         super().__init__()
         self.receivers: dict[int, Receiver] = {}
+        self.pinned: Target | None = None
         self._unanswered = 0
         self._writing = False
         self._batching = False
+
+    async def _connect_to_server(self, s) -> None:
+        """Open a socket. With the embedded server, use its latest login, and continue only if it proves who it is."""
+        if self.pinned is None:
+            await super()._connect_to_server(s)
+            return
+        target = self.pinned.current
+        if self._transport is not None:
+            self._transport.close()
+        # nats-py gets the socket only after the check, so it can neither write to another program nor believe it.
+        socket = _PinnedSocket()
+        await socket.open(target, self.options["connect_timeout"])
+        self._transport = socket
+        self._transport_encrypted = True
+        self.options["password"] = target.password
 
     async def _flush_pending(self, force_flush: bool = False) -> None:
         socket = self._transport
@@ -429,6 +446,31 @@ class DirectClient(Client):
             reader.feed_data = arrived
             arrived(partial)
         await super()._read_loop()
+
+
+class _PinnedSocket(transport.TcpTransport):
+    """A TLS connection to the holder of a target's certificate."""
+
+    async def open(self, target: Target, timeout: float) -> None:
+        """Connect, and leave the server's greeting unread. Raises `OSError` if another program answers."""
+        await self.connect(urlparse(target.url), DEFAULT_BUFFER_SIZE, timeout)  # pyright: ignore[reportArgumentType]
+        reader: Any = self._io_reader
+        writer: Any = self._io_writer
+        self.plain = writer.transport
+        try:
+            async with asyncio.timeout(timeout):
+                greeting = await reader.readuntil(_END)
+            await writer.start_tls(pinned_context(), ssl_handshake_timeout=timeout)
+            check_pin(writer.get_extra_info("ssl_object"), target.fingerprint)
+        except BaseException as error:
+            self.plain.abort()
+            if isinstance(error, asyncio.IncompleteReadError | asyncio.LimitOverrunError):
+                raise ConnectionError("the server sent no greeting") from None
+            raise
+        reader.feed_data(greeting)
+
+    def close(self) -> None:
+        self.plain.close()  # The TLS layer would wait 30 s for a frozen server to confirm.
 
 
 _sockets: WeakKeyDictionary[DirectClient, Any] = WeakKeyDictionary()

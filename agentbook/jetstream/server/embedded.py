@@ -16,15 +16,18 @@ import threading
 import time
 import weakref
 from dataclasses import dataclass, replace
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-import agentbook
 from agentbook.base import system
 from agentbook.base.errors import ConfigError, ServerError, UsageError
 from agentbook.base.settings import Settings
 from agentbook.jetstream.client.messages import Target
-from agentbook.jetstream.server.nats_server import Folder, end_orphan, explain, find_server
+from agentbook.jetstream.server.copy_detection import folder_id
+from agentbook.jetstream.server.credentials import Contact
+from agentbook.jetstream.server.folder import Folder, explain, json_object
+from agentbook.jetstream.server.nats_server import end_orphan, find_server
 
 Answer = dict[str, Any]
 
@@ -32,6 +35,7 @@ _START_SECONDS = 75.0
 _REPLY_SECONDS = 10.0
 _STATUS_SECONDS = 3.0
 _RETRY_SECONDS = 0.5
+_MAX_ANSWER_BYTES = 1024 * 1024
 
 # A supervisor outlives the book that started it, so it inherits only these variables and no API keys.
 _ENVIRONMENT = (
@@ -80,7 +84,7 @@ class Lease:
 
     If the supervisor is killed, the lease starts a new one, retrying indefinitely. It never recreates the folder, and
     never attaches to a different book that has appeared at the same path. While the server is down, `trouble` holds the
-    reason.
+    reason. `target` changes with each start of the server.
     """
 
     def __init__(self, settings: Settings, folder: Folder, held: socket.socket, answer: Answer) -> None:
@@ -92,6 +96,16 @@ class Lease:
         self._update(answer)
         _leases.add(self)
         threading.Thread(target=self._watch, name="agentbook-lease", daemon=True).start()
+
+    def locate(self) -> Target:
+        """Return the latest target. After `release`, ask the supervisor: a closed book may still store a result."""
+        if not self._released.is_set():
+            return self.target
+        with contextlib.suppress(ServerError):
+            found = examine(replace(self._settings, dir=self.dir))
+            if found is not None and found[1].folder_id == self.target.folder_id:
+                return found[1]
+        return self.target
 
     def server_pid(self) -> int | None:
         found = _status(self._folder)
@@ -130,9 +144,9 @@ class Lease:
     def _reacquire(self, *, start: bool) -> bool:
         folder = self._folder
         try:
-            if not folder.state_file.exists():
+            if not folder.holds_book():
                 raise FileNotFoundError(errno.ENOENT, "")
-            self._check_same_folder(folder.read_state())
+            self._check_same_folder(folder_id(folder))
             if start and not folder.locked():
                 folder.check()
                 _spawn(self._settings, folder)
@@ -141,7 +155,7 @@ class Lease:
                 held, answer = found
                 with contextlib.ExitStack() as refused:
                     refused.enter_context(held)
-                    self._check_same_folder(answer)  # a copy keeps the original's password until its first start
+                    self._check_same_folder(answer["folder_id"])  # a copy has the same id until its first start
                     refused.pop_all()
                 self._socket = held
                 self._update(answer)
@@ -152,8 +166,8 @@ class Lease:
             self.trouble = explain(folder.path, error)
         return False
 
-    def _check_same_folder(self, state: Answer) -> None:
-        if state.get("password") != self.target.password:
+    def _check_same_folder(self, found_id: str) -> None:
+        if found_id != self.target.folder_id:
             self._folder.check()
             raise ServerError(
                 f"{self.dir} was replaced after the book was opened: restore the original folder, or open the book "
@@ -213,10 +227,9 @@ def examine(settings: Settings) -> tuple[Status, Target] | None:
         if not folder.locked():
             return None
         if time.monotonic() > end:
-            pid = folder.read_state().get("keeper", "unknown")
             raise ServerError(
-                f"Supervisor process {pid} is not responding. If this persists, kill it by force; open books will "
-                "start a new one."
+                f"Supervisor process {_supervisor_pid(folder)} is not responding. If this persists, kill it by force; "
+                "open books will start a new one."
             )
         time.sleep(0.05)
 
@@ -295,24 +308,29 @@ def _hold(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer]:
             return found
         if not prepared:
             folder.prepare()
+            folder.check()
             prepared = True
         if folder.locked():
             # A supervisor is starting or stopping.
             time.sleep(0.02)
         else:
             _spawn(settings, folder)
-    pid = folder.read_state().get("keeper", "unknown")
     raise ServerError(
-        f"{folder.path} is in use by another server (supervisor {pid}) that is not responding: stop that process, or "
-        "choose another folder with dir=…",
+        f"{folder.path} is in use by another server (supervisor {_supervisor_pid(folder)}) that is not responding: "
+        "stop that process, or choose another folder with dir=…",
         "store_unavailable",
     )
+
+
+def _supervisor_pid(folder: Folder) -> str:
+    contact = Contact.find(folder)
+    return str(contact.pid) if contact else "unknown"
 
 
 def _spawn(settings: Settings, folder: Folder) -> None:
     """Start a supervisor and wait until its server listens. Losing the race to another supervisor is not an error."""
     environment = {name: os.environ[name] for name in _ENVIRONMENT if name in os.environ}
-    environment["PYTHONPATH"] = str(Path(agentbook.__file__).parent.parent)
+    environment["PYTHONPATH"] = os.pathsep.join(_import_folders())
     # -P keeps files in the user's working directory from shadowing imported modules.
     command = [
         sys.executable,
@@ -343,35 +361,42 @@ def _spawn(settings: Settings, folder: Folder) -> None:
         raise ServerError(str(outcome["text"]), outcome["error"])
 
 
+def _import_folders() -> list[str]:
+    """Return the folders from which this process imports the packages that a supervisor needs."""
+    specs = [find_spec(name) for name in ("agentbook", "cryptography")]
+    return [str(Path(spec.origin).parent.parent) for spec in specs if spec and spec.origin]
+
+
 def _request(folder: Folder, request: Answer, timeout: float = _REPLY_SECONDS) -> tuple[socket.socket, Answer] | None:
-    # Check the lock first: a killed supervisor's port may have been reused, and a fresh copy of a folder still names
-    # the original's port.
-    if not folder.locked():
-        return None
-    state = folder.read_state()
-    if "lease_port" not in state:
+    """Send a request to the folder's supervisor. Return None unless it answers and proves who it is."""
+    folder.check_owner()
+    contact = Contact.find(folder) if folder.locked() else None
+    if contact is None:
         return None
     sock = socket.socket()
     try:
         sock.settimeout(timeout)
-        sock.connect(("127.0.0.1", state["lease_port"]))
-        sock.sendall(json.dumps({**request, "key": state["key"]}).encode() + b"\n")
-        line = b""
-        while not line.endswith(b"\n"):
-            data = sock.recv(65536)
-            if not data:
-                break
-            line += data
-        answer = json.loads(line)
-    except (OSError, ValueError):
-        sock.close()
-        return None
-    # Authenticate the supervisor by the server's password, which the request did not contain.
-    if "bye" in answer or ("keeper" in answer and answer.get("password") != state["password"]):
+        sock.connect(("127.0.0.1", contact.port))
+        sock.sendall(json.dumps({**request, "proof": contact.proof("client")}).encode() + b"\n")
+        answer = _read_answer(sock)
+    except OSError:
+        answer = {}
+    if "bye" in answer or not contact.is_from("supervisor", answer):
         sock.close()
         return None
     sock.settimeout(None)
     return sock, answer
+
+
+def _read_answer(sock: socket.socket) -> Answer:
+    """Read whole lines, and parse the last: a newer status may follow the answer immediately."""
+    received = b""
+    while not received.endswith(b"\n") and len(received) < _MAX_ANSWER_BYTES:
+        data = sock.recv(65536)
+        if not data:
+            break
+        received += data
+    return json_object(received.rstrip().rpartition(b"\n")[2])
 
 
 def _status(folder: Folder) -> Status | None:
@@ -396,7 +421,14 @@ def _to_status(folder: Folder, sock: socket.socket, answer: Answer) -> Status:
 
 
 def _target(answer: Answer) -> Target:
-    return Target(f"nats://127.0.0.1:{answer['port']}", answer["user"], answer["password"], embedded=True)
+    return Target(
+        f"nats://127.0.0.1:{answer['port']}",
+        answer["user"],
+        answer["password"],
+        embedded=True,
+        fingerprint=answer["fingerprint"],
+        folder_id=answer["folder_id"],
+    )
 
 
 def _close(held: socket.socket) -> None:

@@ -1,4 +1,4 @@
-"""Manages a folder's nats-server process: its binary, configuration, lifecycle and files.
+"""Manages a folder's nats-server process: its binary, configuration and lifecycle.
 
 **Only one server may use a store.** Two servers could both accept a write that expects the same last record, which
 would break fencing. nats-server does not lock its store, so it inherits a lock from its supervisor (`take_store`). The
@@ -8,13 +8,12 @@ operating system holds that lock until the server exits, even if the supervisor 
 is restarted, so it is killed as soon as it logs such an error. The log is read from a pipe, because a log file may be
 unwritable too. The server can also hang silently (2.15.1 does if the disk fills during a purge), so `hangs` probes it.
 
-The supervisor imports this module and must start quickly, so it may use only the standard library.
+The supervisor imports this module and must start quickly, so its imports are limited to the standard library.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
 import json
 import os
 import re
@@ -26,13 +25,15 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import cast
 
 from agentbook.base import system
 from agentbook.base.errors import ServerError
+from agentbook.jetstream.server.credentials import new_certificate
+from agentbook.jetstream.server.folder import Folder, read_small, write_private
 
 _USER = "agentbook"
 _READY = 60.0
@@ -44,11 +45,9 @@ _TICK = 0.25
 # A folder may have thousands of streams, and the server drops all API requests once 10,000 are queued.
 _MAX_STREAM_PROBES = 200
 _NAME = f"nats-server{system.EXE}"
-
-MIN_FREE_BYTES = 16 * 1024 * 1024
-"""A disk with fewer free bytes counts as full."""
-
-_LOG_BYTES = 4_000_000
+_CONFIG_FILE = "server.conf"
+_CERTIFICATE_FILE = "server.pem"
+_PORTS_FILE = re.compile(r"nats-server.*_([1-9][0-9]{0,8})\.ports")
 
 _CANNOT_WRITE = re.compile(
     r"critical write error|disabling JetStream|will be DISABLED|no space left|not enough space|quota exceeded"
@@ -63,56 +62,51 @@ _DAMAGED_CONSUMER = (
 # Matches a quoted or unquoted value in a server configuration file.
 _VALUE = re.compile(r""""([^"\n]*)"|'([^'\n]*)'|([^\s"',;:={}]+)""")
 
-State = dict[str, object]
-
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """The server's port and credentials."""
+    """The port and credentials of one start of the server.
+
+    Attributes:
+        fingerprint: Identifies the server's certificate. None connects without TLS.
+    """
 
     port: int
-    password: str
+    password: str = field(repr=False)
+    fingerprint: str | None
     user: str = _USER
-
-    @classmethod
-    def recall(cls, state: State) -> Login:
-        """Reuse the previous supervisor's port and password, so that its clients can reconnect."""
-        port = state.get("port")
-        password = state.get("password")
-        if isinstance(port, int) and isinstance(password, str):
-            return cls(port if _free(port) else -1, password)
-        return cls(-1, secrets.token_urlsafe(24))
 
 
 class NatsServer:
-    """A nats-server process that serves a folder and keeps its port across restarts.
+    """A nats-server process that serves a folder. Each start has a new port, password and certificate.
 
     Attributes:
         failure: The log line that explains why the server exited or was killed, or an empty string.
 
     Args:
+        private: The folder for the server's secrets.
         ended: Called from another thread whenever the process exits.
 
     Raises:
         ServerError: Another server is using the store.
     """
 
-    def __init__(self, binary: str, folder: Folder, durability: str, ended: Callable[[], object]) -> None:
-        self._store_lock = take_store(folder)  # First, because an orphaned server may still hold the previous port.
+    def __init__(
+        self, binary: str, folder: Folder, private: Path, durability: str, ended: Callable[[], object]
+    ) -> None:
+        self._store_lock = take_store(folder)
         self._ended = ended
         self._watcher = threading.Thread()
         self._binary = binary
         self._folder = folder
+        self._private = private
         self._durability = durability
         self._process: subprocess.Popen[bytes] | None = None
         self._store: os.stat_result | None = None
         self._loaded = False
         self._damaged: list[tuple[str, str]] = []
         self.failure = ""
-        self.login = Login.recall(folder.read_state())
-
-    def move(self) -> None:
-        self.login = Login(-1, self.login.password)
+        self.login = Login(0, "", "")
 
     @property
     def pid(self) -> int | None:
@@ -133,12 +127,15 @@ class NatsServer:
             self._launch()
 
     def _launch(self) -> None:
-        self._folder.write_private(self._folder.config, self._configuration())
+        certificate = new_certificate()
+        login = Login(-1, secrets.token_urlsafe(24), certificate.fingerprint)  # -1 lets the system choose a port
+        write_private(self._private / _CERTIFICATE_FILE, certificate.pem)
+        write_private(self._private / _CONFIG_FILE, self._configuration(login))
         self.failure = ""
         self._loaded = False
         self._damaged = []
         self._process = system.start_child(
-            [self._binary, "-c", str(self._folder.config)],
+            [self._binary, "-c", str(self._private / _CONFIG_FILE)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
@@ -146,14 +143,14 @@ class NatsServer:
         )
         self._watcher = threading.Thread(target=self._watch, args=(self._process,), daemon=True)
         self._watcher.start()
-        ports = self._folder.path / f"{Path(self._binary).name}_{self._process.pid}.ports"
+        ports = self._private / f"{Path(self._binary).name}_{self._process.pid}.ports"
         end = time.monotonic() + _READY
         while time.monotonic() < end:
             with contextlib.suppress(OSError, ValueError, KeyError, IndexError):
-                urls = cast("dict[str, list[str]]", json.loads(ports.read_bytes()))
+                urls = cast("dict[str, list[str]]", json.loads(read_small(ports)))
                 port = urls["nats"][0].rsplit(":", 1)[1]
-                self.login = Login(int(port), self.login.password)
                 if self._loaded:
+                    self.login = replace(login, port=int(port))
                     threading.Thread(target=self._probe, args=(self._process, self._watcher), daemon=True).start()
                     return
             if not self._watcher.is_alive():
@@ -184,10 +181,14 @@ class NatsServer:
             self._watcher.join()
             self._process = None
         # A killed server leaves its ports file behind. On Windows the server is always killed.
-        pattern = f"*_{process.pid}.ports" if process else "*.ports"
-        for stale in self._folder.path.glob(pattern):
-            with contextlib.suppress(OSError):  # `start` reports an unwritable folder.
-                stale.unlink()
+        for pid, stale in _ports_files(self._private).items():
+            if process is None or pid == process.pid:
+                with contextlib.suppress(OSError):  # `start` reports an unwritable folder.
+                    stale.unlink()
+
+    def remove_secrets(self) -> None:
+        for name in (_CONFIG_FILE, _CERTIFICATE_FILE):
+            (self._private / name).unlink(missing_ok=True)
 
     def _watch(self, process: subprocess.Popen[bytes]) -> None:
         assert process.stderr is not None
@@ -221,18 +222,22 @@ class NatsServer:
             for pattern in _DAMAGED_CONSUMER:
                 self._damaged.extend(pattern.findall(line))
 
-    def _configuration(self) -> str:
+    def _configuration(self, login: Login) -> str:
         def quoted(path: Path) -> str:
             return json.dumps(str(path), ensure_ascii=False)
 
         # Durability `process` uses the server's default, a flush every two minutes.
         sync = "sync_interval: always" if self._durability == "disk" else ""
         # Without `max_file_store`, the free space at startup would be the limit until the next restart.
+        # `allow_non_tls` admits other NATS clients that have the password. A book always uses TLS.
+        certificate = quoted(self._private / _CERTIFICATE_FILE)
         return f"""# Written by agentbook at each start.
-listen: "127.0.0.1:{self.login.port}"
-authorization {{ user: "{self.login.user}", password: "{self.login.password}" }}
+listen: "127.0.0.1:{login.port}"
+authorization {{ user: "{login.user}", password: "{login.password}", timeout: {_READY:g} }}
+tls {{ cert_file: {certificate}, key_file: {certificate}, timeout: {_READY:g} }}
+allow_non_tls: true
 jetstream {{ store_dir: {quoted(self._folder.path)}, max_file_store: 1000TB, {sync} }}
-ports_file_dir: {quoted(self._folder.path)}
+ports_file_dir: {quoted(self._private)}
 """
 
     def why(self) -> ServerError:
@@ -266,7 +271,7 @@ def hangs(login: Login, streams: Callable[[], list[str]], seconds: float) -> boo
     names: list[str] = []
     answered: set[str] = set()
     try:
-        with socket.create_connection(address) as sock:
+        with socket.create_connection(address) as plain, _authenticated(plain, login) as sock:
             sock.settimeout(_TICK)
             sock.sendall(f"CONNECT {hello}\r\nSUB {inbox}.> 1\r\n".encode())
 
@@ -296,13 +301,28 @@ def hangs(login: Login, streams: Callable[[], list[str]], seconds: float) -> boo
     return True
 
 
+def _authenticated(sock: socket.socket, login: Login) -> socket.socket:
+    """Switch a new connection to TLS. Raises `OSError` if the peer is not the server of `login`."""
+    if login.fingerprint is None:
+        return sock
+    from agentbook.jetstream.client.pinning import check_pin, pinned_context  # lazy: `ssl` would delay the start
+
+    with sock.makefile("rb") as greeting:
+        greeting.readline(65536)
+    secured = pinned_context().wrap_socket(sock)
+    try:
+        check_pin(secured, login.fingerprint)
+    except OSError:
+        secured.close()
+        raise
+    return secured
+
+
 def take_store(folder: Folder) -> int:
     """Lock the store for a new server and return the lock. The caller must hold the folder's lock."""
     lock = end_orphan(folder)
     # A manually started server holds no lock. Neither does the server of a deleted folder, which exits shortly.
-    end = time.monotonic()
-    if "server" not in folder.read_state():
-        end += _ORPHAN_EXIT_SECONDS
+    end = time.monotonic() + _ORPHAN_EXIT_SECONDS
     while others := users_of(folder):
         if time.monotonic() >= end:
             os.close(lock)
@@ -323,10 +343,9 @@ def end_orphan(folder: Folder) -> int:
             return lock
         waited = time.monotonic() - started
         # Get the pid from the server's own ports file: the supervisor may have died before saving it.
-        orphans = {int(file.stem.rpartition("_")[2]) for file in folder.path.glob("*_[0-9]*.ports")}
-        servers = system.running("nats-server")
-        if servers is not None:
-            orphans &= {server.pid for server in servers}  # A pid from another container may be an unrelated process.
+        orphans = {pid for place in folder.private_folders() for pid in _ports_files(place)}
+        if system.running("nats-server") is not None:
+            orphans &= set(users_of(folder))  # The file may be planted, or come from another container.
         if waited > _READY:
             raise _in_use(folder, [*orphans] or users_of(folder))
         for orphan in orphans:
@@ -336,6 +355,12 @@ def end_orphan(folder: Folder) -> int:
                 else:
                     system.kill(orphan)
         time.sleep(0.02)
+
+
+def _ports_files(place: Path) -> dict[int, Path]:
+    """Return the files in which servers have announced their ports, by pid."""
+    matches = {file: _PORTS_FILE.fullmatch(file.name) for file in place.glob("*.ports")}
+    return {int(match[1]): file for file, match in matches.items() if match}
 
 
 def _in_use(folder: Folder, users: list[int]) -> ServerError:
@@ -349,12 +374,13 @@ def _in_use(folder: Folder, users: list[int]) -> ServerError:
 def users_of(folder: Folder) -> list[int]:
     """Return the pids of the nats-servers that use the folder's store, as far as the system reveals them."""
     within = str(folder.store.resolve()) + os.sep
+    lock = str(folder.path.resolve() / folder.store_lock_file.name)
     # A server that is idle or has no streams keeps no file open, so check its configuration too.
     path = r"[\\/]+".join(map(re.escape, folder.path.as_posix().split("/")))
     named = re.compile(rf"(-[\w-]+=)?{path}([\\/]+(jetstream|server\.conf))?[\\/]*")
     pids: list[int] = []
     for server in system.running("nats-server") or []:
-        if any(file.startswith(within) for file in server.files):
+        if any(file == lock or file.startswith(within) for file in server.files):
             pids.append(server.pid)
             continue
         for argument in server.arguments[1:]:
@@ -372,14 +398,6 @@ def _mentions_folder(config: Path, folder: re.Pattern[str]) -> bool:
     except OSError:
         return False
     return any(folder.fullmatch("".join(value)) for value in _VALUE.findall(text))
-
-
-def _free(port: int) -> bool:
-    try:
-        socket.create_server(("127.0.0.1", port)).close()
-    except OSError:
-        return False
-    return True
 
 
 def find_server() -> Path:
@@ -420,134 +438,3 @@ def _from_wheel() -> Path | None:
         if entry.name == _NAME and path.is_file():
             return path.resolve()
     return None
-
-
-class Folder:
-    """The files in a book's folder. Files written by the supervisor are readable only by their owner."""
-
-    def __init__(self, path: Path) -> None:
-        # Make the path absolute without following a symlink whose target does not exist yet.
-        self.path = Path(os.path.abspath(path.expanduser()))  # noqa: PTH100 - resolve() needs the parents to exist
-        self.config = self.path / "server.conf"
-        self.log = self.path / "server.log"
-        self.lock_file = self.path / "supervisor.lock"
-        self.state_file = self.path / "supervisor.json"
-        self.store = self.path / "jetstream"
-        self._store_mark = self.store / ".keep"
-        self.store_lock_file = self.path / "keeper.lock"
-
-    def prepare(self) -> None:
-        try:
-            self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
-            ignored = self.path / ".gitignore"
-            if not ignored.exists():
-                ignored.write_bytes(b"*\n")
-        except OSError as error:
-            raise ServerError(explain(self.path, error), "store_unavailable") from None
-        self.check()
-
-    def check(self) -> None:
-        """Raise `ServerError` if the folder has lost its store, is not writable, or is on a full disk."""
-        try:
-            if self.state_file.exists() and not (self._store_mark.exists() or any(self._in_streams("*/meta.inf"))):
-                raise ServerError(
-                    f"the store {self.store} is missing: move it back, or restore a backup. To start with an empty "
-                    f"book, delete {self.path}",
-                    "store_unavailable",
-                )
-            free = shutil.disk_usage(self.path).free
-            if free < MIN_FREE_BYTES:
-                raise ServerError(
-                    f"the disk of {self.path} is full: free some space "
-                    f"({free / 1e6:.1f} MB are free, {MIN_FREE_BYTES / 1e6:.0f} MB are needed)",
-                    "store_unavailable",
-                )
-            # If the server cannot open one file of a stream, it starts without that stream.
-            for path in (self.path, self.store, *self.store.rglob("*")):
-                if not os.access(path, os.R_OK | os.W_OK) and path.exists():
-                    raise ServerError(explain(path, OSError(errno.EACCES, "")), "store_unavailable")
-            # Avoid `tempfile`: on Windows it retries forever in a read-only folder.
-            probe = self.path / f".probe-{secrets.token_hex(8)}"
-            try:
-                probe.write_bytes(b"x" * 4096)
-            finally:
-                probe.unlink(missing_ok=True)
-        except OSError as error:
-            raise ServerError(explain(self.path, error), "store_unavailable") from None
-
-    def mark_store(self) -> os.stat_result:
-        """Mark the store, so that an empty folder at its path is not mistaken for it, and return its `stat`."""
-        self.store.mkdir(exist_ok=True, mode=0o700)
-        self._store_mark.touch(0o600)
-        return self.store.stat()
-
-    def remove_consumer(self, stream: str, name: str) -> None:
-        """Delete a corrupt consumer. The next client recreates it, and redelivered messages are harmless."""
-        consumers = list(self._in_streams(f"{stream}/obs/*"))
-        named = [consumer for consumer in consumers if consumer.name == name]
-        # If the name itself is corrupt, any consumer could be the damaged one.
-        for consumer in named or consumers:
-            shutil.rmtree(consumer)
-            self.append_to_log(f"agentbook: removed the corrupt consumer {consumer}; it will be recreated\n".encode())
-
-    def streams(self) -> list[str]:
-        try:
-            return [meta.parent.name for meta in self._in_streams("*/meta.inf")]
-        except OSError:
-            return []
-
-    def _in_streams(self, pattern: str) -> Iterator[Path]:
-        return self.store.glob(f"*/streams/{pattern}")
-
-    def append_to_log(self, line: bytes) -> None:
-        with contextlib.suppress(OSError):
-            with open(self.log, "ab", opener=lambda path, flags: os.open(path, flags, 0o600)) as log:
-                log.write(line)
-                size = log.tell()
-            if size > _LOG_BYTES:
-                system.replace(self.log, self.log.with_suffix(".log.1"))
-
-    def lock(self) -> int | None:
-        """Lock the folder until this process exits. Return None if another process holds the lock."""
-        return system.lock(self.lock_file)
-
-    def locked(self) -> bool:
-        return system.locked(self.lock_file)
-
-    def owns(self, handle: int) -> bool:
-        """Return False if the lock file behind `handle` was deleted, which lets another supervisor start."""
-        try:
-            return os.path.samestat(self.lock_file.stat(), os.fstat(handle))
-        except OSError:
-            return False
-
-    def read_state(self) -> State:
-        try:
-            state: object = json.loads(self.state_file.read_bytes())
-        except (OSError, ValueError):
-            return {}
-        return cast("State", state) if isinstance(state, dict) else {}
-
-    def write_state(self, state: State) -> None:
-        self.write_private(self.state_file, json.dumps(state))
-
-    def write_private(self, path: Path, text: str) -> None:
-        """Replace a file atomically. The new file is never readable by other users."""
-        draft = path.with_name(f".{path.name}.{os.getpid()}")
-        with os.fdopen(system.create_private(draft), "w", encoding="utf-8") as file:
-            file.write(text)
-        system.replace(draft, path)
-
-
-def explain(path: Path, error: OSError) -> str:
-    if error.errno in (errno.EEXIST, errno.ENOTDIR):
-        files = (part for part in (path, *path.parents) if part.exists() and not part.is_dir())
-        obstacle = next(files, path)
-        return f"{obstacle} is a file, not a folder: move it away, or choose another folder with dir=…"
-    if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
-        return f"{path} is read-only for this user: make it writable (check its owner, its mode and the mount)"
-    if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return f"the disk of {path} is full: free some space"
-    if error.errno == errno.ENOENT:
-        return f"{path} is missing: move it back, or open the book again if you moved or deleted it on purpose"
-    return f"{path} cannot be used: {error.strerror or error}. Check its disk, or choose another folder with dir=…"

@@ -1,17 +1,17 @@
 """The supervisor process, which runs one folder's embedded nats-server for all books that open the folder.
 
-The supervisor starts the server, gives clients its address, and restarts it on the same port if it dies or hangs. While
+The supervisor starts the server, gives clients its address, and restarts it if it dies or hangs. While
 the store is missing or unwritable, the supervisor reports the reason to all clients and keeps retrying.
 
-A *lease* is an open loopback connection to the supervisor, authenticated with a key that only the folder's owner can
-read. It needs no heartbeat and never expires: the operating system closes the socket when the client exits, even after
-SIGKILL.
+A *lease* is an open loopback connection to the supervisor, on which both sides prove that they know a secret key
+(credentials.py). It needs no heartbeat and never expires: the operating system closes the socket when the client
+exits, even after SIGKILL.
 
 The server and supervisor exit `server_grace` seconds after the last lease is released, on `agentbook down` or SIGTERM,
 or when the folder disappears. Except after `down`, any remaining lease starts a new supervisor.
 
 ``python -m agentbook.jetstream.server.supervisor FOLDER BINARY DURABILITY GRACE`` detaches and prints one line of JSON
-once the server is listening or has failed. It imports only the standard library, to start in about 0.1 s.
+once the server is listening or has failed. To start quickly, it imports only the standard library and `cryptography`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import secrets
 import selectors
 import signal
 import socket
@@ -32,13 +31,14 @@ from typing import cast
 from agentbook.base import system
 from agentbook.base.errors import ServerError
 from agentbook.jetstream.server import copy_detection
-from agentbook.jetstream.server.nats_server import Folder, NatsServer, explain
+from agentbook.jetstream.server.credentials import CONTACT_FILE, Contact
+from agentbook.jetstream.server.folder import Folder, explain, json_object, write_private
+from agentbook.jetstream.server.nats_server import NatsServer
 
 _CHECK = 0.2  # Seconds between checks that the store still exists. The server itself does not notice.
 # Extra seconds of grace for the first lease, because the starting process may be slow on a busy machine.
 _FIRST_LEASE = 5.0
 _MAX_BACKOFF_SECONDS = 1.0
-_TRIES_ON_PORT = 8  # failed starts before switching ports, in case another program has taken the old one
 _MAX_LINE_BYTES = 4096
 _MAX_UNLEASED = 64  # limits connections without a lease, which any local user can open
 
@@ -64,15 +64,16 @@ class Supervisor:
         self._unused_since = time.monotonic() + _FIRST_LEASE
         self._retry_at: float | None = None
         self._pause = 0.0
-        self._failures = 0
         self._trouble = ""
         self._taken_down = False
         self._stopping = False
-        self._withdraw_port()  # a killed supervisor may have left one
-        self._server = NatsServer(binary, folder, durability, self._wake_up)
+        self._folder_id = copy_detection.folder_id(folder)
+        self._private = folder.private_folder()
+        self._withdraw_contact()  # a killed supervisor may have left one
+        self._server = NatsServer(binary, folder, self._private, durability, self._wake_up)
         self._selector = selectors.DefaultSelector()
-        self._key = secrets.token_urlsafe(24)
         self._listener = socket.create_server(("127.0.0.1", 0))
+        self._contact = Contact.create(folder, os.getpid(), self._listener.getsockname()[1])
         self._woken, self._wake = socket.socketpair()
         for sock in (self._listener, self._woken, self._wake):
             sock.setblocking(False)
@@ -112,21 +113,26 @@ class Supervisor:
     def close(self) -> None:
         """Stop the server and disconnect all clients. After `down`, tell them not to start a new supervisor."""
         # Close the listener first, so that a new client finds no supervisor and waits for the lock.
-        self._withdraw_port()
+        self._withdraw_contact()
         self._listener.close()
         self._server.stop()
+        if self._folder.owns(self._lock):
+            with contextlib.suppress(OSError):  # The secrets are worthless now.
+                self._server.remove_secrets()
+                if self._private != self._folder.path:
+                    self._private.rmdir()
         for client in list(self._clients.values()):
             if self._taken_down:
                 self._send(client, {"bye": True})
             client.socket.close()
 
-    def _withdraw_port(self) -> None:
-        """Remove the lease port from the state file: on Windows, connecting to a closed port takes two seconds."""
-        state = self._folder.read_state()
+    def _withdraw_contact(self) -> None:
+        """Delete the contact file: on Windows, connecting to a closed port takes two seconds."""
         # If the folder was deleted and recreated, it may belong to another supervisor.
-        if state.pop("lease_port", None) and self._folder.owns(self._lock):
-            with contextlib.suppress(OSError):  # only an optimization
-                self._folder.write_state(state)
+        if self._folder.owns(self._lock):
+            for place in self._folder.private_folders():
+                with contextlib.suppress(OSError):  # most places have none
+                    (place / CONTACT_FILE).unlink()
 
     def _wake_up(self) -> None:
         """Make `run` check the server immediately. Thread-safe."""
@@ -170,36 +176,26 @@ class Supervisor:
             self._set_trouble(explain(self._folder.path, error))
         except ServerError as error:
             self._set_trouble(str(error))
-            if error.reason == "store_unavailable":
-                return
-            self._failures += 1
-            if self._failures % _TRIES_ON_PORT == 0:
-                self._server.move()
         else:
             self._pause = 0.0
-            self._failures = 0
             self._restarts += 1
-            self._set_trouble("")
+            self._trouble = ""
+            self._announce()
 
     def _set_trouble(self, trouble: str) -> None:
         if trouble != self._trouble:
             self._trouble = trouble
-            for client in self._clients.values():
-                if client.pid is not None:
-                    self._send(client, self._status())
+            self._announce()
+
+    def _announce(self) -> None:
+        for client in self._clients.values():
+            if client.pid is not None:
+                self._send(client, self._status())
 
     def _save(self) -> None:
-        self._folder.write_state(
-            {
-                "keeper": os.getpid(),
-                "server": self._server.pid,
-                "lease_port": self._listener.getsockname()[1],
-                "key": self._key,
-                "port": self._server.login.port,
-                "password": self._server.login.password,
-                "durability": self._durability,
-            }
-        )
+        state = {"keeper": os.getpid(), "server": self._server.pid, "port": self._server.login.port}
+        write_private(self._folder.state_file, json.dumps(state))
+        self._contact.save(self._private)
 
     def _accept(self) -> None:
         with contextlib.suppress(OSError):
@@ -222,8 +218,8 @@ class Supervisor:
         try:
             while b"\n" in client.buffer:
                 line, client.buffer = client.buffer.split(b"\n", 1)
-                self._answer(client, cast("dict[str, object]", json.loads(line)))
-        except (ValueError, LookupError, TypeError, RecursionError):
+                self._answer(client, json_object(line))
+        except (ValueError, LookupError):
             # Not an agentbook client, or an incompatible version.
             self._drop(client)
 
@@ -236,7 +232,7 @@ class Supervisor:
             self._unused_since = time.monotonic()
 
     def _answer(self, client: _Client, request: dict[str, object]) -> None:
-        if not secrets.compare_digest(str(request["key"]), self._key):
+        if not self._contact.is_from("client", request):
             raise ValueError("wrong key for this folder")
         if not self._folder.owns(self._lock):
             raise ValueError("the folder was moved, so this supervisor is exiting")
@@ -265,6 +261,8 @@ class Supervisor:
             "port": login.port,
             "user": login.user,
             "password": login.password,
+            "fingerprint": login.fingerprint,
+            "folder_id": self._folder_id,
             "durability": self._durability,
             "leases": self._leases(),
             "restarts": self._restarts,
@@ -274,6 +272,7 @@ class Supervisor:
         }
 
     def _send(self, client: _Client, answer: dict[str, object]) -> None:
+        answer = {**answer, "proof": self._contact.proof("supervisor")}
         with contextlib.suppress(OSError):
             client.socket.sendall(json.dumps(answer).encode() + b"\n")
 
@@ -285,10 +284,11 @@ def main() -> None:
     folder = Folder(Path(path))
     with contextlib.ExitStack() as cleanup:
         try:
-            lock = copy_detection.take(folder)
+            lock = folder.lock()
             if lock is None:
                 _report({})  # another supervisor has the folder
                 return
+            copy_detection.recognise(folder)
             supervisor = Supervisor(folder, lock, binary, durability, float(grace))
             cleanup.callback(supervisor.close)
             supervisor.start()

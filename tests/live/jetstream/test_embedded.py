@@ -22,7 +22,9 @@ from agentbook.base.errors import ConfigError, ServerError, UsageError
 from agentbook.base.settings import Settings
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.server import embedded
-from agentbook.jetstream.server.nats_server import Folder, find_server
+from agentbook.jetstream.server.credentials import Contact
+from agentbook.jetstream.server.folder import Folder
+from agentbook.jetstream.server.nats_server import find_server
 
 HOLDER = """
 import sys, time
@@ -61,6 +63,10 @@ def acquire(settings):
 
 def _fields(settings):
     return {"dir": settings.dir, "durability": settings.durability, "server_grace": settings.server_grace}
+
+
+def config_of(settings):
+    return Folder(settings.dir).private_folder() / "server.conf"
 
 
 def pids(lease):
@@ -110,10 +116,8 @@ def test_two_leases_share_one_server_until_both_are_released(settings, acquire):
     assert sorted(path.name for path in settings.dir.iterdir()) == [
         ".gitignore",
         "identity.json",
-        "identity.lock",
         "jetstream",
         "keeper.lock",
-        "server.conf",
         "server.log",
         "supervisor.json",
         "supervisor.lock",
@@ -146,15 +150,17 @@ def test_killed_clients_lose_their_leases_and_the_server_stops_after_the_grace(s
 
 
 @pytest.mark.rule("a-killed-server-loses-nothing")
-def test_killed_server_restarts_on_its_port_and_a_publish_succeeds(settings, acquire):
+def test_killed_server_restarts_with_new_secrets_and_a_publish_succeeds(settings, acquire):
     lease = acquire()
     supervisor, server = pids(lease)
-    url = lease.target.url
+    old = lease.target
     before, after = publish(lease, journal, b"after", between=lambda: system.kill(server))
     assert after == before + 1
     assert pids(lease) != (supervisor, server)
     status = embedded.status(settings)
-    assert (status.supervisor_pid, status.url, status.restarts) == (supervisor, url, 1)
+    assert (status.supervisor_pid, status.url, status.restarts) == (supervisor, lease.target.url, 1)
+    assert lease.target.password != old.password
+    assert lease.target.fingerprint != old.fingerprint
 
 
 def test_terminated_server_is_restarted(settings, acquire):
@@ -182,7 +188,7 @@ def test_lease_restarts_a_killed_supervisor_and_its_server(settings, acquire):
     before, after = publish(lease, journal, b"after", between=kill)
     assert after == before + 1
     wait_until(lambda: lease.supervisor_pid != supervisor)
-    assert lease.target == target
+    assert lease.target.password != target.password
     lease.release()
     wait_until(lambda: embedded.status(settings) is None)
 
@@ -212,14 +218,14 @@ def servers_after_a_kill(settings, moment):
     with python(KILLED_SUPERVISOR, str(folder.path), str(find_server()), "process", "1", moment) as supervisor:
         assert supervisor.stdout.readline().strip() == moment
     wait_until(lambda: not folder.locked())
-    return naming(folder.config)
+    return naming(config_of(settings))
 
 
 def test_one_store_has_one_server_whenever_its_supervisors_are_killed(settings, acquire):
     for moment in ("start_child", "start_child", "Supervisor._save", "NatsServer.start", "take_store", "start_child"):
         assert len(servers_after_a_kill(settings, moment)) <= 1, moment
     lease = acquire()
-    assert naming(Folder(settings.dir).config) == [lease.server_pid()]
+    assert naming(config_of(settings)) == [lease.server_pid()]
     assert publish(lease, journal, b"after") == (1, 2)
 
 
@@ -281,6 +287,20 @@ def test_data_survives_a_server_restart(settings, acquire):
     assert asyncio.run(tail(acquire())) == b"kept"
 
 
+def test_released_lease_finds_the_next_server_of_its_own_folder_only(settings, acquire):
+    """A late result of a closed book is stored this way."""
+    closed = acquire()
+    closed.release()
+    embedded.down(settings, force=True)
+    reopened = acquire()
+    assert closed.target.current == reopened.target
+    assert publish(closed, journal, b"late") == (1, 2)
+    embedded.down(settings, force=True)
+    shutil.rmtree(settings.dir)
+    other_book = acquire()
+    assert closed.target.current.password != other_book.target.password
+
+
 def test_another_durability_is_refused_while_the_server_runs(settings, acquire):
     acquire()
     with pytest.raises(ConfigError, match="runs with durability 'process', not 'disk'"):
@@ -292,14 +312,14 @@ def test_another_durability_is_refused_while_the_server_runs(settings, acquire):
 @pytest.mark.parametrize(("durability", "flushes"), [("disk", True), ("process", False)])
 def test_durability_disk_flushes_before_each_ack(settings, acquire, durability, flushes):
     acquire(durability=durability)
-    assert ("sync_interval: always" in Folder(settings.dir).config.read_text()) is flushes
+    assert ("sync_interval: always" in config_of(settings).read_text()) is flushes
 
 
 @pytest.mark.posix
 def test_credentials_are_random_in_a_private_file_and_on_no_command_line(settings, acquire):
     lease = acquire()
     folder = Folder(settings.dir)
-    for path in (folder.config, folder.state_file, folder.lock_file, folder.store_lock_file):
+    for path in (config_of(settings), *folder.path.glob("*.pem"), *folder.path.glob("supervisor.*")):
         assert stat.S_IMODE(path.stat().st_mode) == 0o600, path
     assert stat.S_IMODE(folder.path.stat().st_mode) == 0o700
     password = lease.target.password
@@ -372,8 +392,8 @@ def test_path_of_a_folder_may_be_long_and_in_any_script(settings, acquire, tmp_p
 
 def test_supervisor_ignores_clients_without_the_key(settings, acquire):
     before = pids(lease := acquire())
-    port = Folder(settings.dir).read_state()["lease_port"]
-    for said in (b'{"op": "down", "force": true, "key": "guess"}\n', b"[" * 4000 + b"\n", b"x" * 5000, b"1\n"):
+    port = Contact.find(Folder(settings.dir)).port
+    for said in (b'{"op": "down", "force": true, "proof": "guess"}\n', b"[" * 4000 + b"\n", b"x" * 5000, b"1\n"):
         with socket.create_connection(("127.0.0.1", port), DEADLINE) as stranger:
             stranger.sendall(said)
             assert stranger.recv(100) == b""

@@ -29,7 +29,8 @@ from agentbook.jetstream.client.messages import Target
 from agentbook.jetstream.client.refusals import Ack, StreamFull, Undecided
 from agentbook.jetstream.client.streams import JOURNAL
 from agentbook.jetstream.server import embedded
-from agentbook.jetstream.server.nats_server import Folder, Login, hangs, users_of
+from agentbook.jetstream.server.folder import Folder
+from agentbook.jetstream.server.nats_server import Login, hangs, users_of
 
 
 def refused(folder):
@@ -142,14 +143,15 @@ def test_suspended_server_does_not_count_as_hung(tmp_path):
     settings = Settings(dir=tmp_path, durability="process", server_grace=0.2)
     lease = embedded.acquire(settings)
     try:
-        state = Folder(tmp_path).read_state()
+        server, target = lease.server_pid(), lease.target
+        login = Login(int(target.url.rpartition(":")[2]), target.password, target.fingerprint)
         with ThreadPoolExecutor() as pool:
-            suspend(state["server"])
+            suspend(server)
             try:
-                verdict = pool.submit(hangs, Login(state["port"], state["password"]), list, 1.5)
+                verdict = pool.submit(hangs, login, list, 1.5)
                 assert not wait([verdict], 3).done
             finally:
-                os.kill(state["server"], signal.SIGCONT)
+                os.kill(server, signal.SIGCONT)
         assert verdict.result() is False
     finally:
         lease.release()
@@ -166,7 +168,7 @@ async def test_busy_server_counts_as_hung_only_if_a_stream_is_silent_too(tmp_pat
     server = NatsServer(tmp_path, users).start()
     try:
         await (await connect(Target(server.target.url, user="all", password="p"), Settings(), provision=True)).close()
-        login, streams = Login(server.port, "p", "busy"), Folder(tmp_path).streams
+        login, streams = Login(server.port, "p", None, "busy"), Folder(tmp_path).streams
         assert len(streams()) > 1
         assert not hangs(login, streams, 8)
         assert hangs(login, lambda: [*streams(), "stuck"], 1)
@@ -236,7 +238,7 @@ def test_folder_whose_supervisor_does_not_answer(tmp_path, monkeypatch):
     code = """
 import sys, time
 from pathlib import Path
-from agentbook.jetstream.server.nats_server import Folder
+from agentbook.jetstream.server.folder import Folder
 folder = Folder(Path(sys.argv[1]))
 folder.prepare()
 folder.lock()

@@ -29,7 +29,8 @@ from agentbook.durable.runs.suspended_copies import in_a_copy
 from agentbook.jetstream.client import stream_backups, streams
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.server import copy_detection, embedded
-from agentbook.jetstream.server.nats_server import Folder, users_of
+from agentbook.jetstream.server.folder import Folder
+from agentbook.jetstream.server.nats_server import users_of
 
 LARGE = os.urandom(400_000).hex()
 paid = []
@@ -119,8 +120,7 @@ def keys():
 def served(path):
     """Return how a supervisor started in this folder classifies it: a copy, or None."""
     folder = Folder(path)
-    os.close(copy_detection.take(folder))
-    folder.config.write_text(f"jetstream {{ store_dir: {json.dumps(str(path))}, }}")
+    copy_detection.recognise(folder)
     return copy_detection.copy_in(folder)
 
 
@@ -143,7 +143,7 @@ def original(tmp_path):
     (tmp_path / "one" / "jetstream").mkdir(parents=True)
     assert served(tmp_path / "one") is None
     # File timestamps have a resolution of a few milliseconds, and no real server starts that fast.
-    made = (tmp_path / "one" / "server.conf").stat().st_mtime_ns
+    made = (tmp_path / "one" / "identity.json").stat().st_mtime_ns
     wait_until(lambda: tmp_path.touch() or tmp_path.stat().st_mtime_ns > made)
     return tmp_path / "one"
 
