@@ -15,7 +15,7 @@ project = html_title = "agentbook"
 release = agentbook.__version__
 
 root_doc = "docs/index"
-include_patterns = ["docs/**", "notebooks/**.ipynb", "tests/*/README.md", "C*.md"]
+include_patterns = ["docs/**", "notebooks/**.ipynb", "tests/*/README.md", "C*.md", "SECURITY.md"]
 exclude_patterns = [".*", "**/.*", "**/node_modules", "build", "venv"]
 
 extensions = [

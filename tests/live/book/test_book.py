@@ -167,6 +167,7 @@ class Calls:
             "prune": lambda: book.prune(60),
             "effects": book.effects,
             "release": lambda: book.release("key"),
+            "resolve_key": lambda: book.resolve_key("key", value=1),
             "dead_letters": book.dead_letters,
             "pending": book.pending,
             "on_pending": lambda: book.on_pending("console", print),
