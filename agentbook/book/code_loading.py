@@ -55,15 +55,16 @@ def _loaded(source: str) -> ModuleType:
     if source.endswith(".py"):
         return _run_file(_file(source))
     sys.path.insert(0, "")
-    try:
-        return importlib.import_module(source)
-    except ModuleNotFoundError as error:
-        if error.name is None or not (source + ".").startswith(error.name + "."):
-            raise
-        raise ConfigError(
-            f"Cannot import module {source!r} from this directory. Pass a module (package.billing), a file "
-            "(billing.py) or a notebook (billing.ipynb)."
-        ) from None
+    if all(source.split(".")):  # a path such as ../orders.csv would be a relative import
+        try:
+            return importlib.import_module(source)
+        except ModuleNotFoundError as error:
+            if error.name is None or not (source + ".").startswith(error.name + "."):
+                raise
+    raise ConfigError(
+        f"Cannot import module {source!r} from this directory. Pass a module (package.billing), a file "
+        "(billing.py) or a notebook (billing.ipynb)."
+    )
 
 
 def tagged_cells(path: Path) -> dict[int, str]:

@@ -88,7 +88,7 @@ class EffectList(list[EffectInfo]):
         if not self:
             return self._headline()
         table = views.tables.text([column.upper() for column in _COLUMNS], self._rows())
-        return "\n".join([self._headline(), table, *self._advice()])
+        return "\n".join([self._headline(), table, *self.advice()])
 
     __repr__ = __str__
 
@@ -98,7 +98,7 @@ class EffectList(list[EffectInfo]):
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
         columns = _COLUMNS
         rows = self._rows()
-        if self._advice():
+        if self.advice():
             columns = (*columns, "to settle it")
             rows = [(*row, visible(effect.command or "", 400)) for row, effect in zip(rows, self, strict=True)]
         html = views.tables.html("effects", self._headline(), columns, rows)
@@ -108,7 +108,8 @@ class EffectList(list[EffectInfo]):
         count = plural(len(self), "effect key") if self else "no effect keys"
         return f"{count}; raise the limit to include {self.more:,} older" if self.more else count
 
-    def _advice(self) -> list[str]:
+    def advice(self) -> list[str]:
+        """Return a line with the command for each key that blocks other calls."""
         return [f"To settle a key that is {row.state}: {visible(row.command, 400)}" for row in self if row.command]
 
     def _rows(self) -> list[tuple[str, ...]]:
@@ -195,6 +196,15 @@ async def _way_out(connection: Connection, state: KeyState, key: str | None) -> 
     if await _is_rolling_back(connection, state):
         return f"agentbook release {word} (or let run {state.root} finish its rollback)"
     return f"agentbook cancel {state.root} (or let that run finish)"
+
+
+async def unsettled_keys(connection: Connection, run: str) -> list[str]:
+    """Return a line of advice for each key that a run's own calls have left unknown."""
+    current = await storage.require(connection, run)
+    intents = await effect_ledger.keyed_intents(connection, run, current.snapshot.step_name)
+    tokens = dict.fromkeys(intent.once.token for intent in intents if intent.once)
+    infos = [await _read_info(connection, token, None) for token in tokens]
+    return EffectList(info for info in infos if info and info.state == "unknown").advice()
 
 
 async def _is_rolling_back(connection: Connection, state: KeyState) -> bool:

@@ -29,6 +29,7 @@ from agentbook.base.notices import one_message, printable
 from agentbook.base.times import parse_duration
 from agentbook.book import Book, Input, Run, RunInfo, operations
 from agentbook.book.book import DEFAULT_LIMIT
+from agentbook.book.effects import unsettled_keys
 from agentbook.book.export import load
 from agentbook.book.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
 from agentbook.book.run import execute, next_steps
@@ -243,6 +244,8 @@ def stop(run: Run) -> None:
 def cancel(run: Run, reason: Why = None) -> None:
     """End a run now."""
     say(execute(run, operations.cancel, reason).text)
+    for line in run.book.core.service.call(unsettled_keys, run.book.core.connection, run.id):
+        say(line)
 
 
 def purge(book: Book, run: RunId, yes: Yes = False) -> None:

@@ -35,6 +35,7 @@ _MISSING = re.compile(r"(?<![^\W_])(None|nan|NaN|NaT|<NA>|null|undefined)(?![^\W
 """A missing value, as Python, pandas and JavaScript format it, or an empty last segment."""
 _WHOLE_FLOAT = re.compile(r"(?<![^\W_])(?<!\d\.)(\d+\.0|\d(\.\d+)?e\+\d+)(?![^\W_]|\.\d)")
 """An integer that has become a float, as ids do in a column with an empty cell. Not a part of ``v1.0`` or ``1.2.0``."""
+_IDS = "Skip the rows without an id, as with dropna(), and convert a numeric id with int()."
 _KEY_PARTS = (str, numbers.Number, UUID, date, type(None))
 _SCHEMA_TYPES = {"integer": int, "number": float, "boolean": bool, "date": date, "date-time": datetime, "uuid": UUID}
 
@@ -146,10 +147,10 @@ class _KeyFormatter(string.Formatter):
                 raise ConfigError(f"Cannot build the effect key: {field_name} is missing.") from None
         if isinstance(value, Enum):
             value = value.value
-        if not isinstance(value, str | numbers.Integral | UUID | date) or _is_empty(value):
+        if not isinstance(value, str | numbers.Integral | UUID | date) or _is_missing(value):
             raise ConfigError(
                 f"Cannot build the effect key: {field_name} must be a non-empty string, an integer, a UUID or a date, "
-                f"not {_described(value)}. Skip a missing value, and convert an id with int() or str()."
+                f"not {_described(value)}. {_IDS}"
             )
         return value, field_name
 
@@ -162,8 +163,9 @@ class _KeyFormatter(string.Formatter):
             ) from None
 
 
-def _is_empty(value: object) -> bool:
-    return value == "" or str(value) == "NaT"  # the missing time of pandas is an instance of `date`
+def _is_missing(value: object) -> bool:
+    """Return whether a value is empty, or is a missing value that has become a string or, as ``NaT``, a date."""
+    return value == "" or _MISSING.fullmatch(str(value)) is not None
 
 
 def _member(value: object, name: str) -> object:
@@ -174,7 +176,7 @@ def _member(value: object, name: str) -> object:
 
 def _described(value: object) -> str:
     """Describe a value without showing its content, which may be a secret."""
-    if value is None or (isinstance(value, str) and not value):
+    if value is None or (isinstance(value, str | date) and _is_missing(value)):
         return repr(value)
     return f"a value of type {type(value).__name__}"
 
@@ -203,8 +205,8 @@ def _checked(key: object, arguments: Mapping[str, object]) -> str:
 
 def _ambiguous(key: str, arguments: Mapping[str, object], reason: str) -> ConfigError:
     return ConfigError(
-        f"Invalid effect key {key!r}: {reason}. The call was not started. Pass the id as an integer or a string, "
-        f"and use a template, which checks each value's type: once={_as_template(key, arguments)!r}"
+        f"Invalid effect key {key!r}: {reason}. The call was not started. {_IDS} "
+        f"A template checks each value: once={_as_template(key, arguments)!r}"
     )
 
 

@@ -145,7 +145,11 @@ def stable_parts(
             field.name: field.default for field in dataclasses.fields(value) if not callable(field.default_factory)
         }
     else:
-        if not issubclass(type(value), _FILLABLE) and not callable(value) and is_serializable(value, stable=True):
+        if isinstance(value, tuple) and hasattr(value, "_asdict") and not is_serializable(value, stable=True):
+            value = cast("Any", value)._asdict()  # a row of `itertuples`, whose class cannot be imported
+            if is_serializable(value, stable=True):
+                yield name, value
+        elif not issubclass(type(value), _FILLABLE) and not callable(value) and is_serializable(value, stable=True):
             yield name, value
         return
     assigned |= _assigned_by_methods(type(value))

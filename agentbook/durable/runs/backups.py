@@ -107,11 +107,13 @@ async def check_book(connection: Connection, place: str) -> None:
 
 
 async def backup(connection: Connection, path: Path, place: str) -> Contents:
-    """Write a book to a file that only the current user can read. An existing file is replaced atomically.
+    """Write a book to a file that only the current user can read. An existing backup is replaced atomically.
 
     Raises `UsageError` if the file cannot be written, and `ServerError` if a request to the server fails.
     """
     try:
+        if not _may_replace(path):
+            raise UsageError(f"Cannot write {path}: it exists, and is not a backup. Choose another name, or delete it.")
         draft = path.parent / f".{path.name}.{secrets.token_hex(8)}"
         handle = system.create_private(draft)
         try:
@@ -125,6 +127,15 @@ async def backup(connection: Connection, path: Path, place: str) -> Contents:
     except OSError as error:
         raise UsageError(f"Cannot write {path}: {error.strerror}") from error
     return contents
+
+
+def _may_replace(path: Path) -> bool:
+    """Return whether a path is free, is a backup, or is an empty file, as a new temporary file is."""
+    if not path.is_file():
+        return not path.exists()
+    with suppress(BadZipFile), ZipFile(path) as archive:
+        return _CONTENTS in archive.namelist()
+    return path.stat().st_size == 0
 
 
 async def _write(connection: Connection, file: IO[bytes], place: str) -> Contents:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
+import pandas as pd
 import pytest
 from compose_runs import until
 from deadlines import DEADLINE, NEVER
@@ -238,6 +239,20 @@ def test_captured_values_are_arguments_except_for_the_owners_own_step(book):
     book.release("pay:7")
     with pytest.raises(RunFailed, match="with other arguments"):
         book.start(checkout, [("deposit", 20), ("rest", 80)]).wait()
+    assert paid == [10, 20]
+
+
+def test_a_lambda_may_capture_a_row_of_a_table(book):
+    paid = []
+
+    @workflow()
+    async def refunds(run, dollars):
+        for row in pd.DataFrame({"order": [41, 42], "dollars": dollars}).itertuples():
+            await run.step("refund", lambda: paid.append(row.dollars), once="refund:{row.order}")  # noqa: B023
+
+    book.start(refunds, [10, 20]).wait()
+    with pytest.raises(RunFailed, match=r"'refund:42' was already done .* with other arguments"):
+        book.start(refunds, [10, 99]).wait()
     assert paid == [10, 20]
 
 

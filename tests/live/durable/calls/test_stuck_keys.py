@@ -205,8 +205,8 @@ def test_a_call_takes_over_the_key_of_one_that_never_started(operator, kind):
 
 def test_an_unknown_key_can_be_resolved_after_a_purge(operator):
     run = operator.start("workflow", 1, "inside_step")
+    assert "agentbook resolve-key pay:1 --value" in operator.command("cancel", run)
     with operator.book() as book:
-        book.get(run).cancel()
         book.purge(run)
         (effect,) = book.effects()
         assert effect.key is None

@@ -23,7 +23,7 @@ from agentbook.base.errors import ConfigError, JournalTruncated, RunHalted, RunW
 from agentbook.base.settings import Settings
 from agentbook.book.definitions import first_snapshot
 from agentbook.cli.app import app
-from agentbook.durable.runs import control, idempotent_start, storage
+from agentbook.durable.runs import backups, control, idempotent_start, storage
 from agentbook.durable.runs.dispatching import ensure
 from agentbook.durable.runs.suspended_copies import in_a_copy
 from agentbook.jetstream.client import stream_backups, streams
@@ -413,3 +413,17 @@ def test_book_moved_to_a_cluster_resumes_only_there(opened, tmp_path, monkeypatc
         assert [each.content for each in moved.get("queued").inputs()] == ["one", "two"]
     assert keys() == {"asks": old, "sleeps": old, "queued": old}
     assert [item.kind for item in left.pending()] == ["suspended"] * 3
+
+
+def test_a_backup_replaces_only_a_backup(book, tmp_path):
+    def back_up(path):
+        book.core.service.call(backups.backup, book.core.connection, path, "here")
+
+    orders = tmp_path / "orders.csv"
+    orders.write_text("order\n42\n")
+    for path in (orders, tmp_path):
+        with pytest.raises(UsageError, match="is not a backup"):
+            back_up(path)
+    assert orders.read_text() == "order\n42\n"
+    for _ in range(2):
+        back_up(tmp_path / "shop.zip")

@@ -69,6 +69,7 @@ def test_a_key_is_built_from_the_arguments(once, order, key):
         ("a{order}", ""),
         ("{order}", 1.5),
         ("{order}", pd.NaT),
+        ("{order}", "nan"),
         ("{order.id}", {}),
         ("{order:d}", "x"),
     ],
