@@ -26,7 +26,7 @@ from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import Mismatch, Record
 from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.inputs import StoredInput
-from agentbook.durable.runs.liveness import Holder, ask_holder
+from agentbook.durable.runs.liveness import Holder, Stalled, ask_holder
 from agentbook.durable.runs.pending import Waiting, waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from agentbook.views.run_facts import RunFacts
 
 
+_SECOND_PROBE_SECONDS = 0.1
+
 _KEPT = 50
 """How many of the newest inputs a chat shows."""
 
@@ -47,10 +49,13 @@ _CHOICES = 8
 
 
 async def at_work(connection: Connection, run: RunSnapshot) -> RunFacts:
-    """Probe a run's holder and return `RunFacts` with only its liveness. An unresponsive holder takes up to 1 s."""
+    """Probe a run's holder and return `RunFacts` with only its liveness. An unresponsive holder takes about 1 s."""
     if run.step.status != "running":
         return views.run_facts.RunFacts()
     answer = await ask_holder(connection, run.run, run.step_name)
+    if isinstance(answer, Stalled):
+        # A probe is also lost if its holder is killed just then. The server now says at once that it is gone.
+        answer = await ask_holder(connection, run.run, run.step_name, _SECOND_PROBE_SECONDS)
     if isinstance(answer, Holder):
         return views.run_facts.RunFacts()
     return views.run_facts.RunFacts(no_holder=answer is None, silent=answer is not None)

@@ -145,11 +145,11 @@ def stable_parts(
             field.name: field.default for field in dataclasses.fields(value) if not callable(field.default_factory)
         }
     else:
-        if isinstance(value, tuple) and hasattr(value, "_asdict") and not is_serializable(value, stable=True):
-            value = cast("Any", value)._asdict()  # a row of `itertuples`, whose class cannot be imported
-            if is_serializable(value, stable=True):
-                yield name, value
-        elif not issubclass(type(value), _FILLABLE) and not callable(value) and is_serializable(value, stable=True):
+        if _is_row(value):
+            value = cast("Any", value)._asdict()
+        elif issubclass(type(value), _FILLABLE) or callable(value):
+            return
+        if is_serializable(value, stable=True):
             yield name, value
         return
     assigned |= _assigned_by_methods(type(value))
@@ -158,6 +158,12 @@ def stable_parts(
         is_default = type(held) is type(default) and (held == default) is True
         if depth and field not in assigned and not is_default:
             yield from stable_parts(f"{name}.{field}", held, assigned, depth - 1)
+
+
+def _is_row(value: object) -> bool:
+    """Return whether a value is a named tuple whose class cannot be imported, as those of `itertuples` are."""
+    is_named_tuple = issubclass(type(value), tuple) and hasattr(value, "_asdict")
+    return is_named_tuple and not is_serializable(value, stable=True)
 
 
 def _assigned_by(function: object) -> frozenset[str]:

@@ -86,9 +86,9 @@ class Stalled:
     """The holder is subscribed but does not reply. The ack wait decides when the run is redelivered."""
 
 
-async def ask_holder(connection: Connection, run: str, step: str) -> Holder | Stalled | None:
+async def ask_holder(connection: Connection, run: str, step: str, seconds: float = SILENCE) -> Holder | Stalled | None:
     try:
-        answer = await connection.request(connection.names.holder(run, step), b"", SILENCE)
+        answer = await connection.request(connection.names.holder(run, step), b"", seconds)
         return None if answer is None else Holder.model_validate_json(answer)
     except (TimeoutError, ValidationError):
         return Stalled()

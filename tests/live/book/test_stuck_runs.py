@@ -17,9 +17,11 @@ from typer.testing import CliRunner
 
 from agentbook import Budget, crashlab, handler
 from agentbook.book.code_loading import load_source
+from agentbook.book.live_facts import at_work
 from agentbook.book.stuck_runs import why_stuck
 from agentbook.cli.app import app
 from agentbook.durable.runs import storage
+from agentbook.durable.runs.control import first_of_cell
 from agentbook.durable.runs.engine import Engine
 
 PLACEHOLDERS = {"VALUE": "blue", "TEXT": "Go on.", "N": "10", "FILE": "stuck_desk.py"}
@@ -139,3 +141,15 @@ def test_no_command_is_advised_for_a_run_that_only_its_cell_can_continue(new_boo
     with new_book() as first:
         asyncio.run(cell(first))
     assert reason_of(new_book(), "no_caller").command == ""
+
+
+@pytest.mark.anyio
+async def test_a_holder_that_dies_while_it_is_probed_is_shown_as_gone(connection):
+    run = first_of_cell("order", book="gone", created="2026-01-01T00:00:00.000Z")
+
+    async def die(_):
+        await holder.close()
+
+    holder = await connection.subscribe(connection.names.holder(run.run, run.step_name), die)
+    found = await at_work(connection, run)
+    assert (found.no_holder, found.silent) == (True, False)
