@@ -186,9 +186,7 @@ async def _read_info(connection: Connection, token: str, key: str | None) -> Eff
 
 async def _way_out(connection: Connection, state: KeyState, key: str | None) -> str | None:
     """Return the command that settles a key which blocks other calls, and which no live call will settle."""
-    # The stored text may be redacted, or be unfit for a shell.
-    is_usable = key and key.isprintable() and key[0] != "-" and await _token_of(connection, key) == state.token
-    word = shlex.quote(key) if key and is_usable else state.idempotency_key
+    word = await _word_for(connection, state, key)
     if state.status == "unknown":
         return f"agentbook resolve-key {word} --value VALUE (or --error TEXT, or --did-not-happen)"
     if state.status != "provisional":
@@ -196,6 +194,14 @@ async def _way_out(connection: Connection, state: KeyState, key: str | None) -> 
     if await _is_rolling_back(connection, state):
         return f"agentbook release {word} (or let run {state.root} finish its rollback)"
     return f"agentbook cancel {state.root} (or let that run finish)"
+
+
+async def _word_for(connection: Connection, state: KeyState, key: str | None) -> str:
+    """Return the key for a shell, or the idempotency key if its text is purged, redacted or unfit to be shown."""
+    if key is None or key.startswith("-") or visible(key) != key:
+        return state.idempotency_key
+    is_redacted = await _token_of(connection, key) != state.token
+    return state.idempotency_key if is_redacted else shlex.quote(key)
 
 
 async def unsettled_keys(connection: Connection, run: str) -> list[str]:

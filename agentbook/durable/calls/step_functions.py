@@ -422,7 +422,8 @@ def _effect(
     if declared is None:
         assert once is not None, "the step has a key"
         arguments = typed_arguments(function, args, kwargs)
-        return Effect(key_of_call(once, name, {**captured, **arguments}), name, arguments, captured=captured)
+        key = key_of_call(once, name, _nested(captured) | arguments)
+        return Effect(key, name, arguments, captured=captured)
     effect = effect_of(declared, name, cast("_KeyedTool", function).step_arguments(args, kwargs))
     key = effect.key if once is None else key_of_call(once, name, effect.arguments)
     if key != effect.key:
@@ -431,6 +432,18 @@ def _effect(
             f"step's once=, or pass {name}.function to ignore the tool's key."
         )
     return effect
+
+
+def _nested(captured: Mapping[str, object]) -> dict[str, object]:
+    """Group the fields of captured objects, such as ``order.id``, under their variables, for a key's template."""
+    variables: dict[str, Any] = {}
+    for path, value in captured.items():
+        *owners, field = path.split(".")
+        fields = variables
+        for owner in owners:
+            fields = fields.setdefault(owner, {})
+        fields[field] = value
+    return variables
 
 
 def typed_arguments(function: Function, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:

@@ -1,12 +1,13 @@
 """Effect keys (``once=``): ownership, waits, resolution, release, the list of keys and their audit."""
 
 import asyncio
+import shlex
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 
 import pandas as pd
@@ -76,6 +77,11 @@ class Bank:
         calls = [ToolCall("pay", {"order": order}) for order in orders or [42]]
         model = ScriptedModel([calls, lambda request: str(request.messages[-1].output)])
         return Agent("billing", model=model, tools=[self.pay])
+
+
+@dataclass
+class Parcel:
+    order: int
 
 
 def halt_of(run):
@@ -213,11 +219,13 @@ def test_a_step_takes_a_template_over_its_typed_arguments_and_captured_values(bo
         await run.parallel(Task("task", refund, 42, once=lambda order: f"refund:{order}"))
         order = 42
         await run.step("captured", lambda: refund(order), once="refund:{order}")
+        parcel = Parcel(43)
+        await run.step("field", lambda: refund(parcel.order), once="refund:{parcel.order}")
         with pytest.raises(ConfigError, match=r"once='refund:{order}'"):
             await run.step("finished", refund, None, once=f"refund:{None}")
 
     book.start(refunds).wait()
-    assert (paid, states(book)) == ([42], {"refund:42": "done"})
+    assert (paid, states(book)) == ([42, 43], {"refund:42": "done", "refund:43": "done"})
 
 
 @pytest.mark.rule("one-effect-per-key")
@@ -426,6 +434,23 @@ def test_a_revoked_reservation_fences_a_holder_that_was_only_stalled(new_book):
         set_hook(None)
     asyncio.run(pay_in(book, "stalled"))
     assert bank.keys == ["paid"]
+
+
+@pytest.mark.parametrize("key", ["it's $(due)", "-pay", "pay\n42", "pay:" + "4" * 500, "pay:hunter22"])
+def test_the_printed_command_names_its_key_whatever_its_text(book, key):
+    def pay():
+        raise TimeoutError
+
+    @workflow()
+    async def checkout(run, _):
+        await run.step("pay", pay, once=key)
+
+    book.redact("hunter22")
+    halt_of(run := book.start(checkout))
+    _, _, word, *_ = shlex.split(str(book.effects()).rpartition("unknown: ")[2])
+    assert not word.startswith("-")
+    book.resolve_key(word, value=None)
+    run.wait()
 
 
 DYING_SCRIPT = """
