@@ -100,7 +100,7 @@ class EffectList(list[EffectInfo]):
         rows = self._rows()
         if self.advice():
             columns = (*columns, "to settle it")
-            rows = [(*row, visible(effect.command or "", 400)) for row, effect in zip(rows, self, strict=True)]
+            rows = [(*row, visible(effect.command or "-", 400)) for row, effect in zip(rows, self, strict=True)]
         html = views.tables.html("effects", self._headline(), columns, rows)
         return {"text/html": html, "text/plain": str(self)}
 
