@@ -102,6 +102,7 @@ def magic(
             except AgentbookError as error:
                 raise UsageError(str(error)) from None
 
+        del call.__wrapped__  # Colab's IPython 7 would check each call against the method's signature
         return kind(needs_local_scope(no_var_expand(call)))
 
     return register
