@@ -187,6 +187,7 @@ async def _server(target: Target, settings: Settings, more: Examine | None, pid:
         if pid is not None:
             check = replace(check, advice=f"kill process {pid} by force; it will be restarted")
         return [check]
+    faults: list[ReplicaFault] = []
     try:
         version = str(connection.server_info.get("version", "unknown"))
         started = time.perf_counter()
@@ -200,7 +201,6 @@ async def _server(target: Target, settings: Settings, more: Examine | None, pid:
             checks.append(Check("durability", "warn", "cannot be checked by a client", advice))
         streams, complete = await _streams(connection)
         checks += streams
-        faults: list[ReplicaFault] = []
         if complete and not target.embedded:  # The supervisor already monitors the embedded server.
             checks.append(await _permissions(connection))
             checks += await _write(connection)
@@ -211,17 +211,24 @@ async def _server(target: Target, settings: Settings, more: Examine | None, pid:
             if replication.verdict != "ok" or not faults:
                 checks.append(replication)
         can_read_runs = complete and has_leaders and all(check.verdict != "fail" for check in checks)
-        checks += [Check("replicas", "fail", fault.problem, fault.advice) for fault in faults]
+        checks += map(_faulty_replica, faults)
         if can_read_runs and more is not None:
             checks += await more(connection)
         return checks
     except PermissionDenied as error:
         return [Check("permissions", "fail", str(error), GRANT)]
     except (AgentbookError, ApiError, Undecided) as error:
+        if faults:  # The cluster still sends some reads to a frozen server, which explains the error.
+            unfinished = Check("reading", "fail", f"the other checks did not finish ({error})", "fix the replica first")
+            return [*map(_faulty_replica, faults), unfinished]
         advice = ELECTION_ADVICE if connection.outages.clustered else SERVER_ADVICE
         return [Check("connection", "fail", f"JetStream at {target.url} stopped responding ({error})", advice)]
     finally:
         await connection.close()
+
+
+def _faulty_replica(fault: ReplicaFault) -> Check:
+    return Check("replicas", "fail", fault.problem, fault.advice)
 
 
 async def _permissions(connection: Connection) -> Check:
