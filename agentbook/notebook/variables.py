@@ -100,7 +100,8 @@ class _LineFormatter(DollarFormatter):
             if field is None or self._excluded.isdisjoint(_names_in(field)):
                 yield text, field, spec, conversion
                 continue
-            written = "{" + field + (f"!{conversion}" if conversion else "") + (f":{spec}" if spec else "") + "}"
+            converted = f"{field}!{conversion}" if conversion else field
+            written = f"{{{converted}:{spec}}}" if spec else f"{{{converted}}}"
             yield text + (written if text + written in fmt_string else f"${field}"), None, None, None
 
 

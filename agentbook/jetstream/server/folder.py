@@ -119,7 +119,7 @@ class Folder:
             path = pending.pop()
             with contextlib.suppress(FileNotFoundError):  # A running server deletes files.
                 found = self.check_entry(path)
-                # Close a folder before listing it, so that nobody can add an entry afterwards.
+                # Close a folder before listing it, so that no other user can add an entry afterwards.
                 if found.st_mode & _OTHERS and self._mount.keeps_modes:
                     path.chmod(stat.S_IMODE(found.st_mode) & ~_OTHERS)
                 if stat.S_ISDIR(found.st_mode):
