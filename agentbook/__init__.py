@@ -44,17 +44,17 @@ if TYPE_CHECKING:
     from agentbook.book.proofs.verification import verify
     from agentbook.book.recordings.recorded_model import RecordedModel
     from agentbook.book.recordings.recording import record
-    from agentbook.durable.calls.parallel import TasksFailed
+    from agentbook.durable.calls.named.parallel import TasksFailed
+    from agentbook.durable.calls.named.step_functions import Task
+    from agentbook.durable.calls.named.workflow_context import WorkflowContext
     from agentbook.durable.calls.reconcilers import did_not_happen, happened, unknown
-    from agentbook.durable.calls.step_functions import Task
     from agentbook.durable.calls.tool_call_types import ToolCall
-    from agentbook.durable.calls.workflow_context import WorkflowContext
     from agentbook.durable.runs.budgets import Budget
     from agentbook.durable.runs.limits import LoopBounds
     from agentbook.durable.runs.retries import RetryPolicy
     from agentbook.durable.runs.timers import MemoryWaker, Waker
+    from agentbook.history.calls import Call
     from agentbook.models import Image, ModelReply, ModelRequest, ProviderModel, ScriptedModel
-    from agentbook.views.history.calls import Call
 
     __version__: str
 
@@ -113,11 +113,11 @@ _NAMES = {
     "agentbook.base.clock": ["Clock", "SettableClock"],
     "agentbook.durable.calls.reconcilers": ["did_not_happen", "happened", "unknown"],
     "agentbook.durable.calls.tool_call_types": ["ToolCall"],
-    "agentbook.durable.calls.workflow_context": ["WorkflowContext"],
-    "agentbook.durable.calls.step_functions": ["Task"],
-    "agentbook.durable.calls.parallel": ["TasksFailed"],
+    "agentbook.durable.calls.named.workflow_context": ["WorkflowContext"],
+    "agentbook.durable.calls.named.step_functions": ["Task"],
+    "agentbook.durable.calls.named.parallel": ["TasksFailed"],
     "agentbook.book.forks.compare": ["compare"],
-    "agentbook.views.history.calls": ["Call"],
+    "agentbook.history.calls": ["Call"],
     "agentbook.agents.mcp": ["mcp_tools"],
     "agentbook.models": ["Image", "ModelReply", "ModelRequest", "ProviderModel", "ScriptedModel"],
     "agentbook.notebook": ["load_ipython_extension", "unload_ipython_extension"],

@@ -13,9 +13,9 @@ from pathlib import Path
 from agentbook.agents.authoring import Runnable
 from agentbook.base.wrappers import ForeignAgent, wrap_foreign
 from agentbook.book import LoadedRun, Run, load
-from agentbook.book.audit import audit
-from agentbook.book.loop_thread import call_on_user_loop
+from agentbook.book.monitoring.audit import audit
 from agentbook.book.recordings.replayer import differences
+from agentbook.book.runtime.loop_thread import call_on_user_loop
 
 __all__ = ["assert_replays", "audit"]
 

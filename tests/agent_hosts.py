@@ -34,7 +34,7 @@ from agentbook import (
     journaled_tools,
     tool,
 )
-from agentbook.adapters import base
+from agentbook.adapters import api
 from agentbook.adapters.any_library.formats import format_at
 from agentbook.adapters.any_library.wire import WireRequest
 
@@ -148,7 +148,7 @@ def _kind_of_error(text):
     return "unknown" if str(text).startswith("Outcome unknown") else "denied" if "denied" in str(text) else "failed"
 
 
-class HandWrittenLoop(base.SessionAgent):
+class HandWrittenLoop(api.SessionAgent):
     """The smallest complete adapter: an agent loop on the public `AgentSession`, with no library."""
 
     returns, model_name = None, "test"
@@ -165,7 +165,7 @@ class HandWrittenLoop(base.SessionAgent):
     async def answer(self, turn):
         entries = [Entry(*each) for each in turn.history or ()]
         entries += [Entry("user", each) for each in (turn.messages if turn.history else [turn.input])]
-        async with base.AgentSession.open(self.name) as session:
+        async with api.AgentSession.open(self.name) as session:
             await session.begin(str(entries[-1].content))
             for number in range(1, turn.max_requests + 1):
                 entries += [Entry("user", each) for each in await session.inputs(number, "steer")]
@@ -177,22 +177,22 @@ class HandWrittenLoop(base.SessionAgent):
                 entries += await asyncio.gather(
                     *(self._call(session, slots, number, *each) for each in enumerate(reply.tool_calls, 1))
                 )
-        raise base.RequestLimitReached
+        raise api.RequestLimitReached
 
     async def _request(self, entries):
         answer, usage = await self.agent(entries), {"input_tokens": TOKENS}
         if isinstance(answer, str):
-            return base.AdapterReply(answer, usage=usage)
+            return api.AdapterReply(answer, usage=usage)
         calls = [{"id": f"call-{n}", "name": name, "input": {"given": given}} for n, (name, given) in enumerate(answer)]
-        return base.AdapterReply(tool_calls=calls, usage=usage)
+        return api.AdapterReply(tool_calls=calls, usage=usage)
 
     async def _call(self, session, slots, turn, position, wanted):
         hosted, given = self._tools[wanted["name"]], wanted["input"]["given"]
-        policy = base.ToolPolicy(**hosted.policy)
-        call = base.AdapterCall(hosted.name, wanted["input"], turn, position, wanted["id"], policy)
+        policy = api.ToolPolicy(**hosted.policy)
+        call = api.AdapterCall(hosted.name, wanted["input"], turn, position, wanted["id"], policy)
 
         async def work():
-            return base.AdapterResult(await hosted.function(base.RunningCall.innermost().key, given))
+            return api.AdapterResult(await hosted.function(api.RunningCall.innermost().key, given))
 
         if hosted.approve and (denial := await session.approval(call)) is not None:
             return Entry("denied", denial, given)

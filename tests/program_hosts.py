@@ -25,12 +25,12 @@ from agentbook.agents.worker.who_executes_a_run import KnownCode
 from agentbook.base.errors import AgentbookError, OperationRejected, ResumeHalt, RunHalted, Signal
 from agentbook.base.ids import root_of
 from agentbook.base.settings import Settings
-from agentbook.book.base import Core
-from agentbook.book.cell_runs import Cells
-from agentbook.book.definitions import Definitions, first_snapshot
-from agentbook.book.run_blocks import InCells, enclosing_run
+from agentbook.book.cells.run_blocks import InCells, enclosing_run
+from agentbook.book.runtime.book_state import Core
+from agentbook.book.runtime.cell_runs import Cells
+from agentbook.book.runtime.definitions import Definitions, first_snapshot
 from agentbook.book.starting import Starting
-from agentbook.durable.calls.code_tasks import UserLoop
+from agentbook.durable.calls.replay.code_tasks import UserLoop
 from agentbook.durable.journal.records import decode, timestamp
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.resolutions import StatedOutcome

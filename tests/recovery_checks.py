@@ -3,8 +3,8 @@
 import math
 
 from agentbook.base.ids import root_of, subject_of
-from agentbook.views.history.crash_prediction import predict
-from agentbook.views.history.run_history import History, call_tree
+from agentbook.history.crash_prediction import predict
+from agentbook.history.run_history import History, call_tree
 
 # None: the process has not met the call, as when the run halts before it.
 _ORIGINS = {

@@ -1,1 +1,1 @@
-"""Adapters that make the agents of other libraries durable. `base` is the API on which they are built."""
+"""Adapters that make the agents of other libraries durable. `api` is the interface on which they are built."""

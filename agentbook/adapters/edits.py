@@ -11,13 +11,13 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from agentbook.adapters import as_steps, repetitions
-from agentbook.adapters.base import AgentSession
+from agentbook.adapters.api import AgentSession
 from agentbook.adapters.calls import AdapterCall
 from agentbook.agents.worker.cell_run import HeldCell
 from agentbook.agents.worker.forks import ForkInterceptor
 from agentbook.base import codec
 from agentbook.base.errors import StepMismatch
-from agentbook.book.run_blocks import CellRun
+from agentbook.book.cells.run_blocks import CellRun
 from agentbook.durable.calls import mismatches
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.calls.step_roles import WithRole

@@ -16,8 +16,8 @@ from agentbook.base import codec
 from agentbook.base.codec.annotations import output_type_error
 from agentbook.base.errors import AgentbookError, AnswerStopped, ConfigError, HaltSignal, InputsQueued, RunEnded
 from agentbook.base.ids import check_name
+from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.step_identity import is_serializable
-from agentbook.durable.calls.workflow_control import WorkflowControl
 from agentbook.durable.journal.records import Overrun, Stopped
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.budgets import Budget

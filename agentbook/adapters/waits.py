@@ -10,10 +10,10 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any, TypeVar, cast
 
-from agentbook.book.front_end import front_end_of_caller
-from agentbook.book.loop_thread import interrupted
-from agentbook.book.prompts import ask_user
 from agentbook.book.run import Run
+from agentbook.book.runtime.loop_thread import interrupted
+from agentbook.book.waiting.front_end import front_end_of_caller
+from agentbook.book.waiting.prompts import ask_user
 
 T = TypeVar("T")
 

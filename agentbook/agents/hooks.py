@@ -20,15 +20,15 @@ from agentbook.base.clock import SystemClock
 from agentbook.base.errors import ConfigError
 from agentbook.base.ids import text_token
 from agentbook.base.notices import notify
-from agentbook.durable.calls.step_functions import call
+from agentbook.durable.calls.named.step_functions import call
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.consumer import Consumer, Source, nap
 from agentbook.durable.runs.liveness import needs_caller
 from agentbook.durable.runs.pending import ASKING, Waiting, waiting_in, waits_unannounced
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.history.stored_calls import with_positions
 from agentbook.jetstream.client.reading import Delivery
 from agentbook.jetstream.client.streams import MEMO, RUNS
-from agentbook.views.history.stored_calls import with_positions
 
 __all__ = ["Notification", "Webhook"]
 

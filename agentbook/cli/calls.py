@@ -17,12 +17,12 @@ from pydantic_core import to_json
 from agentbook.base.errors import UsageError
 from agentbook.base.notices import printable
 from agentbook.book import Book, Run
+from agentbook.book.commands.typed_answers import TypedText
 from agentbook.book.dataset.call_table import CallFilter, CallTable
-from agentbook.book.typed_answers import TypedText
 from agentbook.cli.output import BAD_NEWS, AsJson, as_json, say, say_lines
 from agentbook.durable.journal.records import timestamp
+from agentbook.history.calls import Call
 from agentbook.views.call_rows import Row
-from agentbook.views.history.calls import Call
 from agentbook.views.untrusted_text import visible
 
 # A spreadsheet that splits at semicolons or tabs ignores our quotes, so a cell may also start inside a value.

@@ -15,7 +15,7 @@ from agentbook.agents.authoring.runnables import prepare
 from agentbook.agents.worker.deploy_check import Prediction, predict
 from agentbook.agents.worker.who_executes_a_run import KnownCode
 from agentbook.base.errors import ConfigError, JournalError
-from agentbook.book.loop_thread import call_on_user_loop
+from agentbook.book.runtime.loop_thread import call_on_user_loop
 from agentbook.cli.backups import existing_book
 from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, say
 from agentbook.cli.serve import agents_in

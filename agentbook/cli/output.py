@@ -28,9 +28,10 @@ from agentbook.base import system
 from agentbook.base.errors import AgentbookError, UsageError
 from agentbook.base.notices import ESCAPES, AgentbookWarning, one_message, printable, redacted
 from agentbook.base.settings import Settings, url_from_environment
-from agentbook.book import Book, Run, code_loading
+from agentbook.book import Book, Run
 from agentbook.book import open as open_book
-from agentbook.book.options import Options
+from agentbook.book.commands.options import Options
+from agentbook.book.runtime import code_loading
 from agentbook.jetstream.server.folder import Folder as EmbeddedFolder
 
 BAD_NEWS = 1

@@ -9,10 +9,11 @@ from typing import Annotated, Any
 import typer
 
 from agentbook.base.errors import ConfigError, InvalidProof, UsageError
-from agentbook.book import Run, operations
+from agentbook.book import Run
+from agentbook.book.commands import operations
+from agentbook.book.commands.typed_answers import TypedText
 from agentbook.book.proofs import keys, verification
 from agentbook.book.run import execute
-from agentbook.book.typed_answers import TypedText
 from agentbook.cli.output import AsJson, Folder, as_json, bad_news, say, say_lines, settings_for
 
 _CALL = "The call's position, key or name. Without it, the end of the run is proved."

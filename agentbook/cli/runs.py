@@ -1,4 +1,4 @@
-"""The CLI commands for runs. They only parse and print; `book/operations.py` does the work."""
+"""The CLI commands for runs. They only parse and print; `book/commands/operations.py` does the work."""
 
 from __future__ import annotations
 
@@ -27,13 +27,14 @@ from agentbook.base.errors import (
 )
 from agentbook.base.notices import one_message, printable
 from agentbook.base.times import parse_duration
-from agentbook.book import Book, Input, Run, RunInfo, operations
+from agentbook.book import Book, Input, Run, RunInfo
 from agentbook.book.book import DEFAULT_LIMIT
-from agentbook.book.effects import unsettled_keys
-from agentbook.book.export import load
-from agentbook.book.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
+from agentbook.book.commands import operations
+from agentbook.book.commands.effects import unsettled_keys
+from agentbook.book.commands.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
+from agentbook.book.commands.typed_answers import TypedText
+from agentbook.book.reading.export import load
 from agentbook.book.run import execute, next_steps
-from agentbook.book.typed_answers import TypedText
 from agentbook.cli.output import (
     BAD_NEWS,
     AsJson,

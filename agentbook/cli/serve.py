@@ -17,7 +17,7 @@ from agentbook.agents.worker.registry import startables_in
 from agentbook.base.errors import ConfigError, ServerError, UsageError
 from agentbook.base.notices import printable
 from agentbook.book import Book
-from agentbook.book.typed_answers import current_user
+from agentbook.book.commands.typed_answers import current_user
 from agentbook.cli import worker
 from agentbook.cli.output import AsJson, Folder, Url, as_json, log_to_stderr, opened, say, say_lines
 from agentbook.cli.worker import Stops

@@ -17,7 +17,7 @@ import agentbook
 from agentbook.base import system
 from agentbook.base.errors import ConfigError, MissingExtra, ServerError, UsageError
 from agentbook.base.settings import Settings
-from agentbook.book.diagnosis import count_runs, examine_runs
+from agentbook.book.monitoring.diagnosis import count_runs, examine_runs
 from agentbook.cli.backups import existing_book
 from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, opened, say, settings_for, url_for
 from agentbook.jetstream import doctor as jetstream_doctor

@@ -25,7 +25,7 @@ from agentbook.base.errors import ConfigError, JournalUnavailable
 from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.book.book import lingering
-from agentbook.book.code_loading import load_source
+from agentbook.book.runtime.code_loading import load_source
 from agentbook.cli.output import (
     BAD_NEWS,
     NOT_DONE,

@@ -18,7 +18,7 @@ from agentbook.agents.authoring import Runnable
 from agentbook.base import failpoints, system
 from agentbook.base.settings import Settings
 from agentbook.book import open as open_book
-from agentbook.book.notebook_origin import acting_for
+from agentbook.book.runtime.notebook_origin import acting_for
 from agentbook.book.starting import check_startable
 from agentbook.crashlab.faults import Fault, install
 from agentbook.crashlab.trial_worker import user_function

@@ -22,8 +22,9 @@ from agentbook.agents.authoring.agents import SubAgent
 from agentbook.base.errors import AgentbookError, ConfigError, UsageError
 from agentbook.base.failpoints import Reached
 from agentbook.base.wrappers import ForeignAgent
-from agentbook.book import Book, Run, operations
-from agentbook.book.outcome import until_done_or_asking
+from agentbook.book import Book, Run
+from agentbook.book.commands import operations
+from agentbook.book.reading.outcome import until_done_or_asking
 from agentbook.book.run import execute
 from agentbook.book.starting import check_startable
 from agentbook.crashlab.faults import Fault, parse_fault

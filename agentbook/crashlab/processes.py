@@ -32,10 +32,11 @@ from agentbook.base.errors import ConfigError, UsageError
 from agentbook.base.ids import check_run_id, new_run_id
 from agentbook.base.settings import Settings, url_from_environment
 from agentbook.base.wrappers import ForeignAgent
-from agentbook.book import Book, Run, current, operations
+from agentbook.book import Book, Run, current
 from agentbook.book import open as open_book
-from agentbook.book.notebook_origin import here
+from agentbook.book.commands import operations
 from agentbook.book.run import execute
+from agentbook.book.runtime.notebook_origin import here
 from agentbook.book.starting import check_startable
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import Forked, fork, send_json

@@ -13,7 +13,7 @@ import pytest
 from agentbook.base.settings import Settings
 from agentbook.book import Book, RunInfo
 from agentbook.book import open as open_book
-from agentbook.book.audit import audit
+from agentbook.book.monitoring.audit import audit
 from agentbook.jetstream.server import embedded
 from agentbook.models.model import FORCED
 

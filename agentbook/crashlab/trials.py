@@ -11,7 +11,7 @@ from html import escape
 
 from agentbook.base.notices import printable
 from agentbook.book import LoadedRun
-from agentbook.book.loop_thread import process_kind
+from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.crashlab.faults import Fault, failpoints, place
 from agentbook.views import tables
 from agentbook.views.timeline.run_timeline import Timeline

@@ -24,8 +24,10 @@ from agentbook.base import codec
 from agentbook.base.codec.schemas import is_for_staff
 from agentbook.base.errors import AgentbookError, ConfigError, OperationRejected, RunNotFound
 from agentbook.base.ids import check_run_id, is_own_reply, run_of, text_token
-from agentbook.book import Book, event_stream, operations
-from agentbook.book.outcome import until, until_done_or_asking
+from agentbook.book import Book
+from agentbook.book.commands import operations
+from agentbook.book.reading import event_stream
+from agentbook.book.reading.outcome import until, until_done_or_asking
 from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, approval_id
 from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.snapshots import AGENT_STEP

@@ -11,10 +11,12 @@ from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import PlainTextResponse
 
 from agentbook.base.errors import RunEnded
-from agentbook.book import Run, metrics, operations
-from agentbook.book.export import exported
-from agentbook.book.options import ResumeFilters
-from agentbook.book.typed_answers import TypedText
+from agentbook.book import Run
+from agentbook.book.commands import operations
+from agentbook.book.commands.options import ResumeFilters
+from agentbook.book.commands.typed_answers import TypedText
+from agentbook.book.monitoring import metrics
+from agentbook.book.reading.export import exported
 from agentbook.durable.runs.snapshots import Status
 from agentbook.gateway import bodies, resources, tokens
 from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, MayTalk, TheBook, one_per_app, require

@@ -14,7 +14,7 @@ from starlette.datastructures import MutableHeaders
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
-from agentbook.book.options import NewLimits, Options
+from agentbook.book.commands.options import NewLimits, Options
 from agentbook.durable.journal.records import Record
 from agentbook.durable.runs import inputs
 from agentbook.durable.runs.pending import WaitingKind

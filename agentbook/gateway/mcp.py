@@ -14,8 +14,9 @@ from starlette.types import Message, Receive, Scope, Send
 
 import agentbook
 from agentbook.base.errors import AgentbookError
-from agentbook.book import Book, operations
-from agentbook.book.typed_answers import TypedText
+from agentbook.book import Book
+from agentbook.book.commands import operations
+from agentbook.book.commands.typed_answers import TypedText
 from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX
 from agentbook.durable.runs.snapshots import Status, WhatKind
 from agentbook.gateway import bodies, resources

@@ -17,7 +17,7 @@ from starlette.types import Scope
 
 from agentbook.base import errors
 from agentbook.base.notices import one_message, printable, redacted
-from agentbook.book.options import MalformedOptions
+from agentbook.book.commands.options import MalformedOptions
 from agentbook.gateway.tokens import CALLER
 from agentbook.jetstream.client.refusals import ApiError, ShortRead, Undecided
 

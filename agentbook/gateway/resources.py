@@ -18,9 +18,11 @@ from agentbook.agents.worker.forks import ForkChange
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError, InvalidInput, NotFound, RunNotFound, UsageError
 from agentbook.base.ids import check_any_run_id, root_of
-from agentbook.book import Book, Input, Run, operations, outcome
+from agentbook.book import Book, Input, Run
 from agentbook.book.book import RunList, listed
-from agentbook.book.typed_answers import json_or_text
+from agentbook.book.commands import operations
+from agentbook.book.commands.typed_answers import json_or_text
+from agentbook.book.reading import outcome
 from agentbook.durable.journal.payloads import filled_to_show, unspilled
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.runs import inputs, storage

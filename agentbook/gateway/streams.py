@@ -20,7 +20,8 @@ from starlette.types import Scope, Send
 
 from agentbook.base import codec
 from agentbook.base.errors import AgentbookError
-from agentbook.book import Book, event_stream
+from agentbook.book import Book
+from agentbook.book.reading import event_stream
 from agentbook.durable.journal.payloads import filled_to_show, references
 from agentbook.gateway import resources
 from agentbook.gateway.api import RunId, Step

@@ -12,16 +12,16 @@ from agentbook.agents.worker.forks import fork_id
 from agentbook.base import codec
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.book import Book, Run
-from agentbook.book.notebook_origin import acting_for
+from agentbook.book.runtime.notebook_origin import acting_for
 from agentbook.durable.runs import control, inputs, storage
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.history.calls import Call
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.notebook.cell_requests import CellRequest
 from agentbook.notebook.widgets import Edit, RunCard
 from agentbook.views import words
 from agentbook.views.chat.exchanges import OPENING
 from agentbook.views.chat.types import Mode
-from agentbook.views.history.calls import Call
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from agentbook.agents.worker.forks import fork_prefix
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import CELL_RECEIPTS, CELL_REQUEST, text_token
 from agentbook.book import Book, Run
-from agentbook.book.notebook_origin import here, whose
+from agentbook.book.runtime.notebook_origin import here, whose
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import Origin, RunSnapshot
 

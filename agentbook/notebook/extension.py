@@ -9,7 +9,7 @@ from IPython.core.getipython import get_ipython
 
 from agentbook.base.errors import StepMismatch
 from agentbook.book import book, run
-from agentbook.book.export import live_views
+from agentbook.book.reading.export import live_views
 from agentbook.notebook.batch_widget import BatchWidget
 from agentbook.notebook.cell_requests import note_cell, trail
 from agentbook.notebook.completion import register_completer, unregister_completer

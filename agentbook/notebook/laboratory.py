@@ -16,9 +16,10 @@ from agentbook.agents.authoring.agents import Agent, SubAgent
 from agentbook.agents.authoring.runnables import prepare
 from agentbook.base.errors import AgentbookError, RunNotFound, UsageError
 from agentbook.base.notices import echo
-from agentbook.book import Book, Run, operations
-from agentbook.book.notebook_origin import acting_for
+from agentbook.book import Book, Run
+from agentbook.book.commands import operations
 from agentbook.book.run import execute
+from agentbook.book.runtime.notebook_origin import acting_for
 from agentbook.crashlab import Fault, HolderProcess, failpoints, holder
 from agentbook.crashlab.faults import place
 from agentbook.crashlab.processes import joining, temporary_file

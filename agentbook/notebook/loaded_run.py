@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import traitlets
 
-from agentbook.book.export import LoadedRun
 from agentbook.book.live.timeline_presenter import TableRequest
+from agentbook.book.reading.export import LoadedRun
 from agentbook.notebook.widgets import LiveWidget
 from agentbook.views import messages
 from agentbook.views.chat import display as chat_display

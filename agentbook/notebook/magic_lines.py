@@ -13,7 +13,7 @@ from typing import NoReturn
 from IPython.core.error import UsageError
 
 from agentbook.base import system
-from agentbook.book.options import Options
+from agentbook.book.commands.options import Options
 
 _QUESTION = re.compile(r"(\s*(?:\w+\s*=\s*)?)%(steer|followup|cancel) +(\S.*\?)\s*")
 

@@ -31,15 +31,16 @@ from agentbook.agents.worker.who_executes_a_run import ask_owner
 from agentbook.base.errors import AgentbookError, ConfigError, RunNotFound
 from agentbook.base.ids import text_token
 from agentbook.base.notices import echo
-from agentbook.book import Book, Run, operations
+from agentbook.book import Book, Run
 from agentbook.book.book import DEFAULT_LIMIT, open_books
+from agentbook.book.commands import operations
+from agentbook.book.commands.options import ResumeFilters, TypedFork
+from agentbook.book.commands.typed_answers import json_or_text
 from agentbook.book.forks.compare import compare_named
-from agentbook.book.loop_thread import detached, interrupted
-from agentbook.book.notebook_origin import here, whose
-from agentbook.book.options import ResumeFilters, TypedFork
 from agentbook.book.recordings.recording import Models
 from agentbook.book.run import execute
-from agentbook.book.typed_answers import json_or_text
+from agentbook.book.runtime.loop_thread import detached, interrupted
+from agentbook.book.runtime.notebook_origin import here, whose
 from agentbook.crashlab import Exploration, explore, failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install, place
 from agentbook.crashlab.processes import discard_empty_book

@@ -17,7 +17,7 @@ from typing import Any, TextIO
 from wrapt import register_post_import_hook
 
 from agentbook.base.notices import is_notice
-from agentbook.book.loop_thread import on_our_loops
+from agentbook.book.runtime.loop_thread import on_our_loops
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.models.messages import Image
 

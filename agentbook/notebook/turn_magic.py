@@ -14,14 +14,17 @@ from agentbook.agents.worker.forks import fork_id, fork_prefix
 from agentbook.base.errors import OperationRejected, RunEnded, UsageError
 from agentbook.base.ids import CELL_REQUEST, check_run_id, text_token
 from agentbook.base.notices import echo
-from agentbook.book import Book, Run, operations
-from agentbook.book.notebook_origin import acting_for, name_now, whose
+from agentbook.book import Book, Run
+from agentbook.book.commands import operations
+from agentbook.book.runtime.notebook_origin import acting_for, name_now, whose
 from agentbook.crashlab import Fault
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.journal.model_requests import without_credentials
 from agentbook.durable.runs import idempotent_start, storage
 from agentbook.durable.runs.retention import made_unsafe_call
 from agentbook.durable.runs.snapshots import Origin, RunSnapshot
+from agentbook.history.calls import PROMPT, Call
+from agentbook.history.model_requests import Request
 from agentbook.notebook.cell_messages import CellMessage, continue_here, differs
 from agentbook.notebook.cell_requests import CellRequest, is_unattended, trail
 from agentbook.notebook.laboratory import laboratory
@@ -30,8 +33,6 @@ from agentbook.views.card import Found
 from agentbook.views.cell_changes import CellFacts, Change, changes_between
 from agentbook.views.chat.exchanges import OPENING
 from agentbook.views.dashboard import line_of
-from agentbook.views.history.calls import PROMPT, Call
-from agentbook.views.history.model_requests import Request
 from agentbook.views.untrusted_text import clipped, visible
 from agentbook.views.words import VARIABLE_CHANGED, counted
 

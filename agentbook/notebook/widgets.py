@@ -24,11 +24,8 @@ from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.reloading import outdated_tools
 from agentbook.base import system
 from agentbook.base.errors import RunNotFound, UsageError
-from agentbook.book import Book, Run, front_end
-from agentbook.book.base import BookBase
+from agentbook.book import Book, Run
 from agentbook.book.book import WaitingList
-from agentbook.book.definitions import variables_named
-from agentbook.book.export import LoadedRun
 from agentbook.book.live.chat_actions import act, act_on_book, sample
 from agentbook.book.live.followers import LiveRuns, report
 from agentbook.book.live.fork_actions import compare_tries, edit_or_fork
@@ -38,6 +35,10 @@ from agentbook.book.live.presenters import (
     RunViews,
     read_now,
 )
+from agentbook.book.reading.export import LoadedRun
+from agentbook.book.runtime.book_state import BookBase
+from agentbook.book.runtime.definitions import variables_named
+from agentbook.book.waiting import front_end
 from agentbook.durable.journal.records import timestamp
 from agentbook.durable.runs import storage
 from agentbook.views import messages, words

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, overload
 
 from agentbook.base.errors import UsageError
+from agentbook.history.calls import Call
 from agentbook.views import call_rows, html, words
-from agentbook.views.history.calls import Call
 from agentbook.views.timeline import html as timeline_html
 from agentbook.views.timeline import text as timeline_text
 from agentbook.views.timeline.table import of_calls

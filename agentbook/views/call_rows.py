@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from agentbook.base.errors import MissingExtra
 from agentbook.base.usage import read_usage
-from agentbook.views.history.calls import Call
+from agentbook.history.calls import Call
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -10,9 +10,9 @@ from operator import countOf
 
 from agentbook.base.usage import read_usage
 from agentbook.durable.journal.records import Record, usage_in
+from agentbook.history.calls import Call, Event
+from agentbook.history.run_history import History
 from agentbook.views import tables
-from agentbook.views.history.calls import Call, Event
-from agentbook.views.history.run_history import History
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.untrusted_text import visible
 from agentbook.views.words import plural

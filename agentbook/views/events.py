@@ -25,8 +25,8 @@ from agentbook.durable.journal.records import (
     Stopped,
     TimerFired,
 )
-from agentbook.views.history.calls import Call, Event
-from agentbook.views.history.run_history import History
+from agentbook.history.calls import Call, Event
+from agentbook.history.run_history import History
 
 Kind = Literal[
     "turn_started",

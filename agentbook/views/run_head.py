@@ -9,10 +9,10 @@ from html import escape
 from agentbook.base.notices import what_happened
 from agentbook.base.usage import Spent, spent_by
 from agentbook.durable.journal.records import Claim, Commit, Pause, Redactions, Stopped, merged_redactions
+from agentbook.history.calls import Call, Event
+from agentbook.history.run_history import History
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.views import words
-from agentbook.views.history.calls import Call, Event
-from agentbook.views.history.run_history import History
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.words import Tone, plural

@@ -21,20 +21,20 @@ from sphinx.util.docutils import SphinxDirective
 
 import agentbook
 from agentbook import crashlab, gateway, hooks
-from agentbook.adapters import base as adapter_api
+from agentbook.adapters import api as adapter_api
 from agentbook.book import Input, LoadedRun, RunInfo, RunResult
+from agentbook.book.cells.run_blocks import CellRun
 from agentbook.book.proofs.verification import Proof
-from agentbook.book.run_blocks import CellRun
 from agentbook.cli.app import app as command_line
 from agentbook.crashlab import pytest_plugin
 from agentbook.crashlab.tutorial import fence
-from agentbook.durable.calls.saga import Saga
+from agentbook.durable.calls.named.saga import Saga
 from agentbook.durable.calls.tool_call_types import ToolOutcome
 from agentbook.durable.journal.records import Envelope, Record
 from agentbook.durable.runs.pending import Waiting
+from agentbook.history.model_requests import Request
 from agentbook.notebook.magics import MAGICS
 from agentbook.views.events import StreamEvent
-from agentbook.views.history.model_requests import Request
 
 SECTIONS = {
     "Books and runs": ("book", "history", "proofs"),

@@ -17,7 +17,7 @@ import work
 
 import agentbook
 from agentbook import handler
-from agentbook.durable.calls.claiming import JournalRequest, Limits, open_journal
+from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, open_journal
 from agentbook.durable.journal.fenced_writer import Place
 from agentbook.durable.journal.reader import FoldCache, read_fold
 from agentbook.jetstream.client.connection import Connection, connect

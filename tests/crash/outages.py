@@ -26,7 +26,7 @@ from clock_jumps import set_clock
 from processes import alive, wait_until
 
 from agentbook.base.settings import Settings
-from agentbook.book.loop_thread import LoopThread
+from agentbook.book.runtime.loop_thread import LoopThread
 from agentbook.jetstream.server import embedded
 
 NO_ROOT = "no root that may mount a file system image in a namespace of its own"

@@ -15,7 +15,7 @@ from agentbook import SagaAborted
 from agentbook.base import system
 from agentbook.base.errors import OperationRejected, RunHalted
 from agentbook.base.failpoints import INPUT_FAILPOINTS, SAGA_FAILPOINTS, STEP_FAILPOINTS, WAIT_FAILPOINTS
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim
 
 REACHED_BY = {

@@ -10,7 +10,7 @@ from agents import fleet
 from deadlines import DEADLINE
 from processes import wait_until
 
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import InputPlaced
 from agentbook.durable.runs import inputs
 

@@ -33,8 +33,8 @@ from deadlines import DEADLINE
 from agentbook import RunHalted, crashlab
 from agentbook.base.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook
 from agentbook.crashlab import Fault
-from agentbook.views.history.crash_prediction import predict
-from agentbook.views.history.run_history import History
+from agentbook.history.crash_prediction import predict
+from agentbook.history.run_history import History
 
 CELLS = [
     pytest.param(failpoint, turn, id=f"{failpoint}-{name}")

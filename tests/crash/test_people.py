@@ -10,7 +10,7 @@ from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import crashlab
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.crashlab import Fault
 from agentbook.durable.journal.records import Answer, Pause, Question, ToolIntent, ToolResult
 

@@ -15,7 +15,7 @@ from tiers import EXHAUSTIVE
 from agentbook import AgentbookError, crashlab
 from agentbook import open as open_book
 from agentbook.base.errors import OperationRejected
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.crashlab import Fault
 from agentbook.testing import audit
 

@@ -17,7 +17,7 @@ from processes import suspend, wait_until
 
 import agentbook
 from agentbook.base.errors import JournalUnavailable
-from agentbook.book.metrics import DEGRADED, MetricsReader
+from agentbook.book.monitoring.metrics import DEGRADED, MetricsReader
 from agentbook.jetstream.client.streams import layout
 from agentbook.jetstream.replica_health import replica_faults
 

@@ -14,7 +14,7 @@ from tiers import EXHAUSTIVE
 from agentbook import SagaAborted, crashlab
 from agentbook.base.errors import RunHalted, RunNotFound
 from agentbook.base.ids import root_of
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.crashlab import Fault
 
 EVERY = 1 if EXHAUSTIVE else 6

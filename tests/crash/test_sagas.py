@@ -8,7 +8,7 @@ from deadlines import DEADLINE
 
 from agentbook import SagaAborted, crashlab
 from agentbook.base.errors import RunCancelledError, RunHalted
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.crashlab import Fault
 from agentbook.durable.journal.records import SagaCompensated, SagaFailed
 

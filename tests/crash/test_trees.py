@@ -13,7 +13,7 @@ from deadlines import DEADLINE, NEVER
 from tiers import EXHAUSTIVE
 
 from agentbook import crashlab
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.crashlab import Fault
 from agentbook.durable.journal.records import Claim, ToolIntent
 from agentbook.durable.runs import storage

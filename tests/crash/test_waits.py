@@ -15,7 +15,7 @@ from tiers import times
 
 from agentbook import Budget, LimitReached, crashlab, handler
 from agentbook import open as open_book
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim, ModelResponse, Pause
 from agentbook.durable.runs.events import decode
 from agentbook.jetstream.client.streams import HISTORY, TASKS, TIMERS

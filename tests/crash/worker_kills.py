@@ -14,7 +14,7 @@ from pathlib import Path
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim
 
 PAYMENTS = 5

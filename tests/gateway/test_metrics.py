@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 import agentbook
 from agentbook import Agent, ModelReply, ScriptedModel, tool, workflow
 from agentbook.base.errors import JournalUnavailable, OutcomeUnknown
-from agentbook.book.metrics import METRICS, MetricsReader
+from agentbook.book.monitoring.metrics import METRICS, MetricsReader
 from agentbook.cli.app import app
 from agentbook.durable.calls.step_roles import model_step
 from agentbook.gateway.server import Server

@@ -7,7 +7,7 @@ import itertools
 
 from deadlines import DEADLINE
 
-from agentbook.durable.calls.claiming import JournalRequest, Limits, open_journal
+from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, open_journal
 from agentbook.durable.journal.check import check
 from agentbook.durable.journal.fenced_writer import Place, Writer
 from agentbook.durable.journal.fold import Fold

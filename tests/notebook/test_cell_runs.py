@@ -205,6 +205,6 @@ def test_a_task_that_outlives_a_stopped_cell_still_waits_for_its_unsafe_step_whe
 
 
 def test_waiting_cell_prints_no_progress_notices(kernel):
-    kernel.execute("from agentbook.book.waiting_reasons import watch")
+    kernel.execute("from agentbook.book.waiting.waiting_reasons import watch")
     # In a script, this continues for as long as the caller waits.
     assert kernel.value("book.core.service.submit(watch(book, 'order', set())).result(DEADLINE) is None") == "True"

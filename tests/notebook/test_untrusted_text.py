@@ -32,7 +32,7 @@ from commands import run_agentbook
 from IPython.display import SVG, display
 from pydantic_evals import Case, Dataset
 from agentbook import ModelReply, RunHalted, workflow
-from agentbook.book.sample_counts import Explanation
+from agentbook.book.sampling.sample_counts import Explanation
 from agentbook.crashlab.trials import CallCounts, Exploration, Trial
 from agentbook.crashlab.tutorial import fence
 from agentbook.notebook.widgets import RunCard

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 from agentbook import ConfigError, JournalError, OperationRejected, RunHalted, Signal, UsageError, ValueNotJournalable
 from agentbook.adapters.any_library.matching import LoopJournal, ToolRule
 from agentbook.adapters.any_library.resources import ProviderResources
-from agentbook.adapters.base import AnswerStopped, CallerStep, RequestLimitReached
+from agentbook.adapters.api import AnswerStopped, CallerStep, RequestLimitReached
 
 T = TypeVar("T")
 

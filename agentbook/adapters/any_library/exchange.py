@@ -17,7 +17,7 @@ from agentbook.adapters.any_library.offered_tools import journaled_names
 from agentbook.adapters.any_library.routes import HttpRequest, read_request
 from agentbook.adapters.any_library.streams import EventReader, join_secrets, json_in, with_joined_secrets
 from agentbook.adapters.any_library.wire import HttpResponse
-from agentbook.adapters.base import CredentialFinder
+from agentbook.adapters.api import CredentialFinder
 
 
 class HttpCall(ABC):

@@ -7,9 +7,9 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypedDict
 
-from agentbook.adapters import base
+from agentbook.adapters import api
 from agentbook.adapters.any_library.wire import WireRequest
-from agentbook.adapters.base import AdapterCall, AdapterReply, AdapterResult
+from agentbook.adapters.api import AdapterCall, AdapterReply, AdapterResult
 
 
 class RequestSummary(TypedDict):
@@ -206,7 +206,7 @@ def fitting_calls(calls: list[AdapterCall], arguments: dict[str, Any], id_: str 
         return with_id
     by_size: dict[int, list[AdapterCall]] = {}
     for call in calls:
-        requested = base.as_json(call.input)
+        requested = api.as_json(call.input)
         if isinstance(requested, dict) and all(arguments.get(name) == value for name, value in requested.items()):
             by_size.setdefault(len(requested), []).append(call)
     return by_size[max(by_size)] if by_size else []

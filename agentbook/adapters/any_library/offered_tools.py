@@ -14,9 +14,9 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from agentbook import ConfigError
-from agentbook.adapters import base
+from agentbook.adapters import api
 from agentbook.adapters.any_library.wire import WireRequest
-from agentbook.adapters.base import AdapterCall, AgentSession, ToolPolicy
+from agentbook.adapters.api import AdapterCall, AgentSession, ToolPolicy
 
 # The tools that libraries add themselves, as "name: description". They only pass control or end the loop.
 _CONTROL_TOOLS = (
@@ -145,7 +145,7 @@ class OfferedTools:
         was_no_output = call.name in self._output_schemas and request.messages[-1]["role"] == "tool"
         if not (self.is_journaled(call.name) or was_no_output):
             return
-        if base.validation_error(call.input, self._schemas.get(call.name, {})):
+        if api.validation_error(call.input, self._schemas.get(call.name, {})):
             return  # the library has answered the invalid arguments itself
         problem = f"The model received a result of {call.name} that did not come from the journaled tool."
         has_effects = any(rule.name == call.name and not rule.policy.read_only for rule in _live_rules())

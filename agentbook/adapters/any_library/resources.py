@@ -12,7 +12,7 @@ from agentbook.adapters.any_library.formats import Json
 from agentbook.adapters.any_library.matching import LoopJournal, Outgoing, RequestFailed
 from agentbook.adapters.any_library.routes import HttpRequest
 from agentbook.adapters.any_library.wire import json_object
-from agentbook.adapters.base import AdapterReply, digest
+from agentbook.adapters.api import AdapterReply, digest
 
 Work = Callable[[], Awaitable[AdapterReply]]
 

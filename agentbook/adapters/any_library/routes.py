@@ -15,7 +15,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from agentbook.adapters.any_library.formats import UNREADABLE, format_at
 from agentbook.adapters.any_library.wire import OpaqueRequest, WireRequest, json_object
-from agentbook.adapters.base import CredentialFinder, digest
+from agentbook.adapters.api import CredentialFinder, digest
 
 # Bedrock's streams are left out: a secret in their binary frames could not be redacted.
 _GENERATION = re.compile(

@@ -18,8 +18,8 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 
 from agentbook import Budget, ConfigError, LoopBounds, ProviderModel, RetryPolicy
-from agentbook.adapters import base
-from agentbook.adapters.base import OnUnknown, Replay, SessionAgent
+from agentbook.adapters import api
+from agentbook.adapters.api import OnUnknown, Replay, SessionAgent
 from agentbook.adapters.pydantic_ai.durable import Durable
 from agentbook.adapters.pydantic_ai.messages import has_library_content, history_of, history_of_stopped, prompt_of
 from agentbook.adapters.pydantic_ai.tools import function_tools
@@ -100,7 +100,7 @@ class PydanticAgent(SessionAgent):
             raise ConfigError(f"Invalid agent {agent!r:.80}: PydanticAgent expects a pydantic_ai.Agent.")
         self._limits: UsageLimits = options.get("usage_limits") or UsageLimits()
         loop = LoopBounds(max_iterations=self._limits.request_limit, max_duration=max_duration)
-        name = name or base.variable_name(agent, agent.name)
+        name = name or api.variable_name(agent, agent.name)
         super().__init__(agent, name, loop, budget=budget, retry=retry, timeout=timeout, version=version)
         unknown = sorted(options.keys() - _OPTIONS)
         if unknown:
@@ -113,7 +113,7 @@ class PydanticAgent(SessionAgent):
         self._stream = stream
         self._result_limit = [] if max_result_characters is None else [_ResultLimit(max_result_characters)]
         self._policy: dict[str, Any] = {"replay": replay, "on_unknown": on_unknown}
-        if base.ToolPolicy(replay, on_unknown) != base.ToolPolicy() and Durable.from_agent(agent) is not None:
+        if api.ToolPolicy(replay, on_unknown) != api.ToolPolicy() and Durable.from_agent(agent) is not None:
             raise ConfigError(f"Agent {self.name} has a Durable capability: pass replay= and on_unknown= to that.")
         self.parts = _parts_of(agent)
         self._output_type = options.get("output_type") or agent.output_type
@@ -141,7 +141,7 @@ class PydanticAgent(SessionAgent):
     @property
     def replays(self) -> dict[str, Replay]:
         own = Durable.from_agent(self.agent)
-        policy = own.policy if own else base.ToolPolicy(**self._policy)
+        policy = own.policy if own else api.ToolPolicy(**self._policy)
         tools = function_tools(self.agent.toolsets)
         return {tool.name: policy.for_tool(tool.name, tool.metadata).replay for tool in tools}
 
@@ -199,12 +199,12 @@ class PydanticAgent(SessionAgent):
 
     @property
     def secrets(self) -> dict[str, str]:
-        found = base.credentials_of({"settings": self.model_settings})
+        found = api.credentials_of({"settings": self.model_settings})
         if isinstance(self._model, Model):
             found |= secrets_of(self._model)
         return found
 
-    async def answer(self, turn: base.ConversationTurn) -> tuple[object, Any]:
+    async def answer(self, turn: api.ConversationTurn) -> tuple[object, Any]:
         options = dict(self._options)
         messages = turn.messages
         usage = RunUsage()
@@ -224,11 +224,11 @@ class PydanticAgent(SessionAgent):
         with capture_run_messages() as so_far:
             try:
                 result = await self.agent.run(prompt_of(messages), usage=usage, infer_name=False, **options)
-            except base.AnswerStopped as stopped:
+            except api.AnswerStopped as stopped:
                 return stopped, history_of_stopped(so_far, turn)
             except UsageLimitExceeded as error:
                 if turn.max_requests is not None and usage.requests >= turn.max_requests:
-                    raise base.RequestLimitReached from error
+                    raise api.RequestLimitReached from error
                 raise
         return result.output, history_of(result.all_messages())
 
@@ -266,11 +266,11 @@ def wrapper_of(agent: AbstractAgent[Any, Any]) -> PydanticAgent:
 
 def _reduce(value: object) -> object:
     if isinstance(value, AbstractAgent) and value.name is None:
-        value.name = base.variable_name(cast("object", value), None)  # a child process cannot infer it
+        value.name = api.variable_name(cast("object", value), None)  # a child process cannot infer it
     return NotImplemented
 
 
-base.reducers.append(_reduce)
+api.reducers.append(_reduce)
 
 
 def _parts_of(agent: AbstractAgent[Any, Any]) -> list[object]:
@@ -327,6 +327,6 @@ def _form_of(output: object) -> object:
     if inspect.isroutine(output) or _comparable(output) is None:
         return _comparable(output)
     try:
-        return base.digest(TypeAdapter[object](cast("Any", output)).json_schema())
+        return api.digest(TypeAdapter[object](cast("Any", output)).json_schema())
     except PydanticUserError:  # it has no schema
         return getattr(output, "__name__", None)

@@ -21,7 +21,7 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.wrapper import WrapperModel
 
 from agentbook import ModelError
-from agentbook.adapters.base import AgentSession, Scope, stream_proxy
+from agentbook.adapters.api import AgentSession, Scope, stream_proxy
 from agentbook.models.interop import check_complete, on_this_loop, text_of
 
 Events = AsyncIterator[ModelResponseStreamEvent]

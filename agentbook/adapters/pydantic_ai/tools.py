@@ -23,8 +23,8 @@ from pydantic_ai.messages import CapabilityEvent, CustomEvent, ToolReturnPart
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset, ToolsetTool, WrapperToolset
 
 from agentbook import OutcomeUnknown, ToolCall, ToolError
-from agentbook.adapters import base
-from agentbook.adapters.base import AdapterCall, AdapterResult, RunningCall, as_json
+from agentbook.adapters import api
+from agentbook.adapters.api import AdapterCall, AdapterResult, RunningCall, as_json
 from agentbook.adapters.pydantic_ai.messages import FILES, plain_images, restore_plain_images
 from agentbook.models.interop import content_of
 
@@ -67,10 +67,10 @@ async def run_call(call: AdapterCall, params: Any, run: Callable[[Any], Awaitabl
             "Declare the tool with durable=False, and pass capabilities=[Durable()] to the inner agent's run."
         ) from error
     except Exception as error:
-        if is_unsafe and is_server and base.names_interruption(str(error)):
+        if is_unsafe and is_server and api.names_interruption(str(error)):
             raise OutcomeUnknown(str(error)) from error
         raise
-    if is_unsafe and is_server and base.names_interruption(getattr(result, "message", "")):
+    if is_unsafe and is_server and api.names_interruption(getattr(result, "message", "")):
         raise OutcomeUnknown(result.message)
     if is_unsafe and result.kind == "model_retry" and _INTERRUPTED.match(result.message):
         raise OutcomeUnknown(result.message)
@@ -109,17 +109,17 @@ def with_key_arguments(call: AdapterCall, params: Any) -> AdapterCall:
     """Prepare a call for its effect key. Raise ConfigError if the key does not fit the tool."""
     if call.policy.once is None:
         return call
-    declared = base.properties_of(call.parameters)
+    declared = api.properties_of(call.parameters)
     # The schema of a tool whose only parameter is a model shows that model's fields instead.
     call_func = getattr(getattr(params, "tool", None), "call_func", None)
     function_schema = getattr(call_func, "__self__", None)
     if getattr(function_schema, "single_arg_name", None):
         declared = dict.fromkeys(params.tool_args)
-    base.check_once(call.policy.once, declared or None, call.name)
+    api.check_once(call.policy.once, declared or None, call.name)
 
     def key_arguments(changes: Mapping[str, object]) -> dict[str, object]:
         # The arguments for a dynamic toolset or an MCP server are not validated yet.
-        return base.typed_by_schema({"properties": declared}, _changed_args(params, changes))
+        return api.typed_by_schema({"properties": declared}, _changed_args(params, changes))
 
     return replace(call, key_arguments=key_arguments)
 
@@ -280,17 +280,17 @@ def _event_classes(classes: Sequence[type] = (CustomEvent, CapabilityEvent)) -> 
 def dump_tool_result(result: Any, codec: Any) -> AdapterResult:
     """Convert a `CallToolResult`. The payload's ``lost`` lists the fields whose types a replay cannot restore."""
     value = getattr(result, "result", None)
-    if base.is_table_or_picture(value):  # the views get the table or picture, and the library its content
+    if api.is_table_or_picture(value):  # the views get the table or picture, and the library its content
         converted = dump_tool_result(replace(result, result=content_of(value)), codec)
         converted.payload["call"]["result"] = converted.output
         return replace(converted, output=value)
     if isinstance(value, ToolReturn):
-        if base.is_table_or_picture(value.metadata):
+        if api.is_table_or_picture(value.metadata):
             ToolCall.show(value.metadata)
-        typed, lost = base.typed_fields(cast("Any", value), {"return_value": FILES, "metadata": ()})
+        typed, lost = api.typed_fields(cast("Any", value), {"return_value": FILES, "metadata": ()})
         result = replace(result, result=replace(cast("Any", value), metadata=as_json(value.metadata)))
     else:
-        typed, lost = base.typed_fields(result, {"result": FILES})
+        typed, lost = api.typed_fields(result, {"result": FILES})
     dumped = codec.dump(result)
     payload = {"call": dumped, "typed": typed, "lost": lost, "plain_images": plain_images(cast("object", value))}
     match dumped:
@@ -313,7 +313,7 @@ def load_tool_result(stored: AdapterResult, codec: Any) -> Any:
         kind = "model_retry" if stored.error.type == ModelRetry.__name__ else "tool_failed"
         return codec.load({"kind": kind, "message": stored.error.message})
     if stored.payload is None:
-        output = content_of(stored.output) if base.is_table_or_picture(stored.output) else stored.output
+        output = content_of(stored.output) if api.is_table_or_picture(stored.output) else stored.output
         return codec.load({"kind": "tool_return", "result": as_json(output)})
     result = codec.load({"result": stored.output, **stored.payload["call"]})
     holder = result if "result" in stored.payload["typed"] else getattr(result, "result", None)
@@ -332,7 +332,7 @@ def with_reviewer_note(result: Any, stored: AdapterResult) -> Any:
     if not hasattr(result, "result"):
         return result
     value: Any = result.result
-    noted = base.with_note(value, stored.note)
+    noted = api.with_note(value, stored.note)
     if noted is not None:
         return replace(result, result=noted)
     returned = cast("Any", value if isinstance(value, ToolReturn) else ToolReturn(value))

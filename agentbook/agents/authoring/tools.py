@@ -21,18 +21,18 @@ from agentbook.base.codec.scalars import escape_surrogates
 from agentbook.base.errors import ConfigError, InvalidInput, OutcomeUnknown
 from agentbook.base.failpoints import substituted
 from agentbook.base.ids import check_name
-from agentbook.durable.calls.code_execution import is_replayed_code
 from agentbook.durable.calls.code_fingerprints import Declared
 from agentbook.durable.calls.effect_naming import Effect, Once, check_once, effect_of
-from agentbook.durable.calls.reconcilers import fence_argument
-from agentbook.durable.calls.step_functions import (
+from agentbook.durable.calls.named.step_functions import (
     Reconcile,
     refuse_keyed_compensation,
     returns,
     routine_of,
     typed_arguments,
 )
-from agentbook.durable.calls.step_functions import call as call_function
+from agentbook.durable.calls.named.step_functions import call as call_function
+from agentbook.durable.calls.reconcilers import fence_argument
+from agentbook.durable.calls.replay.code_execution import is_replayed_code
 from agentbook.durable.calls.tool_call_types import ToolCall, function_name, without_partial
 from agentbook.durable.journal.records import OnUnknown, Replay
 

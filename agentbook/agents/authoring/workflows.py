@@ -21,7 +21,7 @@ from agentbook.durable.runs.limits import LONGEST_SECONDS, LoopBounds
 from agentbook.durable.runs.retries import RetryPolicy
 
 if TYPE_CHECKING:
-    from agentbook.durable.calls.workflow_context import WorkflowContext
+    from agentbook.durable.calls.named.workflow_context import WorkflowContext
 
 Context = TypeVar("Context", contravariant=True)
 

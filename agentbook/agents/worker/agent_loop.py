@@ -43,8 +43,8 @@ from agentbook.base.ids import root_of
 from agentbook.durable.calls.approval_edits import with_note
 from agentbook.durable.calls.call_path import ms_since
 from agentbook.durable.calls.effect_naming import Effect
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall, ToolFunction, ToolOutcome, function_name
-from agentbook.durable.calls.turn_journal import TurnJournal
 from agentbook.durable.journal.approval_requests import denial_of
 from agentbook.durable.journal.fold import Fold, PastCall
 from agentbook.durable.journal.payloads import filled
@@ -53,6 +53,7 @@ from agentbook.durable.journal.records import ErrorInfo, FailedRequest, ToolInte
 from agentbook.durable.journal.tool_results import as_written
 from agentbook.durable.journal.workflow_records import NamedRecords
 from agentbook.durable.runs.inputs import MODES, Placed
+from agentbook.history.run_history import History
 from agentbook.models import (
     AssistantMessage,
     Message,
@@ -69,7 +70,6 @@ from agentbook.models.model import ToolOrigin, answering, report_reply, requesti
 from agentbook.models.model import ask as ask_model
 from agentbook.models.plain_values import Sent, of_stored
 from agentbook.models.retries_and_fallbacks import exhausted_error, following
-from agentbook.views.history.run_history import History
 
 _INVALID = "Invalid final answer: "
 _EMPTY = "Your reply was empty. Answer the last message, or call a tool."

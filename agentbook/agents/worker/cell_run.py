@@ -21,11 +21,11 @@ from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, JournalUnavailable, RunEnded, Signal, Stale
 from agentbook.base.ids import CELL_CODE, new_claim_id
 from agentbook.base.settings import Settings
-from agentbook.durable.calls.claiming import JournalRequest, Limits
 from agentbook.durable.calls.execution_context import ExecutionContext
-from agentbook.durable.calls.turn_journal import TurnJournal
-from agentbook.durable.calls.workflow_context import WorkflowContext
-from agentbook.durable.calls.workflow_control import WorkflowControl
+from agentbook.durable.calls.named.workflow_context import WorkflowContext
+from agentbook.durable.calls.named.workflow_control import WorkflowControl
+from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.journal.fenced_writer import Place, Writer, fenced_by
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import FoldCache, read_fold

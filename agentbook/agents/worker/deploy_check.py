@@ -23,9 +23,9 @@ from agentbook.base.errors import (
     Settled,
     UsageError,
 )
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.calls.scopes import Scope
-from agentbook.durable.calls.turn_journal import TurnJournal
 from agentbook.durable.journal.approval_requests import approval_id
 from agentbook.durable.journal.records import Commit, Pause
 from agentbook.durable.journal.redaction import Redactor

@@ -20,8 +20,8 @@ from agentbook.agents.worker.registry import registration_of, sub_agents_of
 from agentbook.agents.worker.scratch_book import ScratchBook
 from agentbook.agents.worker.turn import ReplayLog, Turn, TurnTask
 from agentbook.base.errors import Paused
-from agentbook.durable.calls.claiming import JournalRequest, Limits
-from agentbook.durable.calls.turn_journal import TurnJournal
+from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.journal.fenced_writer import Place
 from agentbook.durable.journal.reader import FoldCache
 from agentbook.durable.journal.redaction import Redactor

@@ -33,8 +33,8 @@ from agentbook.durable.calls.gate import (
     Use,
     refuse_new_call,
 )
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.scopes import Scope
-from agentbook.durable.calls.turn_journal import TurnJournal
 from agentbook.durable.journal.approval_requests import approval_id, changed_arguments
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.fenced_writer import Place, Writer
@@ -43,9 +43,9 @@ from agentbook.durable.journal.payloads import fetch_value
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.snapshots import Fork
+from agentbook.history.calls import Call
 from agentbook.jetstream.client.connection import Connection
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.views.history.calls import Call
 
 PRETEND = "pretend"
 """The `Call.source` of a call that returned a value from ``pretend=``."""

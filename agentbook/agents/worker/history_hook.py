@@ -16,8 +16,8 @@ from pydantic import JsonValue
 from agentbook.agents.authoring.agents import Agent, may_be_unsafe
 from agentbook.base import codec
 from agentbook.base.errors import UsageError
-from agentbook.durable.calls import step_functions
-from agentbook.durable.calls.turn_journal import TurnJournal
+from agentbook.durable.calls.named import step_functions
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.journal.records import HistoryEdited
 from agentbook.models import AssistantMessage, Message, ModelRequest, ToolMessage, UserMessage
 from agentbook.models.context_window import REMOVED, paired

@@ -30,10 +30,10 @@ from agentbook.durable.journal.records import (
     Stopped,
     Timer,
 )
+from agentbook.history.calls import PROMPT, Call, CallKind
+from agentbook.history.run_history import History
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.model import as_reply
-from agentbook.views.history.calls import PROMPT, Call, CallKind
-from agentbook.views.history.run_history import History
 
 _SHORT_INPUT = 300
 

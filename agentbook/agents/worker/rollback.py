@@ -14,10 +14,10 @@ from agentbook.agents.worker.task_context import TaskContext
 from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import JournalError, Paused, RollingBack, UsageError
 from agentbook.base.notices import RETURNED_BUT
+from agentbook.durable.calls.named.saga import compensate_all, compensation_halt, shielded
+from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.reconcilers import reconciled
-from agentbook.durable.calls.saga import compensate_all, compensation_halt, shielded
 from agentbook.durable.calls.tool_call_types import Binding, ToolCall
-from agentbook.durable.calls.workflow_control import WorkflowControl
 from agentbook.durable.journal import saga_compensation
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import DIED, PastCall

@@ -1,4 +1,4 @@
-"""Report a run's skipped steps and redacted values (`durable/calls/reruns.py`, `redaction_notices.py`).
+"""Report a run's skipped steps and redacted values (`durable/calls/named/reruns.py`, `redaction_notices.py`).
 
 The journal has their records. The snapshot has their names for the run's warning, because a list of runs reads no
 journals.
@@ -13,7 +13,7 @@ from contextlib import suppress
 from agentbook.base.errors import RunEnded
 from agentbook.base.ids import new_claim_id, root_of
 from agentbook.base.notices import notify
-from agentbook.durable.calls.turn_journal import TurnJournal
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.journal.fenced_writer import TailMoved, Writer
 from agentbook.durable.journal.reader import FoldCache, read_fold
 from agentbook.durable.journal.records import Commit, StepSkipped

@@ -11,7 +11,7 @@ from agentbook.agents.worker.forks import ForkInterceptor
 from agentbook.agents.worker.originals import OriginalStop
 from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import InputsQueued, ToolError
-from agentbook.durable.calls.turn_journal import TurnJournal
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.journal.records import Stopped
 from agentbook.durable.journal.unknown_outcomes import may_have_happened_in, start_of
 from agentbook.durable.runs.snapshots import StopRequest

@@ -35,10 +35,10 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.ids import child_id, depth_of, root_of
-from agentbook.durable.calls.model_concurrency import ModelSlots
-from agentbook.durable.calls.step_functions import AgentLike
+from agentbook.durable.calls.named.step_functions import AgentLike
+from agentbook.durable.calls.positional.model_concurrency import ModelSlots
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.tool_call_types import ToolCall, ToolFunction
-from agentbook.durable.calls.turn_journal import TurnJournal
 from agentbook.durable.journal.fenced_writer import Place, Writer
 from agentbook.durable.journal.fold import PastCall
 from agentbook.durable.journal.records import Commit, ErrorInfo, ToolIntent

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from agentbook.agents.worker.turn import Turn
-from agentbook.durable.calls.turn_journal import TurnJournal
-from agentbook.durable.calls.workflow_context import WorkflowContext
-from agentbook.durable.calls.workflow_control import WorkflowControl
+from agentbook.durable.calls.named.workflow_context import WorkflowContext
+from agentbook.durable.calls.named.workflow_control import WorkflowControl
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -43,9 +43,9 @@ from agentbook.base.errors import (
 )
 from agentbook.base.notices import notify
 from agentbook.base.settings import Settings
-from agentbook.durable.calls.claiming import JournalRequest, Limits
-from agentbook.durable.calls.code_tasks import is_cancelled
+from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
 from agentbook.durable.calls.provenance import provenance_of
+from agentbook.durable.calls.replay.code_tasks import is_cancelled
 from agentbook.durable.calls.tool_call_types import CallProgress
 from agentbook.durable.journal.fenced_writer import HOST, Place, Writer, fenced_by
 from agentbook.durable.journal.records import Record

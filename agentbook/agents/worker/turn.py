@@ -41,16 +41,16 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.failpoints import failpoint
-from agentbook.durable.calls.approvals import answer_for_stop
-from agentbook.durable.calls.claiming import JournalRequest, Limits, open_journal, reopen_journal
-from agentbook.durable.calls.code_tasks import library
 from agentbook.durable.calls.execution_context import NO_SERVICES, AgentsPort, ExecutionContext
 from agentbook.durable.calls.gate import Interceptor, refuse_new_call
-from agentbook.durable.calls.model_concurrency import ModelSlots
+from agentbook.durable.calls.named.workflow_context import WorkflowContext
+from agentbook.durable.calls.named.workflow_control import ToolContext, WorkflowControl
+from agentbook.durable.calls.positional.approvals import answer_for_stop
+from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, open_journal, reopen_journal
+from agentbook.durable.calls.positional.model_concurrency import ModelSlots
+from agentbook.durable.calls.positional.turn_journal import SubAgentsPort, TurnJournal
+from agentbook.durable.calls.replay.code_tasks import library
 from agentbook.durable.calls.tool_call_types import CallProgress
-from agentbook.durable.calls.turn_journal import SubAgentsPort, TurnJournal
-from agentbook.durable.calls.workflow_context import WorkflowContext
-from agentbook.durable.calls.workflow_control import ToolContext, WorkflowControl
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.reader import FoldCache
 from agentbook.durable.journal.records import Commit, ErrorInfo, Pause, Replay, Wait, decode
@@ -71,11 +71,11 @@ from agentbook.durable.runs.snapshots import RunSnapshot, StepSnapshot, StopRequ
 from agentbook.durable.runs.storage import store
 from agentbook.durable.runs.timers import now_of
 from agentbook.durable.runs.wake_conditions import instant, modes_of
+from agentbook.history.previews import Preview, PreviewSender, UnrecordedReply
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import JOURNAL
 from agentbook.models import ModelRequest
 from agentbook.models.model import current_answering
-from agentbook.views.history.previews import Preview, PreviewSender, UnrecordedReply
 
 
 class ReplayLog:

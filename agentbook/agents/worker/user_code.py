@@ -11,7 +11,7 @@ import asyncio
 import ctypes
 from collections.abc import Awaitable, Callable
 
-from agentbook.durable.calls.code_tasks import UserLoop
+from agentbook.durable.calls.replay.code_tasks import UserLoop
 
 
 class UserCode:

@@ -25,8 +25,8 @@ from agentbook.base import codec
 from agentbook.base.errors import AgentbookError, ConfigError, ValueNotJournalable
 from agentbook.base.ids import text_token
 from agentbook.book.batches.batch import Batch, BatchRow, Score
+from agentbook.durable.calls.named.step_functions import in_thread
 from agentbook.durable.calls.provenance import provenance_of
-from agentbook.durable.calls.step_functions import in_thread
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.runs.snapshots import JUDGE_TITLE
 

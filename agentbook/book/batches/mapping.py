@@ -22,12 +22,19 @@ from agentbook.base.ids import first_run_of_row
 from agentbook.base.wrappers import ForeignAgent
 from agentbook.book.batches.batch import Batch, BatchRow, read_table
 from agentbook.book.batches.rows import for_each, read_existing, read_result
-from agentbook.book.export import live_views
-from agentbook.book.loop_thread import awaited, interrupted, process_kind, refuse_on_our_loops, stop_button, waited
-from agentbook.book.outcome import settled, until
-from agentbook.book.run_blocks import InCells
+from agentbook.book.cells.run_blocks import InCells
+from agentbook.book.reading.export import live_views
+from agentbook.book.reading.outcome import settled, until
+from agentbook.book.runtime.loop_thread import (
+    awaited,
+    interrupted,
+    process_kind,
+    refuse_on_our_loops,
+    stop_button,
+    waited,
+)
 from agentbook.book.starting import Starting, check_startable, is_read_only
-from agentbook.durable.calls.other_runs import admit_run, leave_calling_code
+from agentbook.durable.calls.named.other_runs import admit_run, leave_calling_code
 from agentbook.durable.journal.approval_requests import call_in
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.runs import control

@@ -16,11 +16,11 @@ from agentbook.base import codec
 from agentbook.base.errors import JournalError, OperationRejected
 from agentbook.base.ids import first_run_of_row, next_run_of_row
 from agentbook.base.usage import Usage, read_usage
-from agentbook.book.base import BookBase
 from agentbook.book.batches.batch import Batch, BatchRow, fields_of
-from agentbook.book.loop_thread import process_kind
-from agentbook.book.outcome import info_of, summary
-from agentbook.book.run_blocks import replaying_ended
+from agentbook.book.cells.run_blocks import replaying_ended
+from agentbook.book.reading.outcome import info_of, summary
+from agentbook.book.runtime.book_state import BookBase
+from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.journal.records import Record, usage_in
@@ -30,8 +30,8 @@ from agentbook.durable.runs.liveness import living_holder
 from agentbook.durable.runs.pending import waiting_in
 from agentbook.durable.runs.retention import made_unsafe_call
 from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
+from agentbook.history.run_history import History
 from agentbook.jetstream.client.connection import Connection
-from agentbook.views.history.run_history import History
 
 T = TypeVar("T")
 

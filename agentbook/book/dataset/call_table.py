@@ -18,18 +18,18 @@ from agentbook.base.ids import root_of
 from agentbook.base.times import When
 from agentbook.book.dataset.journal_scan import JournalScan, RunTree
 from agentbook.book.dataset.progress import reading_progress
-from agentbook.book.runtime import Runtime
+from agentbook.book.runtime.services import Runtime
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.payloads import filled_to_show
 from agentbook.durable.journal.records import decode
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.filters import Named, RunFilter
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.history.calls import Call, CallStatus, Event
+from agentbook.history.run_history import History, call_tree
 from agentbook.jetstream.client.refusals import Stored
 from agentbook.views import call_rows
 from agentbook.views.call_rows import Row
-from agentbook.views.history.calls import Call, CallStatus, Event
-from agentbook.views.history.run_history import History, call_tree
 from agentbook.views.words import plural
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import cast
 
 from agentbook.base.ids import root_of
-from agentbook.book.runtime import Runtime
+from agentbook.book.runtime.services import Runtime
 from agentbook.durable.journal.reader import read_stored
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.refusals import Json, Stored

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 
-from agentbook.book.loop_thread import process_kind
+from agentbook.book.runtime.loop_thread import process_kind
 
 REFRESH_SECONDS = 0.5
 """A read that is quicker than this shows nothing."""

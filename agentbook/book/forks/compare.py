@@ -16,10 +16,10 @@ from agentbook.base.errors import MissingExtra, UsageError
 from agentbook.base.ids import root_of
 from agentbook.base.usage import read_usage
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.history.calls import Call
 from agentbook.models.plain_values import MAX_CELLS, of_stored
 from agentbook.views import tables, words
 from agentbook.views.comparison import Pair, SideBySide, aligned, word_diff
-from agentbook.views.history.calls import Call
 from agentbook.views.run_facts import facts_of
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.untrusted_text import sentence, visible

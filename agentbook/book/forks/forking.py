@@ -16,11 +16,11 @@ from agentbook.agents.worker.forks import NO_VALUE, ForkChange, fork_id, fork_of
 from agentbook.base import codec
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import check_run_id, new_run_id, root_of
-from agentbook.book import operations
-from agentbook.book.definitions import variables_named
-from agentbook.book.export import LoadedRun, load
-from agentbook.book.notebook_origin import here, whose
+from agentbook.book.commands import operations
+from agentbook.book.reading.export import LoadedRun, load
 from agentbook.book.run import Run
+from agentbook.book.runtime.definitions import variables_named
+from agentbook.book.runtime.notebook_origin import here, whose
 from agentbook.book.starting import Starting, check_startable
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.journal.payloads import store_value
@@ -29,8 +29,8 @@ from agentbook.durable.journal.redaction_notices import redactions_of
 from agentbook.durable.runs import control, idempotent_start, storage
 from agentbook.durable.runs.snapshots import Fork, Origin, RunSnapshot, StepSnapshot
 from agentbook.durable.runs.timers import now_of
-from agentbook.views.history.calls import Call
-from agentbook.views.history.run_history import History, call_tree
+from agentbook.history.calls import Call
+from agentbook.history.run_history import History, call_tree
 
 
 class Forking(Starting):

@@ -8,10 +8,11 @@ from typing import cast
 
 from agentbook.base.codec import schemas
 from agentbook.base.errors import OperationRejected, UsageError
-from agentbook.book import Book, Run, operations
-from agentbook.book.options import ResumeFilters
-from agentbook.book.typed_answers import current_user, json_or_text
-from agentbook.durable.calls.step_functions import in_thread
+from agentbook.book import Book, Run
+from agentbook.book.commands import operations
+from agentbook.book.commands.options import ResumeFilters
+from agentbook.book.commands.typed_answers import current_user, json_or_text
+from agentbook.durable.calls.named.step_functions import in_thread
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting, waiting_in
 from agentbook.views.messages import Message
@@ -81,14 +82,15 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
 
 async def sample(run: Run, message: Mapping[str, object]) -> Message:
     """Handle "Sample 20×" for a model call: ``estimate`` returns the cost, and ``sample`` the counted decisions."""
-    from agentbook.book import sample_counts, sampling  # lazy, as in `Run.sample`
+    from agentbook.book.sampling import sample_counts  # lazy, as in `Run.sample`
+    from agentbook.book.sampling.sampler import Sampling
 
     def describe() -> str:
         call = _text(message, "position")
         sampler = run._sampler(call, None, "", True, quiet=True)  # pyright: ignore[reportPrivateUsage] - hidden from users
         if message.get("type") == "sample":
             return repr(sample_counts.sample(sampler, _SAMPLES))
-        planned = sampling.Sampling(sampler.call, sampler.model, [sampler.unchanged], _SAMPLES, bool)
+        planned = Sampling(sampler.call, sampler.model, [sampler.unchanged], _SAMPLES, bool)
         return planned.estimate(confirm=True)
 
     text = await in_thread(describe, [], {})

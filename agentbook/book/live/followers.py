@@ -23,17 +23,20 @@ from pydantic import JsonValue
 from agentbook.base.errors import AgentbookError, JournalError, RunNotFound
 from agentbook.base.ids import root_of
 from agentbook.book import Book
-from agentbook.book.base import BookBase
 from agentbook.book.live.dashboard_runs import DashboardRuns, has_row
 from agentbook.book.live.sub_agents import SubAgents
-from agentbook.book.live_facts import asks_of, at_work, facts, inputs_of
-from agentbook.book.outcome import newest_answer, resting, turns_of
+from agentbook.book.reading.live_facts import asks_of, at_work, facts, inputs_of
+from agentbook.book.reading.outcome import newest_answer, resting, turns_of
+from agentbook.book.runtime.book_state import BookBase
 from agentbook.durable.journal.payloads import filled_to_show, references
 from agentbook.durable.journal.records import Record, decode
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.run_index import Entry
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.history.feed import Subscriber
+from agentbook.history.previews import Preview
+from agentbook.history.run_history import History
 from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.streams import JOURNAL, RUNS
 from agentbook.views.chat import display as chat_display
@@ -42,9 +45,6 @@ from agentbook.views.chat.transcript import Drafts, Transcript, chat_of
 from agentbook.views.chat.types import Ask, Draft, InputStatus
 from agentbook.views.costs import tokens
 from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
-from agentbook.views.history.feed import Subscriber
-from agentbook.views.history.previews import Preview
-from agentbook.views.history.run_history import History
 from agentbook.views.messages import Message as ViewMessage
 from agentbook.views.messages import to_json
 from agentbook.views.run_facts import RunFacts

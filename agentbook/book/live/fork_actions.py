@@ -13,15 +13,16 @@ from agentbook.agents.worker.forks import ForkChange, fork_id
 from agentbook.agents.worker.originals import check_point
 from agentbook.base import codec
 from agentbook.base.errors import UsageError
-from agentbook.book import Run, operations
+from agentbook.book import Run
+from agentbook.book.commands import operations
 from agentbook.book.forks.compare import Comparison, compare_named
 from agentbook.book.live.chat_actions import parse_json
 from agentbook.durable.journal.payloads import unspilled
 from agentbook.durable.runs import storage
+from agentbook.history.calls import Call
 from agentbook.models.messages import Image
 from agentbook.models.plain_values import as_json, of_stored, without_images
 from agentbook.views.chat import forms
-from agentbook.views.history.calls import Call
 from agentbook.views.messages import Message, to_json
 
 _TYPED = "Your code receives this value as a Python object, which text cannot replace. To change it, use run.fork(…)."

@@ -15,10 +15,10 @@ from dataclasses import replace
 from agentbook.base import system
 from agentbook.base.errors import JournalUnavailable
 from agentbook.book import Run
-from agentbook.book.base import BookBase
 from agentbook.book.live.followers import LiveChat, LiveRun, LiveRuns, LiveTimeline, LiveView
 from agentbook.book.live.graph_presenter import GraphPresenter
 from agentbook.book.live.timeline_presenter import TimelinePresenter
+from agentbook.book.runtime.book_state import BookBase
 from agentbook.views import dashboard
 from agentbook.views.card import Frame
 from agentbook.views.chat import display as chat_display

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from agentbook.base.errors import JournalError
-from agentbook.book.base import BookBase
-from agentbook.book.live_facts import facts
+from agentbook.book.reading.live_facts import facts
+from agentbook.book.runtime.book_state import BookBase
 from agentbook.durable.journal.records import TERMINAL, Record, decode
 from agentbook.durable.runs import storage
+from agentbook.history.run_history import History
 from agentbook.jetstream.client.streams import JOURNAL
-from agentbook.views.history.run_history import History
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import Timeline, TimelineBuilder
 

@@ -45,10 +45,10 @@ from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.timers import now_of
+from agentbook.history.calls import Call
+from agentbook.history.run_history import History, call_tree
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import read_book_id
-from agentbook.views.history.calls import Call
-from agentbook.views.history.run_history import History, call_tree
 
 log = logging.getLogger(__name__)
 

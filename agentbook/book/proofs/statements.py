@@ -16,7 +16,7 @@ from agentbook.book.proofs.verification import FORMAT, MAX_BYTES
 from agentbook.durable.journal.approval_requests import key_of_approval, verdict
 from agentbook.durable.journal.records import Answer, ErrorInfo, InputPlaced, Question, StepValue
 from agentbook.durable.runs.snapshots import RunSnapshot
-from agentbook.views.history.calls import Call
+from agentbook.history.calls import Call
 
 Fields = dict[str, JsonValue]
 

@@ -20,11 +20,11 @@ from agentbook.base import system
 from agentbook.base.errors import FormatVersion, JournalError
 from agentbook.book import LoadedRun, Run
 from agentbook.durable.journal.records import Interruption
+from agentbook.history.calls import PROMPT, Call
+from agentbook.history.model_requests import serialized
+from agentbook.history.run_history import History
 from agentbook.models import Message, ModelReply, ModelRequest, ToolMessage, UserMessage
 from agentbook.models.messages import restored, stored
-from agentbook.views.history.calls import PROMPT, Call
-from agentbook.views.history.model_requests import serialized
-from agentbook.views.history.run_history import History
 
 VERSION = 1
 _HEADER = "agentbook recording"

@@ -20,7 +20,7 @@ from agentbook.base import codec
 from agentbook.base.errors import ConfigError, NotRecorded
 from agentbook.base.ids import BOOK_PREFIX, root_of
 from agentbook.book import LoadedRun, Run
-from agentbook.book.export import load
+from agentbook.book.reading.export import load
 from agentbook.book.recordings.exchanges import Exchange, is_recording, read, recorded_in
 from agentbook.models import Message, ModelReply, ModelRequest, ToolMessage
 from agentbook.models.model import RECORDED, as_recorded, requesting_run

@@ -31,10 +31,10 @@ from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.journal.records import Claim, Commit, Pause, Question, Record, Timer
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.snapshots import RunSnapshot, StepSnapshot, StopRequest
+from agentbook.history.run_history import History
 from agentbook.jetstream.client.refusals import Stored
 from agentbook.jetstream.client.streams import Names
 from agentbook.models.model import ask, requesting_for
-from agentbook.views.history.run_history import History
 from agentbook.views.untrusted_text import clipped
 
 _Woken = Literal["timer", "input"] | None

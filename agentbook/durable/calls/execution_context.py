@@ -8,7 +8,7 @@ from typing import Literal, Protocol
 
 from agentbook.base.clock import Clock, SystemClock
 from agentbook.base.settings import Settings
-from agentbook.durable.calls.step_functions import AgentLike
+from agentbook.durable.calls.named.step_functions import AgentLike
 from agentbook.durable.calls.tool_call_types import Answers, no_answers
 from agentbook.durable.journal.records import ErrorInfo, Question
 from agentbook.durable.journal.saga_compensation import RollbackSummary

@@ -15,14 +15,14 @@ from contextlib import asynccontextmanager, suppress
 from datetime import datetime
 
 from agentbook.base.errors import ConfigError, HaltSignal, Paused, ResumeHalt, RollingBack, RunEnded, Sleeping
-from agentbook.durable.calls.code_tasks import CodeTask, active_task
-from agentbook.durable.calls.code_timers import CodeTimers
 from agentbook.durable.calls.execution_context import ExecutionContext
 from agentbook.durable.calls.journal_port import JournalPort
-from agentbook.durable.calls.replay_order import yield_to_loop
-from agentbook.durable.calls.step_functions import running_steps
+from agentbook.durable.calls.named.step_functions import running_steps
+from agentbook.durable.calls.positional.tool_calls import running_tool
+from agentbook.durable.calls.replay.code_tasks import CodeTask, active_task
+from agentbook.durable.calls.replay.code_timers import CodeTimers
+from agentbook.durable.calls.replay.replay_order import yield_to_loop
 from agentbook.durable.calls.tool_call_types import Blocked
-from agentbook.durable.calls.tool_calls import running_tool
 from agentbook.durable.journal.records import Commit, timestamp
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
 

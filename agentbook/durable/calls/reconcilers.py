@@ -18,7 +18,7 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.errors import PayloadTooLarge, Signal, ValueNotJournalable
 from agentbook.base.ids import outside_key
-from agentbook.durable.calls.code_tasks import is_cancelled
+from agentbook.durable.calls.replay.code_tasks import is_cancelled
 from agentbook.durable.calls.tool_call_types import Reconcile
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import PastCall

@@ -2,8 +2,8 @@
 
 An approval is a question with the id ``approve:{key}`` and a digest of the tool name and exact arguments, so approving
 one call never approves another. Its answer is true, false, ``{"arguments": changes}`` or ``{"value": result}``. An
-intent holds the approved arguments, and is matched by the requested ones. `durable/calls/approvals.py` asks for
-approvals.
+intent holds the approved arguments, and is matched by the requested ones. `durable/calls/positional/approvals.py` asks
+for approvals.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ not only those that returned:
 | was safe when it started, and has no compensation | ``skip``, regardless of its outcome |
 | started a sub-agent, or is a `run.agent` | ``child``: that run is rolled back, regardless of its outcome |
 
-Planning is pure. `durable/calls/saga.py` runs the compensations.
+Planning is pure. `durable/calls/named/saga.py` runs the compensations.
 """
 
 from __future__ import annotations

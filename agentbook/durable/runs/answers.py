@@ -18,7 +18,7 @@ from agentbook.base.codec import schemas
 from agentbook.base.errors import NotFound, OperationRejected, RunEnded, UsageError
 from agentbook.base.ids import check_any_run_id, root_of, run_of, step_key, subject_of
 from agentbook.base.notices import how_to_answer
-from agentbook.durable.calls.step_functions import check_name
+from agentbook.durable.calls.named.step_functions import check_name
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
 from agentbook.durable.journal import resolutions
 from agentbook.durable.journal.approval_requests import key_of_approval, verdict

@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, JournalUnavailable, Signal, Stale
-from agentbook.durable.calls.claiming import JournalRequest
+from agentbook.durable.calls.positional.claiming import JournalRequest
 from agentbook.durable.journal.fenced_writer import SERVER
 from agentbook.durable.journal.records import FENCING, Claim, Commit, Pause, decode
 from agentbook.durable.runs.snapshots import RunSnapshot

@@ -28,12 +28,12 @@ from agentbook.base.errors import (
 )
 from agentbook.base.failpoints import failpoint
 from agentbook.base.ids import outside_key
-from agentbook.durable.calls.approvals import Admitted, Settled
 from agentbook.durable.calls.call_path import ms_since
 from agentbook.durable.calls.effect_naming import effect_of_input
 from agentbook.durable.calls.gate import NewCall
+from agentbook.durable.calls.positional.approvals import Admitted, Settled
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.tool_call_types import Blocked, PreparedCall, ToolCall
-from agentbook.durable.calls.turn_journal import TurnJournal
 from agentbook.durable.journal import approval_requests, replay_by_position
 from agentbook.durable.journal.error_outcomes import names_interruption
 from agentbook.durable.journal.fold import PastCall

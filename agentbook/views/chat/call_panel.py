@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 from pydantic_core import from_json, to_json
 
 from agentbook.base import codec
+from agentbook.history.calls import Call, Event
+from agentbook.history.model_requests import Request
 from agentbook.models.messages import UNKNOWN_CALL, AssistantMessage, Message, ToolMessage, UserMessage
 from agentbook.models.plain_values import as_text
 from agentbook.views import values, words
-from agentbook.views.history.calls import Call, Event
-from agentbook.views.history.model_requests import Request
 from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.values import LIVE, SAVED, DisplayLimits, note, text
 from agentbook.views.words import plural

@@ -41,12 +41,12 @@ from os.path import commonprefix
 from pydantic import JsonValue
 
 from agentbook.base.notices import printable
+from agentbook.history.calls import Call
 from agentbook.views import markdown, words
 from agentbook.views.card import Frame
 from agentbook.views.cell_changes import CellFacts
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, InputStatus
-from agentbook.views.history.calls import Call
 from agentbook.views.html import figure
 from agentbook.views.messages import Message, kept, to_json
 from agentbook.views.run_head import Head

@@ -6,10 +6,10 @@ from dataclasses import replace
 from operator import attrgetter
 
 from agentbook.durable.journal.block_steps import Try
+from agentbook.history.calls import Call
+from agentbook.history.run_history import History
 from agentbook.views import words
 from agentbook.views.chat.types import YOU, Entry
-from agentbook.views.history.calls import Call
-from agentbook.views.history.run_history import History
 from agentbook.views.values import written
 
 _REPLAYED = "from the journal"

@@ -40,6 +40,10 @@ from agentbook.durable.journal.records import (
     StepRuling,
     Stopped,
 )
+from agentbook.history.calls import PROMPT, Call, Event, Origin
+from agentbook.history.previews import Listener, Preview
+from agentbook.history.processes import Handover
+from agentbook.history.run_history import History, outcome_in
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.views import values, words
 from agentbook.views.card import frame_of
@@ -47,10 +51,6 @@ from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.latest_try import latest_try
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, EntryKind, EntryTone, InputStatus
-from agentbook.views.history.calls import PROMPT, Call, Event, Origin
-from agentbook.views.history.previews import Listener, Preview
-from agentbook.views.history.processes import Handover
-from agentbook.views.history.run_history import History, outcome_in
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.timeline.run_timeline import build as timeline_of

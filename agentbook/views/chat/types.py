@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from agentbook.durable.journal.records import Replay
+from agentbook.history.calls import Origin
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.forms import FormField, Pieces
-from agentbook.views.history.calls import Origin
 from agentbook.views.tables import approval
 
 EntryKind = Literal["person", "agent", "call", "model", "question", "note", "handover"]

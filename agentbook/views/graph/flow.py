@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from agentbook.durable.journal.records import SagaCompensated, SagaFailed
+from agentbook.history.calls import PROMPT, Call, Event
 from agentbook.views import words
-from agentbook.views.history.calls import PROMPT, Call, Event
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.values import written

@@ -8,7 +8,7 @@ from datetime import datetime
 from itertools import chain, pairwise
 from typing import Literal, NamedTuple
 
-from agentbook.views.history.calls import Call, Event
+from agentbook.history.calls import Call, Event
 from agentbook.views.timeline.outline import Line
 
 _LONGEST_WAIT = 0.03

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, Self
 
 from agentbook.durable.journal.records import Claim, Commit, Pause, SagaCompensated, SagaFailed
-from agentbook.views.history.calls import Call, Event
-from agentbook.views.history.run_history import History
+from agentbook.history.calls import Call, Event
+from agentbook.history.run_history import History
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.run_head import Head
 

@@ -27,9 +27,9 @@ from agentbook.durable.journal.records import (
     Stopped,
     Timer,
 )
+from agentbook.history.calls import Call, Origin
 from agentbook.models.model import RECORDED
 from agentbook.views import words
-from agentbook.views.history.calls import Call, Origin
 from agentbook.views.run_head import AT_WORK, paused
 from agentbook.views.timeline.bars import Bar
 from agentbook.views.timeline.outline import Line

@@ -8,8 +8,8 @@ from html import escape
 from pydantic import JsonValue
 
 from agentbook.durable.journal.records import Record
+from agentbook.history.run_history import History
 from agentbook.views import html
-from agentbook.views.history.run_history import History
 from agentbook.views.messages import to_json
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.run_head import HeadBuilder

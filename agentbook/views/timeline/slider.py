@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby, pairwise
 
+from agentbook.history.calls import Call, Event
+from agentbook.history.crash_prediction import Prediction, predict
 from agentbook.views import words
-from agentbook.views.history.calls import Call, Event
-from agentbook.views.history.crash_prediction import Prediction, predict
 from agentbook.views.messages import Message
 from agentbook.views.timeline import html as timeline_html
 from agentbook.views.timeline.outline import Line, outline

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, groupby
 
+from agentbook.history.calls import Call
+from agentbook.history.processes import Process
 from agentbook.views import words
-from agentbook.views.history.calls import Call
-from agentbook.views.history.processes import Process
 from agentbook.views.timeline.bars import bars
 from agentbook.views.timeline.outline import Line, RunTree, outline
 from agentbook.views.timeline.rows import Mark, Row, call_row, row_of

@@ -18,7 +18,7 @@ from crash.chaos.weather import Report, Times
 from agentbook import RunCancelledError, SagaAborted
 from agentbook.base.errors import AgentbookError, RunEnded
 from agentbook.book import Run
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim, Record, StepAttempt, StepError, StepValue, ToolIntent, ToolResult
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting, waiting_in

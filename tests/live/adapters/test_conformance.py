@@ -40,10 +40,10 @@ from agentbook import (
 from agentbook.base import system
 from agentbook.base.failpoints import FAILPOINTS, SAGA_FAILPOINTS
 from agentbook.base.settings import Settings
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.crashlab import fork_server
-from agentbook.views.history.crash_prediction import predict
-from agentbook.views.history.run_history import History
+from agentbook.history.crash_prediction import predict
+from agentbook.history.run_history import History
 
 HOSTS = [name for name in AGENT_HOSTS if EXHAUSTIVE or name != "hand-written"]
 """The example adapter runs only in ``make soak NAME=exhaustive``."""

@@ -53,7 +53,7 @@ from agentbook import (
     happened,
     workflow,
 )
-from agentbook.durable.calls import questions_and_sleeps
+from agentbook.durable.calls.named import questions_and_sleeps
 
 pytestmark = [pytest.mark.anyio]
 

@@ -12,7 +12,7 @@ from processes import wait_until
 from providers import script
 
 from agentbook import OutcomeUnknown, ResumeHalt, StepMismatch, UsageError
-from agentbook.adapters.base import AdapterCall, AdapterReply, AdapterResult, AgentSession, ToolPolicy
+from agentbook.adapters.api import AdapterCall, AdapterReply, AdapterResult, AgentSession, ToolPolicy
 
 pytestmark = [pytest.mark.anyio]
 

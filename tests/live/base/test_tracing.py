@@ -25,7 +25,7 @@ from agentbook import (
     tool,
     workflow,
 )
-from agentbook.adapters.base import AdapterCall, AdapterReply, AdapterResult, AgentSession
+from agentbook.adapters.api import AdapterCall, AdapterReply, AdapterResult, AgentSession
 from agentbook.base import tracing
 from agentbook.durable.runs.events import decode
 from agentbook.jetstream.client.streams import HISTORY

@@ -14,9 +14,9 @@ from typer.testing import CliRunner
 import agentbook
 from agentbook import AgentbookWarning, OutcomeUnknown, workflow
 from agentbook.base.errors import ResumeHalt, UsageError
-from agentbook.book.diagnosis import count_runs
 from agentbook.book.live.followers import LiveRuns
-from agentbook.book.metrics import MetricsReader
+from agentbook.book.monitoring.diagnosis import count_runs
+from agentbook.book.monitoring.metrics import MetricsReader
 from agentbook.cli.app import app
 from agentbook.durable.runs import periodic_repair, storage
 from agentbook.durable.runs.run_index import SEGMENT_SIZE

@@ -24,7 +24,7 @@ from agentbook import (
     tool,
 )
 from agentbook.book import Book
-from agentbook.views.history.previews import Preview
+from agentbook.history.previews import Preview
 
 pytestmark = [pytest.mark.anyio]
 

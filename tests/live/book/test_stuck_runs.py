@@ -16,9 +16,9 @@ from processes import environment, wait_until
 from typer.testing import CliRunner
 
 from agentbook import Budget, crashlab, handler
-from agentbook.book.code_loading import load_source
-from agentbook.book.live_facts import at_work
-from agentbook.book.stuck_runs import why_stuck
+from agentbook.book.reading.live_facts import at_work
+from agentbook.book.reading.stuck_runs import why_stuck
+from agentbook.book.runtime.code_loading import load_source
 from agentbook.cli.app import app
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.control import first_of_cell

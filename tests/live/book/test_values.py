@@ -330,7 +330,7 @@ def test_the_classes_of_a_script_are_those_of_its_code_in_any_other_process(book
     cell = {"cell_type": "code", "source": SHOP, "metadata": {"tags": ["agentbook"]}}
     (tmp_path / "shop.ipynb").write_text(json.dumps({"cells": [cell]}))
     assert python("shop.py") == ["charged", "asked"]
-    assert python("-c", f"from agentbook.book.code_loading import load_source; {shop}['go'](True)") == ["True"]
+    assert python("-c", f"from agentbook.book.runtime.code_loading import load_source; {shop}['go'](True)") == ["True"]
     assert python("shop.py") == ["True"]
 
 

@@ -27,8 +27,8 @@ from agentbook import (
     tool,
     workflow,
 )
-from agentbook.book import waiting_reasons
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
+from agentbook.book.waiting import waiting_reasons
 from agentbook.durable.runs import liveness
 
 ENVIRONMENT = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
@@ -44,8 +44,10 @@ async def refund(cents: int) -> str:
 def told(caplog, monkeypatch):
     """What was said so far."""
     monkeypatch.setattr(waiting_reasons, "_PAUSE", 0.05)
-    caplog.set_level(logging.INFO, "agentbook.book.waiting_reasons")
-    return lambda: [record.getMessage() for record in caplog.records if record.name == "agentbook.book.waiting_reasons"]
+    caplog.set_level(logging.INFO, "agentbook.book.waiting.waiting_reasons")
+    return lambda: [
+        record.getMessage() for record in caplog.records if record.name == "agentbook.book.waiting.waiting_reasons"
+    ]
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ from deadlines import DEADLINE, NEVER
 from engine_driver import a_run
 from live.journal_steps import through_proxy
 
-from agentbook.book import outcome
-from agentbook.book.outcome import until
+from agentbook.book.reading import outcome
+from agentbook.book.reading.outcome import until
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.control import cancel
 from agentbook.durable.runs.idempotent_start import start

@@ -16,8 +16,8 @@ from processes import wait_until
 from tiers import slow
 
 from agentbook.base.errors import ConfigError, UsageError
-from agentbook.book.code_loading import load_source
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.code_loading import load_source
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim
 from agentbook.durable.runs.engine import Engine
 from agentbook.jetstream.client.streams import HISTORY, TASKS

@@ -10,7 +10,7 @@ from processes import wait_until
 import agentbook
 from agentbook.base import system
 from agentbook.base.settings import Settings
-from agentbook.book.diagnosis import examine_runs
+from agentbook.book.monitoring.diagnosis import examine_runs
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.streams import JOURNAL
 from agentbook.jetstream.doctor import doctor

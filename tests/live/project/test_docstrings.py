@@ -31,7 +31,7 @@ from providers.script import Answer, Call
 
 import agentbook
 from agentbook import crashlab
-from agentbook.adapters.base import AgentSession
+from agentbook.adapters.api import AgentSession
 
 ROOT = Path(__file__).parents[3]
 TESTS = ROOT / "tests"

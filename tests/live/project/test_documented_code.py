@@ -26,8 +26,8 @@ from providers.script import Answer, Call
 
 import agentbook
 from agentbook import crashlab
-from agentbook.adapters import base as adapter_api
-from agentbook.book.run_blocks import CellRun
+from agentbook.adapters import api as adapter_api
+from agentbook.book.cells.run_blocks import CellRun
 from agentbook.cli.app import app as command_line
 from agentbook.jetstream.server import embedded
 from agentbook.notebook.magics import MAGICS

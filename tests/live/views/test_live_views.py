@@ -10,7 +10,7 @@ from processes import wait_until
 
 from agentbook import Agent, Image, ScriptedModel, ToolCall, handler, sub_agent, tool
 from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline
-from agentbook.book.live_facts import facts_now
+from agentbook.book.reading.live_facts import facts_now
 
 
 @handler("ends")

@@ -18,7 +18,7 @@ from program_hosts import RUN, InCell, Process, World
 from tiers import EXHAUSTIVE
 
 from agentbook import Durable, workflow
-from agentbook.book.run_blocks import InCells
+from agentbook.book.cells.run_blocks import InCells
 from agentbook.durable.journal.check import check
 
 AGENTS = int(os.environ.get("GENERATED_AGENTS") or (20 if EXHAUSTIVE else 0))

@@ -4,7 +4,7 @@ import asyncio
 import gc
 import inspect
 
-from agentbook.book.loop_thread import LoopThread
+from agentbook.book.runtime.loop_thread import LoopThread
 
 
 def test_work_whose_task_is_cancelled_before_it_starts_is_closed():

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from agentbook.book.loop_thread import detached
+from agentbook.book.runtime.loop_thread import detached
 
 
 def test_a_script_gets_its_own_interrupt_message(

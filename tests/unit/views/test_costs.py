@@ -6,7 +6,7 @@ import pytest
 import views_stories as stories
 from views_stories import Story
 
-from agentbook.book.export import frame
+from agentbook.book.reading.export import frame
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.records import ErrorInfo, FailedRequest, ModelResponse, Role, StepValue
 from agentbook.views.costs import Costs, RequestCosts, costs

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from IPython.core.formatters import DisplayFormatter
 
 from agentbook.book.book import RunList, WaitingList
-from agentbook.book.outcome import RunInfo
+from agentbook.book.reading.outcome import RunInfo
 from agentbook.durable.journal.records import ErrorInfo, Wait
 from agentbook.durable.runs.pending import Waiting
 from agentbook.durable.runs.snapshots import Final, RunSnapshot, StepSnapshot

@@ -9,9 +9,9 @@ from views_stories import Story
 from agentbook.durable.journal.fold import fold
 from agentbook.durable.journal.records import Resolution, StepAttempt, StepValue, ToolIntent
 from agentbook.durable.journal.unknown_outcomes import may_have_happened_in
+from agentbook.history.run_history import History
 from agentbook.views.chat import display as chat_display
 from agentbook.views.chat import transcript as chat
-from agentbook.views.history.run_history import History
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import build
 from agentbook.views.words import calls_to_check

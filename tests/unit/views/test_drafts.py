@@ -6,10 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from views_stories import Story
 
+from agentbook.history.previews import Preview
 from agentbook.views.chat.display import drafted
 from agentbook.views.chat.transcript import LONGEST, Drafts
 from agentbook.views.chat.types import Draft
-from agentbook.views.history.previews import Preview
 
 
 def piece(text: str, at: int = 0, *, claim: int = 1, turn: int = 0, position: int = 0, step: str = "agent") -> Preview:

@@ -25,9 +25,9 @@ from agentbook.durable.journal.records import (
     ToolIntent,
 )
 from agentbook.durable.runs.snapshots import StepSnapshot
+from agentbook.history.run_history import History
 from agentbook.views.chat import transcript as chat
 from agentbook.views.chat.transcript import Transcript
-from agentbook.views.history.run_history import History
 from agentbook.views.run_facts import RefusedWrite, RunFacts
 from agentbook.views.timeline import run_timeline as timeline
 

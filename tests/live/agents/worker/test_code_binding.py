@@ -14,7 +14,7 @@ from processes import wait_until
 
 import agentbook
 from agentbook import Agent, RunHalted, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.jetstream.client.streams import TASKS
 
 

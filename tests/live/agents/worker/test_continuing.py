@@ -17,7 +17,7 @@ from agentbook.agents.worker.forks import ForkChange
 from agentbook.agents.worker.time_limits import Stopwatch, end_if_overdue
 from agentbook.base import failpoints
 from agentbook.base.errors import LimitReached, RunCancelledError
-from agentbook.book import operations
+from agentbook.book.commands import operations
 from agentbook.durable.runs import control, inputs, storage
 from agentbook.durable.runs.dispatching import dispatch_of
 from agentbook.durable.runs.events import decode

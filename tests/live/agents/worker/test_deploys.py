@@ -35,8 +35,8 @@ from agentbook import (
 )
 from agentbook.agents.worker.deploy_check import predict
 from agentbook.agents.worker.who_executes_a_run import KnownCode
-from agentbook.book.code_loading import load_source
-from agentbook.book.diagnosis import examine_runs
+from agentbook.book.monitoring.diagnosis import examine_runs
+from agentbook.book.runtime.code_loading import load_source
 from agentbook.jetstream.client.streams import HISTORY, INPUTS, JOURNAL, MEMO, RUNS
 
 effects: list[object] = []

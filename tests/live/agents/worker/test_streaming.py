@@ -8,7 +8,7 @@ import pytest
 from deadlines import DEADLINE, NEVER
 
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, UsageError, handler, tool
-from agentbook.views.history.previews import Preview
+from agentbook.history.previews import Preview
 
 
 class Heard:
@@ -175,7 +175,7 @@ def test_stream_rejects_a_non_string(book):
 
 
 def test_a_model_does_not_wait_for_its_chunks_to_be_sent(book, monkeypatch):
-    monkeypatch.setattr("agentbook.views.history.previews.INTERVAL_SECONDS", NEVER)
+    monkeypatch.setattr("agentbook.history.previews.INTERVAL_SECONDS", NEVER)
     agent = Agent("speaker", model=ScriptedModel([" ".join(["word"] * 500)], stream=0))
     run = book.start(agent, "hi")
     assert run.wait().startswith("word word")

@@ -22,7 +22,7 @@ from agentbook.base.errors import (
     RunNotFound,
     UsageError,
 )
-from agentbook.durable.calls.claiming import JournalRequest, Limits, open_journal
+from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, open_journal
 from agentbook.durable.journal.fenced_writer import Place
 from agentbook.durable.journal.records import Claim
 from agentbook.models import ToolMessage

@@ -13,7 +13,7 @@ from agentbook import Agent, RetryPolicy, ScriptedModel, SettableClock, ToolCall
 from agentbook import open as open_book
 from agentbook.agents.authoring import Handler
 from agentbook.base.errors import RunCancelledError, RunHalted
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.runs import liveness
 from agentbook.durable.runs.idempotent_start import start
 from agentbook.durable.runs.timers import now_of

@@ -20,7 +20,8 @@ from agentbook.agents.authoring.agents import RemoteAgent
 from agentbook.agents.worker.forks import ForkChange
 from agentbook.base.errors import ConfigError, OperationRejected, RunCancelledError, RunHalted, SagaAborted, UsageError
 from agentbook.base.notices import AgentbookWarning
-from agentbook.book import operations, waiting_reasons
+from agentbook.book.commands import operations
+from agentbook.book.waiting import waiting_reasons
 
 ANSWER = "refunded 900, mailed"
 CHEAPER = {"at": "find_order", "value": {"status": "late", "cents": 5}}

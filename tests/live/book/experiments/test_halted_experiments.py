@@ -7,7 +7,7 @@ from pydantic_evals import Case, Dataset
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.agents.worker.forks import ForkChange
 from agentbook.base.errors import RunHalted
-from agentbook.book import operations
+from agentbook.book.commands import operations
 
 pytestmark = [pytest.mark.anyio]
 

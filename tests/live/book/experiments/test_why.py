@@ -24,8 +24,8 @@ from agentbook import (
     tool,
     workflow,
 )
-from agentbook.book.sample_counts import fisher
-from agentbook.book.sampling import ablations
+from agentbook.book.sampling.sample_counts import fisher
+from agentbook.book.sampling.sampler import ablations
 from agentbook.models import ModelRequest
 
 CAUSE, OTHER = "Keep <b>customers</b> at any cost.", "Answer briefly."

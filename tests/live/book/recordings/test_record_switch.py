@@ -17,8 +17,8 @@ from pydantic_ai import PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 import agentbook
 from agentbook import Agent, ModelReply, RecordedModel, ScriptedModel, ToolCall, crashlab, tool
 from agentbook.base.errors import ConfigError, JournalError, NotRecorded, RunHalted, SagaAborted
+from agentbook.history.previews import PreviewSender
 from agentbook.testing import assert_replays
-from agentbook.views.history.previews import PreviewSender
 
 
 @tool(replay="safe")

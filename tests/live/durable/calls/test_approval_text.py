@@ -9,7 +9,7 @@ from deadlines import DEADLINE
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.base.errors import RunWaiting
 from agentbook.book.run import next_steps
-from agentbook.book.waiting_reasons import waiting_reasons
+from agentbook.book.waiting.waiting_reasons import waiting_reasons
 from agentbook.durable.journal.approval_requests import approval_prompt
 
 SECRET = "sk-0123456789abcdef"

@@ -14,8 +14,8 @@ from tiers import times
 
 from agentbook import Agent, NotStarted, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.base.errors import OutcomeUnknown, ResumeHalt, RunHalted, SagaAborted, ToolError
-from agentbook.durable.calls.step_functions import Task
-from agentbook.durable.calls.workflow_control import WorkflowControl
+from agentbook.durable.calls.named.step_functions import Task
+from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.journal.records import ErrorInfo
 from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.models import ToolMessage

@@ -15,7 +15,7 @@ from live.durable.calls.test_replay_guards import charges, in_cell, run_twice
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, journaled, tool, workflow
-from agentbook.adapters.base import AgentSession
+from agentbook.adapters.api import AgentSession
 from agentbook.base.errors import (
     AgentbookError,
     ResumeHalt,

@@ -8,9 +8,9 @@ from compose_runs import Dies, Runs, dies_at, outcome, same, until
 from deadlines import DEADLINE
 
 from agentbook.base.errors import ConfigError, Fenced, ResumeHalt, ToolError
-from agentbook.durable.calls.parallel import Completed
-from agentbook.durable.calls.step_functions import Task
-from agentbook.durable.calls.workflow_control import WorkflowControl
+from agentbook.durable.calls.named.parallel import Completed
+from agentbook.durable.calls.named.step_functions import Task
+from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.journal.records import ErrorInfo, StepValue
 from agentbook.durable.journal.resolutions import StatedOutcome
 

@@ -22,7 +22,7 @@ from agentbook import Agent, RetryPolicy, RunWaiting, ScriptedModel, ToolCall, h
 from agentbook.agents.worker import task_delivery
 from agentbook.base.errors import AgentbookError, OutcomeUnknown, Paused, RunCancelledError, RunHalted, SagaAborted
 from agentbook.base.settings import Settings
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim, Pause, Question, QuestionClosed, StepValue
 
 pytestmark = [pytest.mark.anyio]

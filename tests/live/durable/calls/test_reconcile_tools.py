@@ -152,7 +152,7 @@ async def test_a_fenced_holder_does_not_call_the_reconciler(step):
 async def test_a_verdict_survives_a_crash(step):
     bank = Bank(happened("receipt 7"))
     await outcome(bank.call(await step.open()))
-    from agentbook.durable.calls import tool_calls
+    from agentbook.durable.calls.positional import tool_calls
 
     journal = await step.open(dispatch=2)
     original, tool_calls.append_result = tool_calls.append_result, None

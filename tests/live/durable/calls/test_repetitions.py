@@ -12,7 +12,7 @@ from reasons import raises_reason
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.base.errors import OperationRejected, OutcomeUnknown, ResumeHalt, RunHalted
-from agentbook.book.export import loaded
+from agentbook.book.reading.export import loaded
 from agentbook.durable.calls.reconcilers import did_not_happen, happened, unknown
 from agentbook.durable.journal.check import repetitions
 from agentbook.durable.journal.fold import fold

@@ -1,4 +1,4 @@
-"""An edited safe step runs again, and nothing else is skipped in silence (durable/calls/reruns.py)."""
+"""An edited safe step runs again, and nothing else is skipped in silence (durable/calls/named/reruns.py)."""
 
 import asyncio
 import linecache

@@ -15,8 +15,8 @@ from agentbook.base.errors import (
     RunEnded,
     ToolError,
 )
-from agentbook.durable.calls.step_functions import Task
-from agentbook.durable.calls.workflow_control import WorkflowControl
+from agentbook.durable.calls.named.step_functions import Task
+from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.journal.reader import FoldCache, read_fold
 from agentbook.durable.journal.records import ErrorInfo, Resolution
 from agentbook.durable.journal.redaction import Redactor

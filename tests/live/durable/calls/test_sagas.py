@@ -22,8 +22,8 @@ from agentbook.base.errors import (
     ToolError,
     UsageError,
 )
+from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.reconcilers import did_not_happen, happened, unknown
-from agentbook.durable.calls.workflow_control import WorkflowControl
 from agentbook.durable.journal.records import ErrorInfo, Pause, SagaCompensated, SagaFailed, StepRuling
 from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.durable.journal.workflow_records import NamedRecords

@@ -19,7 +19,7 @@ from agentbook.base.errors import (
     StepMismatch,
     UsageError,
 )
-from agentbook.durable.calls.turn_journal import TurnJournal
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
 
 FLIGHT, MAIL, SEAT = ToolCall("flight", {}), ToolCall("mail", {}), ToolCall("seat", {})
 

@@ -13,7 +13,7 @@ from reasons import raises_reason
 import agentbook
 from agentbook import Agent, AgentbookWarning, ScriptedModel, ToolCall, tool
 from agentbook.base.errors import OperationRejected, ResumeHalt, RunHalted
-from agentbook.durable.calls.step_functions import call
+from agentbook.durable.calls.named.step_functions import call
 from agentbook.durable.journal.error_outcomes import classify
 
 pytestmark = [pytest.mark.anyio]

@@ -29,9 +29,9 @@ from agentbook.base.errors import (
 )
 from agentbook.base.notices import AgentbookWarning
 from agentbook.base.settings import Settings
-from agentbook.durable.calls.code_tasks import code_of
+from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.reconcilers import did_not_happen, happened, unknown
-from agentbook.durable.calls.workflow_control import WorkflowControl
+from agentbook.durable.calls.replay.code_tasks import code_of
 from agentbook.durable.journal.records import ErrorInfo, Resolution, StepAttempt, StepError, StepRuling, StepValue
 from agentbook.durable.journal.resolutions import StatedOutcome
 

@@ -16,9 +16,9 @@ from processes import wait_until
 from agentbook import workflow
 from agentbook.base.clock import SettableClock
 from agentbook.base.errors import ConfigError, Fenced, OperationRejected, QuestionPending, ResumeHalt, Sleeping
-from agentbook.durable.calls.step_functions import Task
+from agentbook.durable.calls.named.step_functions import Task
+from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
-from agentbook.durable.calls.workflow_control import WorkflowControl
 from agentbook.durable.journal.records import Answer, Question, Timer
 
 pytestmark = [pytest.mark.anyio]

@@ -8,7 +8,7 @@ from live.journal_steps import Step, outcome, through_proxy
 from reasons import raises_reason
 
 from agentbook.base.errors import CancelSignal, Fenced, JournalError, OutcomeUnknown, ReplayMismatch, ToolError
-from agentbook.durable.calls.claiming import Limits
+from agentbook.durable.calls.positional.claiming import Limits
 from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall
 from agentbook.durable.journal.records import ToolIntent, ToolResult
 from agentbook.jetstream.client.connection import connect

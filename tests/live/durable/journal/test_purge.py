@@ -16,7 +16,7 @@ from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow
 from agentbook.base import failpoints
 from agentbook.base.errors import Fenced, OperationRejected, RunEnded, RunNotFound, UsageError
 from agentbook.cli.app import app
-from agentbook.durable.calls.claiming import Limits
+from agentbook.durable.calls.positional.claiming import Limits
 from agentbook.durable.journal.records import Purged
 from agentbook.durable.runs.retention import purge_journal
 from agentbook.durable.runs.snapshots import Origin

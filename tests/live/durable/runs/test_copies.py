@@ -21,7 +21,7 @@ from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.base.clock import SettableClock
 from agentbook.base.errors import ConfigError, JournalTruncated, RunHalted, RunWaiting, ServerError, UsageError
 from agentbook.base.settings import Settings
-from agentbook.book.definitions import first_snapshot
+from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.cli.app import app
 from agentbook.durable.runs import backups, control, idempotent_start, storage
 from agentbook.durable.runs.dispatching import ensure

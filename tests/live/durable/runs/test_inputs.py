@@ -24,7 +24,7 @@ from agentbook.base.errors import (
     RunNotFound,
     UsageError,
 )
-from agentbook.book.nats_api import LONGEST_WAIT
+from agentbook.book.commands.nats_api import LONGEST_WAIT
 from agentbook.durable.runs import inputs
 from agentbook.durable.runs.inputs import settle_ended
 from agentbook.jetstream.client.streams import INPUTS

@@ -13,7 +13,7 @@ from deadlines import DEADLINE, NEVER
 from processes import wait_until
 
 from agentbook import __version__, handler
-from agentbook.book.nats_api import LONGEST_WAIT
+from agentbook.book.commands.nats_api import LONGEST_WAIT
 from agentbook.durable.runs import inputs
 
 CLIENT = textwrap.dedent(f"""
@@ -148,7 +148,7 @@ def test_get_waits_for_the_outcome_and_withdraw_reports_the_position(client, run
 
 @pytest.mark.parametrize("wait", [0.2, "0.2s", "0.2"])
 def test_get_returns_the_current_state_on_timeout(client, wait, monkeypatch):
-    monkeypatch.setattr("agentbook.book.nats_api.LONGEST_WAIT", NEVER)
+    monkeypatch.setattr("agentbook.book.commands.nats_api.LONGEST_WAIT", NEVER)
     client.ask("submit", mode="steer", content="x")
     begun = time.monotonic()
     told, code = client.ask("get", wait=wait)

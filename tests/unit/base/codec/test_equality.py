@@ -15,7 +15,7 @@ from unit.codec_types import Color, Frozen, Pair, Point, spelled
 
 from agentbook.base.codec import canonical, decode, digest, encode, equal
 from agentbook.base.errors import ValueNotJournalable
-from agentbook.durable.calls.step_functions import step_call
+from agentbook.durable.calls.named.step_functions import step_call
 
 texts = st.text(st.characters(exclude_categories=()), max_size=8)
 numbers = st.integers() | st.floats(allow_nan=False, allow_infinity=False)

@@ -16,14 +16,14 @@ from tiers import times
 from agentbook.agents.worker.user_code import UserCode
 from agentbook.base.errors import AgentbookError, Paused, Signal
 from agentbook.base.settings import Settings
-from agentbook.book.loop_thread import LoopThread
-from agentbook.durable.calls.claiming import JournalRequest, Limits, open_journal, reopen_journal
-from agentbook.durable.calls.code_tasks import UserLoop
+from agentbook.book.runtime.loop_thread import LoopThread
 from agentbook.durable.calls.execution_context import ExecutionContext
+from agentbook.durable.calls.named.workflow_context import WorkflowContext
+from agentbook.durable.calls.named.workflow_control import WorkflowControl
+from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, open_journal, reopen_journal
 from agentbook.durable.calls.reconcilers import did_not_happen, happened
+from agentbook.durable.calls.replay.code_tasks import UserLoop
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
-from agentbook.durable.calls.workflow_context import WorkflowContext
-from agentbook.durable.calls.workflow_control import WorkflowControl
 from agentbook.durable.journal.check import check
 from agentbook.durable.journal.fenced_writer import Place
 from agentbook.durable.journal.reader import FoldCache

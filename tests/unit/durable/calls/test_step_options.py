@@ -6,8 +6,8 @@ import typing
 import pytest
 
 from agentbook import Task, WorkflowContext
-from agentbook.durable.calls.saga import Saga
-from agentbook.durable.calls.step_functions import StepOptions
+from agentbook.durable.calls.named.saga import Saga
+from agentbook.durable.calls.named.step_functions import StepOptions
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,4 @@
+"""Runs whose code is a block in a notebook cell or a script.
+
+This package is internal. Import public names from `agentbook`.
+"""

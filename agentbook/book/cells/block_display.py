@@ -1,0 +1,92 @@
+"""What a notebook cell shows of its `journaled` blocks: the first few cards, and one line about all their requests."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from concurrent import futures
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from agentbook.agents.worker.event_loops import within_run
+from agentbook.base.errors import AgentbookError
+from agentbook.base.notices import echo
+from agentbook.base.usage import Usage
+from agentbook.book.reading.export import live_views
+from agentbook.book.run import Run
+from agentbook.book.waiting.front_end import KernelCell, front_end_of_caller
+from agentbook.views.words import joined, plural
+
+_MOST_CARDS = 3
+_SAVE_SECONDS = 10.0
+
+
+@dataclass(slots=True)
+class RequestCounts:
+    """The model requests of one execution of a block. `replayed` has the recorded usage of each."""
+
+    sent: int = 0
+    replayed: list[Usage] = field(default_factory=list[Usage])
+
+
+class _CellBlocks:
+    """The blocks that the running cell has entered, in any thread."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._cards: dict[str, Run] = {}
+        self._blocks: list[tuple[str, RequestCounts]] = []
+
+    def add(self, run: Run, counts: RequestCounts) -> None:
+        """Show a block that has just been entered, unless it is part of another run or no cell is waiting for it."""
+        cell = front_end_of_caller()
+        if not isinstance(cell, KernelCell) or not cell.is_running or within_run() is not None:
+            return
+        with self._lock:
+            cell.shell.events.register("post_run_cell", self._after_cell)  # idempotent
+            self._blocks.append((run.id, counts))
+            if run.id in self._cards or len(self._cards) == _MOST_CARDS:
+                return
+            self._cards[run.id] = run
+        if "run" in live_views:
+            live_views["run"](run)
+
+    def _after_cell(self, _: object) -> None:
+        with self._lock:
+            cards = self._cards
+            blocks = self._blocks
+            self._cards = {}
+            self._blocks = []
+        if not blocks:
+            return
+        for run in cards.values():
+            with suppress(AgentbookError):  # the cell has closed the book
+                _finish_card(run)
+        hidden = {run for run, _ in blocks} - cards.keys()
+        echo(_summary([counts for _, counts in blocks], len(hidden)))
+
+
+show_block = _CellBlocks().add
+
+
+def _finish_card(run: Run) -> None:
+    run.book.core.check_open()
+    if "run" not in live_views:
+        sys.modules["IPython.display"].display(run.chat)
+    elif run.id not in run.book.core.cells.held:
+        # Tools that execute notebooks drop the updates of a cell that has ended.
+        futures.wait([live_views["settle"](run)], _SAVE_SECONDS)
+
+
+def _summary(blocks: list[RequestCounts], hidden: int) -> str:
+    replayed = [usage for block in blocks for usage in block.replayed]
+    sent = sum(block.sent for block in blocks)
+    tokens = int(sum(usage.tokens or 0 for usage in replayed))
+    parts = [f"{plural(len(replayed), 'request')} replayed", f"{sent:,} sent"]
+    if len(blocks) > 1:
+        parts.insert(0, plural(len(blocks), "block"))
+    if tokens:
+        parts.append(f"{plural(tokens, 'token')} saved")
+    if hidden:
+        parts.append(f"{plural(hidden, 'more run')} in book.runs()")
+    return joined(*parts)

@@ -1,0 +1,609 @@
+"""The commands that change a run, each implemented once.
+
+A command is a coroutine function that takes the book and a run id, runs on the service loop, and returns its result
+with a text for the user. The front ends only parse arguments and print: `Run` and `Book`, the CLI, the magics, the
+chat, HTTP and NATS. The public methods of `Run` document the arguments and errors.
+
+To add a command, write one function here, and declare its options in `options.py`
+(internals/walkthroughs.md, Adding a command).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import Counter
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Concatenate, Generic, Literal, NamedTuple, ParamSpec, TypeVar, cast
+
+from agentbook.agents.worker.forks import ForkChange
+from agentbook.base import codec
+from agentbook.base.errors import AgentbookError, ConfigError, JournalError, OperationRejected, RunHalted, UsageError
+from agentbook.base.ids import check_any_run_id, subject_of
+from agentbook.base.notices import one_message
+from agentbook.book.commands import effects
+from agentbook.book.commands.options import ResumeFilters, ResumeReason
+from agentbook.book.commands.typed_answers import NOT_GIVEN, Input, TypedText, current_user, json_or_text, read
+from agentbook.book.proofs import seals
+from agentbook.book.proofs.verification import Proof
+from agentbook.book.reading.stuck_runs import Reason, why_stuck
+from agentbook.book.runtime.book_state import BookBase
+from agentbook.durable.calls.named.step_functions import in_thread
+from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, approval_id
+from agentbook.durable.journal.records import ErrorInfo, StepRuling
+from agentbook.durable.journal.resolutions import StatedOutcome
+from agentbook.durable.journal.tool_results import error_info
+from agentbook.durable.runs import answers, control, inputs, retention, storage
+from agentbook.durable.runs.inputs import StoredInput
+from agentbook.durable.runs.limits import bounds_in
+from agentbook.durable.runs.liveness import needs_caller
+from agentbook.durable.runs.pending import Waiting
+from agentbook.durable.runs.run_index import unfinished_runs
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.history.calls import Call
+from agentbook.history.stored_calls import key_at, show_positions
+from agentbook.views.untrusted_text import gist
+from agentbook.views.words import LEFT_TO_CALLER, input_status, plural
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+Command = Callable[Concatenate[BookBase, str, P], Coroutine[Any, Any, T]]
+
+_RESUMED = {
+    "dispatched": "dispatched: it continues in the next worker, script or notebook that has its code",
+    "viewing": "left alone: it is waiting, or a live process holds it (--force takes it over)",
+    "halted": "still halted: a limit is too low. Resume it with a higher one",
+    "released": "no longer suspended: it continues once its worker, script or notebook is running",
+    "ended": "it has ended, so there is nothing to resume",
+}
+_NEEDS_DECISION = {
+    "halt": "the outcome of a call is unknown: resolve it",
+    "approval": "a call needs approval: approve or deny it",
+    "question": "a question is open: answer it",
+}
+_PROBES = 16
+"""How many runs `resume_all` examines at once. A stalled holder delays its probe by a second."""
+
+
+@dataclass(frozen=True, slots=True)
+class Result(Generic[T]):
+    """What a command did.
+
+    Attributes:
+        value: the result for programs.
+        text: one line for the user. It may contain untrusted text.
+        ok: False if the command came too late to have its effect.
+    """
+
+    value: T
+    text: str
+    ok: bool = True
+
+    def __str__(self) -> str:
+        return self.text
+
+
+async def cancel(
+    book: BookBase, run: str, reason: str | None = None, *, by: str | None = None, revision: int | None = None
+) -> Result[str]:
+    await control.as_seen(book.core.connection, run, revision)
+    if by is not None:
+        reason = f"{reason} (by {by})" if reason else f"stopped by {by}"
+    book.core.name_run(run)
+    redacted = book.core.redactor.text(reason) if reason else None
+    await control.cancel(book.core.connection, run, redacted)
+    return await _status(book, run)
+
+
+async def cancel_halted(book: BookBase, runs: Collection[str], *, by: str) -> Result[list[str]]:
+    """Cancel those of `runs` that are still halted, and return their ids."""
+    cancelled: list[str] = []
+    for run in sorted(runs):
+        current = await storage.load(book.core.connection, check_any_run_id(run))
+        if current is None or current.snapshot.shown.status != "halted":
+            continue
+        result = await cancel(book, run, by=by)
+        if result.value in ("cancelled", "rolling_back"):
+            cancelled.append(run)
+    return Result(cancelled, f"{len(cancelled):,} cancelled, {len(runs) - len(cancelled):,} skipped")
+
+
+async def stop(book: BookBase, run: str, *, by: str | None = None) -> Result[bool]:
+    if not (await _snapshot(book, run)).finished:
+        await _update_code(book, run)
+    if await control.stop(book.core.connection, run, by):
+        return Result(True, f"run {run}: the answer is being stopped; send a message to continue")
+    return Result(False, f"run {run}: no answer is in progress", ok=False)
+
+
+async def fail(book: BookBase, run: str, reason: str | None = None) -> Result[str]:
+    await _update_code(book, run, resumed=_interactive(), begin=_interactive())  # a saga's rollback needs the code
+    redacted = book.core.redactor.text(reason) if reason else None
+    await control.fail(book.core.connection, run, redacted)
+    return await _status(book, run)
+
+
+async def purge(book: BookBase, run: str) -> Result[None]:
+    await retention.purge(book.core.connection, check_any_run_id(run))
+    return Result(None, f"run {run} is purged")
+
+
+async def prove(
+    book: BookBase, run: str, call: Call | int | str | TypedText | None = None, *, remote: bool = False
+) -> Result[Proof]:
+    """Return a proof of a call or of the run's end. Only local use of an embedded book creates a missing key."""
+    if isinstance(call, TypedText):
+        call = call.call
+    create = book.core.embedded and not remote
+    proof = await seals.prove(book.core.connection, check_any_run_id(run), call, may_create_key=create)
+    return Result(proof, repr(proof))
+
+
+async def fork(book: BookBase, run: object, change: ForkChange, *, elsewhere: bool = False) -> Result[tuple[str, bool]]:
+    """Start a fork of a run id or a `LoadedRun`. The value is the fork's id, and False if the fork already existed.
+
+    Args:
+        elsewhere: if this process lacks the code, leave the fork to a worker that has the original's code.
+    """
+    started: Any = await in_thread(book._start_fork, [run, change], {"elsewhere": elsewhere})  # pyright: ignore[reportPrivateUsage]
+    fork_id, is_new = started
+    snapshot = await _snapshot(book, fork_id)
+    verb = "is" if is_new else "was already"
+    text = f"run {snapshot.run} {verb} a fork of {snapshot.labels['fork']}"
+    if snapshot.driver == "cell":
+        text += ": run its cell with this id"
+    return Result(started, text)
+
+
+async def resume(
+    book: BookBase,
+    run: str,
+    limits: Mapping[str, object] | None = None,
+    *,
+    force: bool = False,
+    revision: int | None = None,
+    remote: bool = False,
+) -> Result[control.Resumed]:
+    """Resume a run with the current code.
+
+    Args:
+        limits: new limits by name, such as ``max_cost``. Other keys and None values are ignored.
+        remote: the request came over the network, so it does not refer to the variables of a notebook.
+    """
+    bounds = bounds_in(limits or {})
+    seen = await control.as_seen(book.core.connection, run, revision)
+    return await _resume(book, run, seen, bounds, remote, force=force)
+
+
+async def _resume(
+    book: BookBase,
+    run: str,
+    seen: RunSnapshot | None,
+    limits: dict[str, float],
+    remote: bool,
+    *,
+    force: bool = False,
+    bulk: bool = False,
+) -> Result[control.Resumed]:
+    await _update_code(book, run, resumed=True, begin=_interactive() and not remote, force=force, bulk=bulk)
+    outcome = await control.resume_by_user(book.core.connection, run, force=force, bounds=limits, seen=seen)
+    if outcome == "viewing" and await needs_caller(book.core.connection, await _snapshot(book, run)):
+        return Result(outcome, f"run {run}: {LEFT_TO_CALLER}")
+    return Result(outcome, f"run {run}: {_RESUMED[outcome]}")
+
+
+async def retry(
+    book: BookBase, run: str, step: str | None = None, *, revision: int | None = None, remote: bool = False
+) -> Result[None]:
+    seen = await control.as_seen(book.core.connection, run, revision)
+    if step is not None:
+        return await _record_override(book, run, StepRuling(ruling="retried", name=step, by=current_user()))
+    await _update_code(book, run, resumed=True, begin=_interactive() and not remote)
+    try:
+        await control.retry(book.core.connection, run, seen)
+    except RunHalted as refusal:
+        await show_positions(book.core.connection, refusal)
+        raise
+    return Result(None, f"run {run}: a new attempt is dispatched")
+
+
+async def override(book: BookBase, run: str, change: str, steps: Sequence[str], by: str | None = None) -> Result[None]:
+    """Record the user's confirmation that a workflow step differs from the journal, and resume the run."""
+    by = by or current_user()
+    match change, steps:
+        case "added" | "removed", [str(step)]:
+            record = StepRuling(ruling=change, name=step, by=by)
+        case "renamed", [str(old), str(new)]:
+            record = StepRuling(ruling="renamed", name=new, was=old, by=by)
+        case "compensated", [str(step)]:
+            record = StepRuling(ruling="undone", name=step, was=step, by=by)
+        case _:
+            raise UsageError(
+                f"Invalid override {change!r:.40} of {list(steps)!r:.200}: added, removed and compensated take one "
+                "step name, and renamed takes 2 step names, the recorded one first."
+            )
+    return await _record_override(book, run, record)
+
+
+async def _record_override(book: BookBase, run: str, record: StepRuling) -> Result[None]:
+    await _update_code(book, run, resumed=True)
+    if (await _snapshot(book, run)).driver == "cell":
+        await book.core.user.acall(book.core.cells.rule(run, record))
+    else:
+        await answers.rule(book.core.connection, run, record, redactor=book.core.redactor)
+    return Result(None, f"run {run}: the override is recorded")
+
+
+async def resolve(
+    book: BookBase,
+    run: str,
+    call: str,
+    *,
+    value: object = NOT_GIVEN,
+    error: BaseException | str | None = None,
+    did_not_happen: bool = False,
+    evidence: str | None = None,
+    by: str | None = None,
+    min_age: float | None = None,
+    revision: int | None = None,
+    only: str | None = None,
+) -> Result[None]:
+    """Record the outcome of a call. `only` is the run to which the caller's token is restricted."""
+    outcome = _stated_outcome(value, error, did_not_happen, evidence, by)
+    await control.as_seen(book.core.connection, run, revision)
+    key = await key_at(book.core.connection, run, call)
+    intent = await effects.keyed_intent(book.core.connection, run, key)
+    if intent is None:
+        await _resolve_in_journal(book, run, key, outcome, min_age)
+    else:
+        in_journal = partial(_resolve_in_journal, book)
+        await effects.resolve_keyed_call(book, run, intent, outcome, min_age, in_journal, only=only)
+    snapshot = await _snapshot(book, run)
+    text = f"run {run}: {call} is resolved"
+    if value is not NOT_GIVEN:
+        text += f": it returned {value!r}"
+    if snapshot.driver == "cell" and not snapshot.ended:
+        text += ": now run the cell again"
+    return Result(None, text)
+
+
+async def resolve_key(
+    book: BookBase,
+    key: str,
+    *,
+    value: object = NOT_GIVEN,
+    error: BaseException | str | None = None,
+    did_not_happen: bool = False,
+    evidence: str | None = None,
+    by: str | None = None,
+    min_age: float | None = None,
+) -> Result[None]:
+    outcome = _stated_outcome(value, error, did_not_happen, evidence, by)
+    await effects.resolve_key(book, key, outcome, min_age, partial(_resolve_in_journal, book))
+    consequence = "no call with this key runs again" if outcome.outcome == "happened" else "the next call runs"
+    return Result(None, f"{key} is resolved: {consequence}")
+
+
+def _stated_outcome(
+    value: object, error: BaseException | str | None, did_not_happen: bool, evidence: str | None, by: str | None
+) -> StatedOutcome:
+    if [value is not NOT_GIVEN, error is not None, did_not_happen].count(True) != 1:
+        raise UsageError(
+            "Specify exactly one outcome: value=… or --value VALUE (the call returned this), error=… or --error TEXT "
+            "(the call failed), or did_not_happen=True or --did-not-happen (the call runs again)."
+        )
+    outcome = StatedOutcome("did_not_happen", by or current_user(), evidence=evidence)
+    if did_not_happen:
+        return outcome
+    if error is None:
+        return replace(outcome, outcome="happened", value=codec.encode(value, "value"))
+    info = ErrorInfo(type="Failed", message=error) if isinstance(error, str) else error_info(error)
+    return replace(outcome, outcome="failed", error=info)
+
+
+async def _resolve_in_journal(
+    book: BookBase, run: str, call: str, outcome: StatedOutcome, min_age: float | None
+) -> None:
+    await _update_code(book, run)
+    snapshot = await _snapshot(book, run)
+    in_cell = snapshot.driver == "cell" and not snapshot.suspended  # no process may enter a suspended run
+    if in_cell and not call.startswith(f"{run}~"):
+        await book.core.user.acall(book.core.cells.resolve(run, call, outcome, min_age))
+    else:
+        await answers.resolve(book.core.connection, run, call, outcome, redactor=book.core.redactor, min_age=min_age)
+
+
+def outcome_arguments(outcome: object, value: object, error: str | None) -> dict[str, Any]:
+    match outcome:
+        case "happened":
+            return {"value": value}
+        case "failed":
+            return {"error": error or "it failed"}
+        case "did_not_happen":
+            return {"did_not_happen": True}
+        case _:
+            raise UsageError(f"Invalid outcome {outcome!r:.40}: expected happened, failed or did_not_happen.")
+
+
+class Submission(NamedTuple):
+    """The result of `send`.
+
+    Attributes:
+        stored: the input; for a repeated request id, the original one.
+        created: False for a repeated request id.
+        warning: says that a repeat with different content was not sent; otherwise empty.
+    """
+
+    stored: StoredInput
+    created: bool
+    warning: str
+
+
+async def send(
+    book: BookBase,
+    run: str,
+    mode: str,
+    content: object,
+    request_id: str,
+    by: str | None = None,
+    step: str | None = None,
+) -> Submission:
+    if mode not in ("steer", "follow_up"):  # an answer would not be validated against its question
+        raise ConfigError(f"Invalid mode {mode!r:.40}: expected steer or follow_up.")
+    book.core.name_run(run)
+    if _interactive() and await inputs.find(book.core.connection, run, step, request_id) is None:
+        await in_thread(book.core.definitions.renew_for_message, [run, mode], {})
+    connection = book.core.connection
+    redactor = book.core.redactor
+    stored, created = await inputs.submit(
+        connection, run, step, request_id=request_id, mode=mode, content=content, by=by, redactor=redactor
+    )
+    warning = "" if created else await inputs.why_dropped(connection, stored, mode, content, redactor)
+    return Submission(stored, created, warning)
+
+
+async def withdraw(book: BookBase, run: str, request_id: str, step: str | None = None) -> Result[StoredInput]:
+    """Withdraw an input. The result is `ok` if the input was not read, and never will be."""
+    found = await inputs.withdraw(book.core.connection, run, step, request_id, by=current_user())
+    if found.state in ("withdrawn", "unanswered") and found.iteration is None:
+        return Result(found, f"input {request_id} is withdrawn and will not be read")
+    state = input_status(found)
+    return Result(found, f"too late to withdraw input {request_id}: {state}", ok=False)
+
+
+async def answer(
+    book: BookBase,
+    run: str,
+    question: str,
+    value: object,
+    *,
+    by: str | None = None,
+    reason: str | None = None,
+    early: bool = False,
+    request_id: str | None = None,
+) -> Result[Input]:
+    """Answer a question. A `TypedText` is read as JSON if the question accepts that, and as a string otherwise."""
+    if request_id is not None and not early:
+        raise UsageError("Only an early answer takes a request id. Repeating any other answer has no effect.")
+    await _update_code(book, run)
+    if early:
+        if isinstance(value, TypedText):
+            value = json_or_text(value.text)
+        kept = await answers.keep(
+            book.core.connection, run, question, value, request_id, by=by, reason=reason, redactor=book.core.redactor
+        )
+        sent = await read(book, kept)
+        return Result(sent, f"run {run}: {sent.request_id}: {sent.status_text}")
+    rejections: list[OperationRejected] = []
+    candidates = [value]
+    if isinstance(value, TypedText):
+        # The string may only look like JSON: 12345 can be a postcode.
+        candidates = [json_or_text(value.text), value.text]
+    for candidate in candidates:
+        try:
+            stored = await answers.answer(
+                book.core.connection, run, question, candidate, by=by, reason=reason, redactor=book.core.redactor
+            )
+        except OperationRejected as rejection:
+            if rejection.reason not in ("wrong_answer", "already_answered"):
+                raise
+            rejections.append(rejection)
+        else:
+            sent = await read(book, stored)
+            return Result(sent, f"run {run}: {question} is answered: {sent.content!r}")
+    raise rejections[0]
+
+
+async def decide(
+    book: BookBase,
+    run: str,
+    call: str,
+    approved: bool,
+    *,
+    by: str | None = None,
+    reason: str | None = None,
+    arguments: object = None,
+    value: object = NOT_GIVEN,
+) -> Result[Input]:
+    """Approve or deny a call. An approval may change `arguments`, or supply the `value`."""
+    if [not approved, arguments is not None, value is not NOT_GIVEN].count(True) > 1:
+        raise UsageError("Specify only one of: other arguments (the call runs), a value (it does not), and a denial.")
+    decision = approved
+    text = "approved" if approved else "denied"
+    if value is not NOT_GIVEN:
+        decision = answers.Amendment("value", value)
+        text = f"the call does not run, and returns {value!r:.200}"
+    elif arguments is not None and not isinstance(arguments, Mapping):
+        raise UsageError(f'Invalid arguments {arguments!r:.80}: expected names and values, such as {{"cents": 590}}.')
+    elif arguments:
+        changes = codec.plain(codec.encode(dict(cast("Mapping[str, object]", arguments)), "arguments"))
+        decision = answers.Amendment("arguments", changes)
+        text = f"approved with {changes!r:.200}"
+    key = await key_at(book.core.connection, run, call)
+    question = approval_id(subject_of(key, run).removeprefix(APPROVAL_PREFIX))
+    result = await answer(book, run, question, decision, by=by, reason=reason)
+    return replace(result, text=f"run {run}: {text}")
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeEntry:
+    """What `Book.resume_all` did with one run.
+
+    Attributes:
+        action: ``resumed``, ``skipped``, or ``failed`` if the attempt raised an error.
+        reason: why the run had stopped, as in the filter of that name; None if it had not stopped.
+        detail: what happened, or why the run was skipped and what to do next.
+    """
+
+    run: str
+    action: Literal["resumed", "skipped", "failed"]
+    reason: ResumeReason | None
+    detail: str
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class ResumeReport:
+    """The result of `Book.resume_all`: the runs that matched its filters, oldest first."""
+
+    resumed: list[ResumeEntry]
+    skipped: list[ResumeEntry]
+    failed: list[ResumeEntry]
+
+    def __repr__(self) -> str:
+        stopped = [*self.resumed, *(entry for entry in self.skipped if entry.reason), *self.failed]
+        healthy = Counter(entry.detail for entry in self.skipped if entry.reason is None)
+        lines = [f"{len(self.resumed):,} resumed, {len(self.skipped):,} skipped, {len(self.failed):,} failed"]
+        lines += [one_message(f"{entry.action} {entry.run}: {entry.detail}") for entry in stopped]
+        lines += [f"skipped {plural(count, 'run')}: {detail}" for detail, count in healthy.items()]
+        return "\n".join(lines)
+
+
+async def resume_all(
+    book: BookBase, filters: ResumeFilters, *, only: Collection[str] | None = None, remote: bool = False
+) -> ResumeReport:
+    """Resume every stopped run that matches the filters and needs no decision. `only` restricts it to some run ids."""
+    reason = filters.reason
+    bounds = bounds_in(dict(filters))
+    probes = asyncio.Semaphore(_PROBES)
+    unreadable: dict[str, JournalError] = {}
+    stored = await unfinished_runs(book.core.connection, unreadable)
+    runs = [run for run in stored if _is_selected(run, filters, only)]
+    runs.sort(key=lambda run: (run.created, run.run))
+
+    async def examine(run: RunSnapshot) -> _Plan:
+        async with probes:
+            return _plan(await why_stuck(book.core.connection, run), bounds, release=reason == "suspended")
+
+    entries: list[ResumeEntry] = []
+    plans = await asyncio.gather(*map(examine, runs), return_exceptions=True)
+    for run, plan in zip(runs, plans, strict=True):
+        if isinstance(plan, BaseException):
+            entries.append(_failure(book, run.run, None, plan))
+        elif reason in (None, plan.reason):
+            entries.append(await _carry_out(book, run, plan, remote))
+    if reason in (None, "unreadable"):  # their status and agent are unknown, so no other filter can exclude them
+        found = [(run, error) for run, error in unreadable.items() if only is None or run in only]
+        entries += [_failure(book, run, "unreadable", error) for run, error in found]
+    return ResumeReport(
+        resumed=[entry for entry in entries if entry.action == "resumed"],
+        skipped=[entry for entry in entries if entry.action == "skipped"],
+        failed=[entry for entry in entries if entry.action == "failed"],
+    )
+
+
+def _is_selected(run: RunSnapshot, filters: ResumeFilters, only: Collection[str] | None) -> bool:
+    if run.parent is not None or run.shown.ended:
+        return False
+    if only is not None and run.run not in only:
+        return False
+    return filters.status in (None, run.shown.status) and filters.agent in (None, run.shown_type)
+
+
+class _Plan(NamedTuple):
+    reason: ResumeReason | None
+    skip: str = ""
+    limits: tuple[tuple[str, float], ...] = ()
+
+
+def _plan(reasons: Sequence[Reason], limits: dict[str, float], *, release: bool) -> _Plan:
+    """Decide whether a run is resumed along with others. That must never make a decision for the user."""
+    pending = [reason.item for reason in reasons if reason.item]
+    for item in pending:
+        if item.kind in _NEEDS_DECISION:
+            return _Plan(item.kind, _NEEDS_DECISION[item.kind])
+    if pending:
+        return _plan_halted(pending[-1], limits, release=release)
+    match reasons:
+        case [Reason(kind="no_caller", is_interrupted=True)]:
+            return _Plan("interrupted", LEFT_TO_CALLER)
+        case [Reason(is_interrupted=True)]:
+            return _Plan("interrupted")
+        case [Reason(kind="no_caller")]:
+            return _Plan(None, "waiting for its next cell")
+        case [Reason(kind="wait")]:
+            return _Plan(None, "waiting for a timer or an input")
+        case _:
+            return _Plan(None, "running in a live process")
+
+
+def _plan_halted(halt: Waiting, limits: dict[str, float], *, release: bool) -> _Plan:
+    if halt.kind == "unreadable":
+        return _Plan(halt.kind, gist(halt.cause, 400))
+    if halt.kind == "suspended" and not release:
+        return _Plan(halt.kind, "another copy of the book may run it: to resume it, filter by reason `suspended`")
+    if halt.kind in ("budget", "limit"):
+        # Only the limit that it has reached is changed: the others might be lowered by accident.
+        if halt.subject in limits:
+            return _Plan(halt.kind, limits=((halt.subject, limits[halt.subject]),))
+        return _Plan(halt.kind, f"it has reached its {halt.subject}: pass a higher value")
+    if halt.mismatch is not None and halt.mismatch.abandoned:
+        return _Plan(halt.kind, "resuming would choose a late result over its fallback: decide for this run alone")
+    return _Plan(halt.kind)
+
+
+async def _carry_out(book: BookBase, run: RunSnapshot, plan: _Plan, remote: bool) -> ResumeEntry:
+    if plan.skip:
+        action = "failed" if plan.reason == "unreadable" else "skipped"
+        return ResumeEntry(run.run, action, plan.reason, plan.skip)
+    try:
+        # Releasing a suspended run also dispatches the runs that it started, so their snapshots may be out of date.
+        seen = None if run.suspended else run
+        result = await _resume(book, run.run, seen, dict(plan.limits), remote, bulk=True)
+    except Exception as error:  # noqa: BLE001 - reported, so that one bad run does not stop the others
+        if isinstance(error, OperationRejected) and error.reason == "moved_on":
+            return ResumeEntry(run.run, "skipped", plan.reason, "another process has resumed it in the meantime")
+        if isinstance(error, OperationRejected) and error.reason == "run_conflict":
+            return ResumeEntry(run.run, "skipped", plan.reason, str(error))
+        return _failure(book, run.run, plan.reason, error)
+    action = "resumed" if result.value in ("dispatched", "released") else "skipped"
+    return ResumeEntry(run.run, action, plan.reason, result.text.removeprefix(f"run {run.run}: "))
+
+
+def _failure(book: BookBase, run: str, reason: ResumeReason | None, error: BaseException) -> ResumeEntry:
+    if book.core.connection.trouble:  # the server is at fault, and every other run would wait for the same timeout
+        raise error
+    text = str(error) if isinstance(error, AgentbookError) else repr(error)
+    return ResumeEntry(run, "failed", reason, gist(book.core.redactor.text(text), 400))
+
+
+async def _update_code(book: BookBase, run: str, **options: bool) -> None:
+    """Switch a run to this process's current code. That inspects user code, so it must not block the service loop."""
+    await in_thread(book.core.definitions.renew, [run], options)
+
+
+def _interactive() -> bool:
+    """Return whether this process is an IPython session, whose variables a command refers to."""
+    ipython = sys.modules.get("IPython")
+    return ipython is not None and ipython.get_ipython() is not None
+
+
+async def _snapshot(book: BookBase, run: str) -> RunSnapshot:
+    return (await storage.require(book.core.connection, run)).snapshot
+
+
+async def _status(book: BookBase, run: str) -> Result[str]:
+    status = (await _snapshot(book, run)).shown.status
+    return Result(status, f"run {run} is {status}")

@@ -1,0 +1,100 @@
+"""User input to a run: parsing of typed answers, and the `Input` handle."""
+
+from __future__ import annotations
+
+import asyncio
+import getpass
+import os
+from dataclasses import dataclass
+from json import loads
+
+from agentbook.base import codec
+from agentbook.base.notices import one_message
+from agentbook.book.runtime.book_state import BookBase
+from agentbook.durable.runs import inputs
+from agentbook.durable.runs.inputs import StoredInput
+from agentbook.views.words import input_status
+
+NOT_GIVEN: object = object()
+"""The default of an argument for which None is a valid value."""
+
+
+@dataclass(frozen=True, slots=True)
+class TypedText:
+    """An answer as the user typed it. The question's schema decides whether it is JSON or a string."""
+
+    text: str
+
+    @property
+    def call(self) -> int | str:
+        """The text as a reference to a call: a negative index, or its position, key or name."""
+        is_index = self.text.startswith("-") and self.text[1:].isdecimal() and len(self.text) < 10
+        return int(self.text) if is_index else self.text
+
+
+def json_or_text(value: str) -> object:
+    try:
+        return loads(value)
+    except (ValueError, RecursionError):
+        return value
+
+
+def current_user() -> str:
+    try:
+        return getpass.getuser()
+    except (OSError, KeyError, ImportError):
+        return f"process {os.getpid()}"
+
+
+class Input:
+    """A message to a run, in the state in which it was last read.
+
+    Attributes:
+        run: the run's id.
+        step: the ``{step}`` of the run's subjects and URLs.
+        request_id: the idempotency key. Sending the same id again returns the original input.
+        mode: ``steer``, ``follow_up``, ``answer``, or ``early`` for an answer that is kept for its question.
+        content: the message.
+        by: the sender; None for the run's owner.
+        state: ``queued``, ``claimed``, ``placed``, ``done``, ``withdrawn``, ``unanswered`` (the run ended before or
+            during the turn that read it), ``closed`` (its question timed out) or ``refused`` (an invalid early answer).
+        iteration: the turn that read it, or None.
+        position: the position in that turn of the call that read it, or None.
+    """
+
+    def __init__(self, book: BookBase, stored: StoredInput, content: object) -> None:
+        self._book = book
+        self._stored = stored
+        self.run = stored.run
+        self.step = stored.step
+        self.request_id = stored.request_id
+        self.mode = stored.mode
+        self.by = stored.by
+        self.state = stored.state
+        self.iteration = stored.iteration
+        self.position = stored.position
+        self.content = content
+
+    def __repr__(self) -> str:
+        content = "" if self.state == "closed" else f"{self.mode} {str(self.content)!r:.60}, "
+        return one_message(f"<Input {self.request_id}: {content}{self.status_text}>")
+
+    @property
+    def status_text(self) -> str:
+        """A sentence that describes the input's state to the user."""
+        return input_status(self._stored)
+
+    async def outcome(self, timeout: float | None = None) -> Input:
+        """Wait up to `timeout` seconds until the input is done, withdrawn or unanswered, and return its state."""
+        return await asyncio.wrap_future(self._book.core.service.submit(self._settled(timeout)))
+
+    def wait(self, timeout: float | None = None) -> Input:
+        """Wait like `outcome`, in synchronous code."""
+        return self._book.core.service.call(self._settled, timeout)
+
+    async def _settled(self, timeout: float | None) -> Input:
+        return await read(self._book, await inputs.outcome(self._book.core.connection, self._stored, timeout))
+
+
+async def read(book: BookBase, stored: StoredInput) -> Input:
+    return Input(book, stored, codec.shown(await inputs.content_of(book.core.connection, stored)))

@@ -1,0 +1,409 @@
+"""Export and load runs as JSON Lines, and provide the views that live and loaded runs share."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from operator import countOf
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from pydantic import JsonValue
+from pydantic_core import from_json, to_json
+
+from agentbook import views
+from agentbook.base import codec
+from agentbook.base.errors import JournalError, MissingExtra
+from agentbook.base.ids import FORMAT_VERSION, other_format
+from agentbook.base.usage import read_usage
+from agentbook.book.reading.outcome import RunInfo, info_of
+from agentbook.durable.journal.check import CheckReport, check, combined
+from agentbook.durable.journal.payloads import filled_from, references
+from agentbook.durable.journal.records import RECORD_KINDS, Commit, Record, decode
+from agentbook.durable.runs.children import children_in
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.history.run_history import History, call_tree
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from agentbook.views.call_list import CallList
+    from agentbook.views.chat.display import Chat
+    from agentbook.views.chat.types import Ask, InputStatus
+    from agentbook.views.costs import Costs
+    from agentbook.views.graph.formats import Direction, Graph
+    from agentbook.views.run_facts import RunFacts
+    from agentbook.views.timeline.run_timeline import Timeline
+
+Json = dict[str, object]
+
+COLUMNS = (
+    "seq",
+    "record",
+    "at",
+    "run",
+    "step",
+    "iteration",
+    "attempt",
+    "position",
+    "kind",
+    "name",
+    "declared",
+    "ms",
+    "tokens",
+    "replayed",
+    "process",
+    "claim",
+    "worker",
+    "key",
+    "value",
+)
+
+_INTEGERS = ("iteration", "attempt", "tokens", "replayed", "process")
+_VALUES = ("output", "error", "action", "reason")
+"""For a record that belongs to no call, the column `value` shows the first of these fields that is set."""
+
+
+live_views: dict[str, Callable[..., Any]] = {}
+"""The front end's live display functions by subject, such as ``run`` or ``book``. Empty without a notebook."""
+
+
+class Whole(NamedTuple):
+    """All the data of one run. `blobs` holds its large values, by digest."""
+
+    snapshot: RunSnapshot
+    records: list[Record]
+    blobs: dict[str, bytes]
+
+
+def exported(tree: Iterable[Whole]) -> bytes:
+    lines: list[object] = []
+    for snapshot, records, blobs in tree:
+        lines.append({"agentbook": FORMAT_VERSION, "run": snapshot.run, "snapshot": snapshot.model_dump(mode="json")})
+        lines += [{"blob": digest, "data": base64.b64encode(data).decode()} for digest, data in blobs.items()]
+        lines += [{"seq": record.seq, "record": from_json(record.encode())} for record in records]
+    return b"".join(to_json(line) + b"\n" for line in lines)
+
+
+class Readable(ABC):
+    """The views of a run, shared by `Run` and `LoadedRun`."""
+
+    id: str
+
+    def __repr__(self) -> str:
+        return f"<Run {self.id}>"
+
+    def _repr_mimebundle_(self, **_: object) -> dict[str, object]:
+        return dict(self.timeline._repr_mimebundle_())  # pyright: ignore[reportPrivateUsage] - IPython's name for it
+
+    @property
+    def timeline(self) -> Timeline:
+        """A table of the calls of the run and its sub-agents, showing which process executed or replayed each."""
+        return self._own_timeline().adopt(self._timeline_of)
+
+    def _own_timeline(self) -> Timeline:
+        records = self.journal()
+        return views.run_timeline.build(records, self._facts(records))
+
+    @property
+    def chat(self) -> Chat:
+        """The run's conversation, with its calls, queued inputs and open questions."""
+        inputs, asks = self._beside()
+        return views.transcript.build(*self._to_show(), inputs, asks)
+
+    def calls(self) -> CallList:
+        """Return the model calls, tool calls, steps, questions, sleeps and inputs of the run and of its sub-agents.
+
+        Example:
+            >>> run.calls().find("refund").output
+            'refunded'
+            >>> durations = run.calls().to_frame().groupby("name")["ms"].sum()
+        """
+
+        def history_of(run: str) -> History | None:
+            child = self._child(run)
+            if child is None:
+                return None
+            records, _ = child._to_show()
+            return History(records)
+
+        return views.call_list.CallList(self.id, call_tree(History(self._to_show()[0]), history_of))
+
+    def graph(self, *, folded: bool | None = None, direction: Direction = "TB") -> Graph:
+        """Return the graph of the calls that the run and its sub-agents made.
+
+        Args:
+            folded: Draw one node for each tool or step name, instead of each call. None folds above 40 nodes.
+            direction: ``TB`` (top to bottom), ``LR``, ``BT`` or ``RL``.
+
+        Raises:
+            ConfigError: The direction is invalid.
+
+        Example:
+            >>> print(run.graph(direction="LR").to_mermaid())
+            flowchart LR ...
+        """
+        return views.run_graph.of_run(self.timeline, folded, direction)
+
+    def costs(self) -> Costs:
+        """Return the tokens, and the costs where known, that the models of the run and its sub-agents reported.
+
+        Example:
+            >>> run.costs().total.output
+            36
+        """
+        return views.costs.costs(self.timeline)
+
+    def frame(self, *, children: bool = False) -> pd.DataFrame:
+        """Return the records as a pandas DataFrame with one row per record, indexed by `seq`.
+
+        Besides the record's own fields, the columns are `record`
+        (its number within the run), `position`, `declared` (safe or unsafe), `ms` (the call's duration), `tokens`,
+        `replayed` (by how many later processes), `process` (numbered from 1, and empty for an operator's record),
+        `worker`, `key` and `value` (the record's response, input, output, error or action).
+
+        Args:
+            children: Include the records of sub-agents, which have their own `run`.
+
+        Raises:
+            MissingExtra: pandas is not installed.
+
+        Example:
+            >>> durations = run.frame().groupby("name")["ms"].sum()
+        """
+        timelines = list(self.timeline.tree()) if children else [self._own_timeline()]
+        return frame(timelines)
+
+    def _timeline_of(self, run: str) -> Timeline | None:
+        child = self._child(run)
+        if child is None:
+            return None
+        return child._own_timeline()
+
+    @abstractmethod
+    def _child(self, run: str) -> Readable | None:
+        """Return a sub-agent's run, or None if it is unavailable."""
+
+    def _beside(self) -> tuple[Sequence[InputStatus], Sequence[Ask]]:
+        return (), ()
+
+    @abstractmethod
+    def journal(self) -> list[Record]:
+        """Return all records in order."""
+
+    @abstractmethod
+    def _to_show(self) -> tuple[list[Record], RunFacts]:
+        """Return the records, with the large values that a chat displays loaded, and the run's `RunFacts`."""
+
+    @abstractmethod
+    def _facts(self, records: list[Record]) -> RunFacts:
+        """Return the state that views need in addition to the records."""
+
+
+class LoadedRun(Readable):
+    """A run loaded from a file by `agentbook.load`. It can be inspected and audited without a server.
+
+    Attributes:
+        snapshot: The run's state at the time of the export.
+        below: The runs of its sub-agents at any depth, by id.
+    """
+
+    def __init__(self, whole: Whole, below: Mapping[str, LoadedRun] | None = None) -> None:
+        self.snapshot, self._records, self._blobs = whole
+        self.id = self.snapshot.run
+        self.below: Mapping[str, LoadedRun] = below if below is not None else {}
+
+    def _ipython_display_(self) -> None:
+        if "loaded" not in live_views:
+            raise NotImplementedError  # IPython then asks for the static view
+        live_views["loaded"](self)
+
+    @property
+    def status(self) -> str:
+        """The run's status when it was exported."""
+        return self.snapshot.shown.status
+
+    @property
+    def info(self) -> RunInfo:
+        """A summary of the run."""
+        return info_of(self.snapshot)
+
+    def journal(self, from_seq: int = 1) -> list[Record]:
+        """Return the records in order, starting at `from_seq`."""
+        return [record for record in self._records if record.seq >= from_seq]
+
+    def filled(self) -> list[Record]:
+        """Return the records with their large values loaded."""
+        return [filled_from(self._blobs, record) for record in self._records]
+
+    def output(self, *, plain: bool = False, trusted: bool = False) -> object:
+        """Return the run's result. Raises `JournalError` if the run had not completed.
+
+        Args:
+            plain: As for `Run.wait`.
+            trusted: Let the classes that the file names run their validators and special methods. By default, an object
+                that needs them is returned as plain data. Use this only for your own files.
+        """
+        if self.status != "completed":
+            raise JournalError(f"Run {self.id} has no output: it was {self.status} when it was exported.")
+        read = codec.plain if plain else codec.decode
+        if trusted:
+            return read(self._output())
+        with codec.untrusted():
+            return read(self._output())
+
+    def check(self) -> CheckReport:
+        """Audit the journals of the run and its sub-agents. The report is truthy if every invariant holds."""
+        return combined(self._audits())
+
+    def _audits(self) -> list[tuple[CheckReport, list[Record]]]:
+        records = self.filled()
+        report = check(records, turns=self.snapshot.step.commits, settled=self.status == "completed")
+        audits = [(report, records)]
+        for child in children_in(records):
+            if child in self.below:
+                audits += self.below[child]._audits()
+        return audits
+
+    def _output(self) -> JsonValue:
+        step = self.snapshot.step
+        if step.accepted_seq is None:
+            return step.output
+        for record in self._records:
+            if isinstance(record, Commit) and record.seq == step.accepted_seq:
+                return filled_from(self._blobs, record).output
+        raise JournalError(f"The final commit of run {self.id} (record {step.accepted_seq}) is missing.")
+
+    def _loaded(self) -> LoadedRun:
+        return self
+
+    def _to_show(self) -> tuple[list[Record], RunFacts]:
+        records = self.filled()
+        return records, self._facts(records)
+
+    def _child(self, run: str) -> LoadedRun | None:
+        return self.below.get(run)
+
+    def _facts(self, records: list[Record]) -> RunFacts:
+        return views.run_facts.facts_of(self.snapshot)
+
+
+def load(path: str | Path) -> LoadedRun:
+    """Load a run from a file that `Run.export` wrote.
+
+    Raises:
+        FormatVersion: The file has a format that this version of agentbook cannot read.
+        JournalError: The file is not an exported run, or is corrupt. The message gives the line.
+
+    Example:
+        >>> import agentbook
+        >>> run = agentbook.load("order-42.jsonl")
+        >>> bool(run.check())
+        True
+    """
+    runs: list[Whole] = []
+    for number, line in _lines(Path(path)):
+        if "agentbook" in line:
+            if line["agentbook"] != FORMAT_VERSION:
+                raise other_format(str(path), repr(line["agentbook"]))
+            runs.append(Whole(RunSnapshot.model_validate(line["snapshot"]), [], {}))
+        elif not runs:
+            break
+        elif "blob" in line:
+            data = base64.b64decode(str(line["data"]))
+            if hashlib.sha256(data).hexdigest() != line["blob"]:
+                raise JournalError(f"{path}, line {number}: the large value {line['blob']} is damaged")
+            runs[-1].blobs[str(line["blob"])] = data
+        elif "record" in line:
+            runs[-1].records.append(decode(to_json(line["record"]), cast("int", line["seq"])))
+        else:
+            raise JournalError(f"{path}, line {number}: neither a record nor a large value")
+    if not runs:
+        raise JournalError(f"{path} is not an exported run: its first line is not a header.")
+    missing: set[str] = set()
+    for run in runs:
+        for record in run.records:
+            missing |= set(references(record)) - set(run.blobs)
+    if missing:
+        raise JournalError(f"{path} is truncated: it lacks {len(missing)} large values.")
+    return loaded(runs)
+
+
+def loaded(tree: Sequence[Whole]) -> LoadedRun:
+    below: dict[str, LoadedRun] = {}
+    below |= {run.snapshot.run: LoadedRun(run, below) for run in tree[1:]}
+    return LoadedRun(tree[0], below)
+
+
+def _lines(path: Path) -> Iterator[tuple[int, Json]]:
+    with path.open("rb") as file:
+        for number, line in enumerate(file, 1):
+            try:
+                parsed = from_json(line)
+            except ValueError:
+                raise JournalError(
+                    f"{path}, line {number}: not JSON. The file is truncated or is not an exported run."
+                ) from None
+            if not isinstance(parsed, dict):
+                raise JournalError(f"{path}, line {number}: not a JSON object")
+            yield number, cast("Json", parsed)
+
+
+def frame(timelines: Sequence[Timeline]) -> pd.DataFrame:
+    try:
+        import pandas as pd
+    except ImportError:
+        raise MissingExtra("run.frame()", "notebook") from None
+    rows = [row for timeline in timelines for row in _rows(timeline)]
+    table = pd.DataFrame(rows, columns=list(COLUMNS)).set_index("seq")
+    table["at"] = pd.to_datetime(table["at"], utc=True)
+    for column in _INTEGERS:
+        table[column] = table[column].astype("Int64")
+    table["ms"] = table["ms"].astype("float64")
+    table["kind"] = pd.Categorical(table["kind"], categories=list(RECORD_KINDS))
+    table["declared"] = pd.Categorical(table["declared"], categories=["safe", "unsafe"])
+    return table
+
+
+def _rows(timeline: Timeline) -> Iterator[dict[str, object]]:
+    history = timeline.history
+    for event in history.events:
+        record = event.record
+        process = history.process_of(event.claim)
+        tokens = read_usage(event.usage).tokens
+        values = (getattr(record, field) for field in _VALUES if field in record.model_fields_set)
+        row: dict[str, object] = {
+            "seq": record.seq,
+            "record": history.number_of(record.seq),
+            "at": record.at,
+            "run": record.run,
+            "step": record.step,
+            "iteration": record.iteration,
+            "attempt": record.attempt,
+            "position": None,
+            "kind": record.kind,
+            "name": event.name or getattr(record, "name", None),
+            "declared": event.replay,
+            "ms": event.ms,
+            "tokens": None if tokens is None else int(tokens),
+            "replayed": 0,
+            "process": None,
+            "claim": event.claim,
+            "worker": None,
+            "key": None,
+            "value": next(values, None),
+        }
+        if process is not None:
+            row.update(process=process.number, worker=process.worker)
+        call = event.call
+        if call is not None:
+            row["value"] = event.error or event.value
+            if not event.hidden:
+                row["position"] = call.position
+            if call.end is event:
+                row["replayed"] = countOf(call.origins.values(), "from the journal")
+            if event.of == "tool" and event.kind == "started":
+                row["key"] = call.key
+        yield row

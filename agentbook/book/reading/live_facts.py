@@ -1,0 +1,245 @@
+"""What the views of a run show beside its records: its holder, fenced holders, inputs and pending requests.
+
+`Run.chat` and `Run.timeline` need these facts as much as the live views do, so they are read here and not in `live`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+from pydantic import JsonValue
+
+from agentbook import views
+from agentbook.agents.worker.forks import FOR_REAL, load_original
+from agentbook.base import codec
+from agentbook.base.codec import schemas
+from agentbook.base.halt_messages import how_to_resume
+from agentbook.base.notices import printable, what_happened
+from agentbook.book.runtime.book_state import BookBase
+from agentbook.durable.calls.mismatches import SET_ORDER, why_abandoned
+from agentbook.durable.journal.approval_requests import without_warning
+from agentbook.durable.journal.payloads import is_blob
+from agentbook.durable.journal.records import Mismatch, Record
+from agentbook.durable.runs import inputs, storage
+from agentbook.durable.runs.inputs import StoredInput
+from agentbook.durable.runs.liveness import Holder, Stalled, ask_holder
+from agentbook.durable.runs.pending import Waiting, waiting_in
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.history.stored_calls import with_positions
+from agentbook.jetstream.client.connection import Connection
+from agentbook.views.untrusted_text import prose, visible
+from agentbook.views.words import LARGE_INPUT, input_status, instant, still_waits
+
+if TYPE_CHECKING:
+    from agentbook.views.chat.types import Ask, InputStatus
+    from agentbook.views.run_facts import RunFacts
+
+
+_SECOND_PROBE_SECONDS = 0.1
+
+_KEPT = 50
+"""How many of the newest inputs a chat shows."""
+
+_CHOICES = 8
+"""The most answers that a chat offers as buttons. A question with more choices gets a text box."""
+
+
+async def at_work(connection: Connection, run: RunSnapshot) -> RunFacts:
+    """Probe a run's holder and return `RunFacts` with only its liveness. An unresponsive holder takes about 1 s."""
+    if run.step.status != "running":
+        return views.run_facts.RunFacts()
+    answer = await ask_holder(connection, run.run, run.step_name)
+    if isinstance(answer, Stalled):
+        # A probe is also lost if its holder is killed just then. The server now says at once that it is gone.
+        answer = await ask_holder(connection, run.run, run.step_name, _SECOND_PROBE_SECONDS)
+    if isinstance(answer, Holder):
+        return views.run_facts.RunFacts()
+    return views.run_facts.RunFacts(no_holder=answer is None, silent=answer is not None)
+
+
+def facts(book: BookBase, run: RunSnapshot, found: RunFacts) -> RunFacts:
+    stored = views.run_facts.facts_of(run)
+    refused = book.core.refusals.of(run.run)
+    return replace(stored, no_holder=found.no_holder, silent=found.silent, refused=refused)
+
+
+async def facts_now(book: BookBase, run: RunSnapshot, records: Sequence[Record]) -> RunFacts:
+    """Return the current `RunFacts`, including the liveness of the holder of `records`, which were just read."""
+    found = await at_work(book.core.connection, run)
+    # A holder that has written more in the meantime may just have finished its turn.
+    if found.no_holder:
+        last = await storage.last_record(book.core.connection, run.run, run.step_name)
+        if last:
+            found = replace(found, no_holder=bool(records) and last.seq == records[-1].seq)
+    return facts(book, run, found)
+
+
+async def inputs_of(connection: Connection, run: RunSnapshot) -> list[InputStatus]:
+    """Return the newest inputs of a run, except answers: those are shown with their questions."""
+    found = await inputs.listed(connection, run.run, "*")
+    messages = [item for item in found if item.mode != "answer"]
+    return [_status_of(item, await _text_of(connection, item)) for item in messages[-_KEPT:]]
+
+
+async def asks_of(book: BookBase, run: RunSnapshot, *, shows_commands: bool = False) -> list[Ask]:
+    """Return what a run needs from the user. With `shows_commands`, read its whole journal for their positions."""
+    if run.ended:
+        return []
+    waiting = [item async for item in waiting_in(book.core.connection, run)]
+    if shows_commands:
+        waiting = await with_positions(book.core.connection, waiting)
+    unknown = {call.subject: call for item in waiting for call in item.unknown}
+    refused = book.core.cells.refused.get(run.run)
+    if refused is not None:
+        if refused.mismatch is None:
+            asks = [await _ask(book.core.connection, run, item) for item in waiting]
+            return [*asks, views.chat_types.Ask("rerun", run.run, "Recorded. Run the cell again to continue.")]
+        waiting.append(refused)
+    return [await _ask(book.core.connection, run, item) for item in (*waiting, *unknown.values())]
+
+
+async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiting, refused: Mismatch) -> Ask:
+    step = (await storage.fold_of(connection, run)).facts.steps.get(refused.recorded)
+    recorded = visible(refused.recorded)
+    attempted = visible(refused.attempted)
+    choices = {
+        "renamed": "Same call: use the recorded result",
+        "added": f"New call: execute {attempted}",
+        "removed": f"The code no longer calls {recorded}",
+        "resume": "Resume with the current code",
+    }
+    if refused.abandoned:
+        title = f"{attempted} was not started: it may be a fallback for {recorded}."
+        detail = f"The code has not received the result of {recorded}: {why_abandoned(step)}."
+        if run.driver == "cell":
+            detail += " To continue with that result, run the cell again."
+        detail += " Continuing does not reverse a rollback or a race."
+        choices |= {"resume": f"Continue with the result of {recorded}", "added": f"Execute {attempted} regardless"}
+    elif refused.attempted:
+        title = f"{attempted} was not started: it might repeat a recorded call."
+        detail = f'{SET_ORDER} If this step only reads, declare it replay="safe".'
+    else:
+        title = f"The code ends without calling {recorded}."
+        detail = "The effect of the recorded call is not undone."
+    rows = [f"Recorded call: {recorded}"]
+    if step is not None:
+        outcome = views.transcript.outcome_line(step.final_record or step.error)
+        rows += [f"· started at {instant(step.start_record.at)}", f"· {outcome}"]
+    if refused.attempted:
+        rows += [f"Refused call: {attempted}", *(f"· {line}" for line in printable(refused.arguments).splitlines())]
+    offered = [choice for choice in refused.rulings if step or choice == "added"]
+    if run.driver != "cell":
+        offered = ["resume", *offered]
+    buttons = tuple((choices[choice], choice) for choice in offered)
+    return views.chat_types.Ask(
+        "mismatch", waiting.subject, "\n".join([title, *rows]), detail, buttons, since=waiting.since
+    )
+
+
+async def _text_of(connection: Connection, stored: StoredInput) -> str:
+    """Return an input's text. A chat polls each second, so a large input that the run has read gets a placeholder."""
+    if is_blob(stored.content) and stored.state in ("placed", "done"):
+        return LARGE_INPUT
+    return views.transcript.written(await inputs.content_of(connection, stored))
+
+
+def _status_of(stored: StoredInput, text: str) -> InputStatus:
+    return views.chat_types.InputStatus(
+        id=stored.request_id,
+        mode=stored.mode,
+        text=text,
+        state=stored.state,
+        sign=views.transcript.SIGNS[stored.state],
+        delivery=input_status(stored),
+        by=None if stored.by is None else visible(stored.by, 60),
+        open=stored.state == "queued",
+        unread=stored.unread or (stored.state in ("unanswered", "refused") and stored.iteration is None),
+    )
+
+
+async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> Ask:
+    arguments = cast("JsonValue", waiting.input)
+    title = printable(waiting.prompt)
+    ask = views.chat_types.Ask(
+        "approval",
+        waiting.subject,
+        title,
+        still_waits(waiting.until),
+        do=waiting.code,
+        since=waiting.since,
+        fields=tuple(views.forms.argument_fields(arguments, waiting.parameters)) or None,
+        pretend=arguments is not None,
+    )
+    if run.fork is None:
+        return ask
+    original = (await load_original(connection, run.run, run.fork)).input_like(waiting.subject, waiting.prompt)
+    held = views.forms.held_call(without_warning(title), arguments, original, FOR_REAL)
+    return replace(ask, choices=(("Run it for real", "true"),), held=held)
+
+
+def _halt_detail(halt: Waiting) -> str:
+    if what_happened(halt.cause) != what_happened(""):
+        return prose(halt.cause, 2_000)
+    started = f"It was started at {instant(halt.since)}"
+    if halt.input is not None:
+        arguments = views.transcript.details(codec.encode(halt.input, "input"))
+        started += f" with {arguments}"
+    because = f" ({prose(halt.cause, 500)})" if halt.cause else ""
+    return (
+        f"{started} and no result was recorded{because}. "
+        f"Look up its key {visible(halt.key, 700)} at the service that it called, then record the outcome."
+    )
+
+
+async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> Ask:
+    assert waiting.kind != "key", "only `Book.pending` lists waits for effect keys, which need no decision"
+    if waiting.mismatch:
+        return await _mismatch_ask(connection, run, waiting, waiting.mismatch)
+    name = visible(waiting.name)
+    cause = prose(waiting.cause, 2_000)
+    ask = partial(views.chat_types.Ask, waiting.kind, waiting.subject, do=waiting.code)
+    match waiting.kind:
+        case "halt":
+            return ask(f"{name} {what_happened(waiting.cause)}.", _halt_detail(waiting), since=waiting.since)
+        case "approval":
+            return await _approval_ask(connection, run, waiting)
+        case "question":
+            choices = _choices(waiting.schema)
+            described = schemas.described(waiting.schema)
+            wanted = "" if choices or described == "string" else described
+            return ask(prose(waiting.prompt), still_waits(waiting.until), choices, wanted, since=waiting.since)
+        case "budget":
+            return ask(f"{name} has used up its budget.", cause, since=waiting.since)
+        case "limit":
+            return ask(f"{name} has reached its {waiting.subject}.", cause, since=waiting.since)
+        case "unreadable":
+            return ask("This run cannot be read.", f"{cause} Next: {waiting.code}")
+        case "suspended":
+            return ask(f"{name} is suspended until you resume it.", cause)
+        case "error":
+            title = prose(waiting.error) or f"{name} cannot continue with its current code."
+            # The stored advice is code; here there is a button.
+            cause = waiting.cause
+            for in_notebook in (False, True):
+                cause = cause.replace(how_to_resume(waiting.run, in_notebook=in_notebook), "resume the run")
+            return ask(title, prose(cause, 2_000), since=waiting.since)
+
+
+def _choices(schema: JsonValue) -> tuple[tuple[str, str], ...]:
+    if not isinstance(schema, dict):
+        return ()
+    if schema.get("type") == "boolean":
+        return (("yes", "true"), ("no", "false"))
+    names = schema.get("enum")
+    if not isinstance(names, list) or not 1 <= len(names) <= _CHOICES:
+        return ()
+    choices: list[tuple[str, str]] = []
+    for name in names:
+        encoded = json.dumps(name)
+        label = name if isinstance(name, str) else encoded
+        choices.append((visible(label), encoded))
+    return tuple(choices)

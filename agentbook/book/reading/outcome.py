@@ -1,0 +1,508 @@
+"""Wait for a run's outcome, summarize a run (`RunInfo`, `RunResult`), and audit it with its sub-agents."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, NamedTuple, NoReturn
+
+from pydantic import JsonValue
+
+from agentbook.agents.worker.usage_tally import spent_below
+from agentbook.base import codec
+from agentbook.base.errors import (
+    JournalError,
+    ResumeHalt,
+    RunCancelledError,
+    RunEnded,
+    RunFailed,
+    RunHalted,
+    RunNotFound,
+    RunWaiting,
+    SagaAborted,
+    ToolError,
+)
+from agentbook.base.halt_messages import describe_unknown
+from agentbook.durable.journal.check import CheckReport, combined
+from agentbook.durable.journal.effect_ledger import audit_keys
+from agentbook.durable.journal.error_locations import place_in_user_code
+from agentbook.durable.journal.reader import FoldCache, audit, read_fold
+from agentbook.durable.journal.records import Record, Wait
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.children import children_in, rollback_summaries
+from agentbook.durable.runs.control import refuse_suspended
+from agentbook.durable.runs.dispatching import halts_of, raise_at_bound
+from agentbook.durable.runs.inputs import queued
+from agentbook.durable.runs.liveness import missing_version, needs_caller
+from agentbook.durable.runs.pending import Waiting, asked_by, questions_of, waiting_in
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.storage import Read, output_of
+from agentbook.history.stored_calls import positions_in, show_positions, with_positions
+from agentbook.jetstream.client.connection import Connection
+from agentbook.views.untrusted_text import gist
+from agentbook.views.words import FOR_CALLER, NEEDS_ANSWER, left_to_check, status, waiting, waits_for
+
+if TYPE_CHECKING:
+    from agentbook.history.run_history import History
+
+_POLL_SECONDS = 1.0
+_SOON_SECONDS = 0.2  # a save announced just before we subscribed may be stored just after our first read
+_STORED_SECONDS = 0.02
+
+_POLLS_PER_SECOND = 50
+"""The total polling rate for all waits in a process, so that many waits do not keep it busy."""
+
+_waiting: set[asyncio.Event] = set()
+
+
+@dataclass(frozen=True, slots=True)
+class RunInfo:
+    """A summary of a run.
+
+    Attributes:
+        created: The start time (RFC 3339).
+        turns: The number of finished turns.
+        title: The given title, or else the chosen run id, or else the first 120 characters of the input.
+        cause: Why the run failed or halted, or None.
+        waiting_for: A description of the run's wait, or None.
+        ended: The end time (RFC 3339), or None.
+        warning: Something to verify although the run is completed, such as an unknown outcome, or None.
+        location: The innermost frame of user code in the traceback of a failure, or None.
+        status_text: The status as the views show it, for example ``needs your answer``.
+        agent: The agent's name. It differs from `type` in a run of ``Durable(ID)``, whose type is ``cell``.
+        fork_of: The id of the run of which this one is a fork, or None.
+    """
+
+    id: str
+    type: str
+    status: str
+    created: str
+    turns: int
+    title: str = ""
+    labels: tuple[tuple[str, str], ...] = ()
+    cause: str | None = None
+    waiting_for: str | None = None
+    ended: str | None = None
+    warning: str | None = None
+    location: str | None = None
+    status_text: str = ""
+    agent: str = ""
+    fork_of: str | None = None
+
+    @property
+    def finished(self) -> bool:
+        """True if the run has completed, or is a ``%%turn`` that has answered every message."""
+        return self.status == "completed"
+
+
+@dataclass(frozen=True, slots=True)
+class RunResult:
+    """The result and statistics of a completed run.
+
+    Attributes:
+        output: The run's result.
+        usage: The usage that the models reported, summed by name.
+        turns: The number of finished turns.
+        duration: Seconds from the first record to the last.
+        ran: The number of calls that were executed, by any process.
+        replayed: The number of calls that a later process replayed from the journal.
+    """
+
+    output: object
+    usage: dict[str, float]
+    turns: int
+    duration: float
+    ran: int
+    replayed: int
+
+
+def info_of(snapshot: RunSnapshot) -> RunInfo:
+    snapshot = snapshot.shown
+    step = snapshot.step
+    final = snapshot.final
+    cause = location = ended = None
+    if final is not None:
+        cause = final.reason
+        if final.error is not None:
+            cause = f"{final.error.type}: {final.error.message}"
+            location = place_in_user_code(final.error)
+        if snapshot.ended:
+            ended = final.at
+    return RunInfo(
+        id=snapshot.run,
+        type=snapshot.type,
+        agent=snapshot.shown_type,
+        status=snapshot.status,
+        created=snapshot.created,
+        turns=step.turns,
+        title=snapshot.shown_title,
+        labels=tuple(sorted(snapshot.labels.items())),
+        # A halted rollback already has its final error, but the halt is what the operator must act on.
+        cause=step.halt or cause,
+        waiting_for=waiting(step, in_cell=snapshot.driver == "cell") or None,
+        ended=ended,
+        status_text=status(snapshot.status, step.wait),
+        warning=left_to_check(snapshot),
+        location=location,
+        fork_of=snapshot.fork and snapshot.fork.of,
+    )
+
+
+async def turns_of(connection: Connection, snapshot: RunSnapshot) -> int:
+    """Return the number of a run's turns. The engine counts none for a block, where each model reply is one."""
+    if snapshot.driver == "cell" and snapshot.status != "purged":
+        with storage.unless_unreadable(snapshot.run), suppress(RunEnded):
+            fold = await storage.fold_of(connection, snapshot)
+            return fold.spent.model_calls or snapshot.step.turns
+    return snapshot.step.turns
+
+
+async def info_now(connection: Connection, snapshot: RunSnapshot) -> RunInfo:
+    """Return a run's `RunInfo`. Unlike `info_of`, detect that a cell's run was interrupted or needs an answer."""
+    info = info_of(snapshot)
+    if "agent" in snapshot.labels:
+        info = replace(info, turns=await turns_of(connection, snapshot))
+    if await needs_caller(connection, snapshot):
+        status_text = "interrupted" if info.status == "running" else info.status_text
+        return replace(info, waiting_for=FOR_CALLER, status_text=status_text)
+    missing = await missing_version(connection, snapshot)
+    if missing:
+        return replace(info, waiting_for=missing)
+    if snapshot.driver == "cell" and info.status == "running":
+        with storage.unless_unreadable(snapshot.run), suppress(RunEnded):
+            asked = await questions_of(connection, snapshot)
+            if asked:
+                return replace(info, waiting_for=waits_for(Wait(questions=asked)), status_text=NEEDS_ANSWER)
+    return info
+
+
+class RunFigures(NamedTuple):
+    """The columns of a list of runs that must be read from a run's journal and payloads. None means unknown."""
+
+    tokens: int | None = None
+    cost: float | None = None
+    input: object = None
+    answer: object = None
+
+
+async def figures_of(connection: Connection, runs: Sequence[str], *, values: bool) -> list[RunFigures]:
+    """Read the usage of each run, and with `values` its input and answer. An unreadable run has no figures."""
+    found: dict[str, RunFigures] = {}
+    for name in runs:
+        with storage.unless_unreadable(name), suppress(RunEnded, RunNotFound, LookupError):
+            run = (await storage.require(connection, name)).snapshot
+            fold = await storage.fold_of(connection, run)
+            spent = fold.spent + await spent_below(connection, fold)
+            tokens = int(spent.tokens) if spent.tokens_untold < spent.model_calls else None
+            cost = spent.cost if spent.cost_untold < spent.model_calls else None
+            if not values:
+                found[name] = RunFigures(tokens, cost)
+                continue
+            with_input = await storage.with_input(connection, run)
+            found[name] = RunFigures(tokens, cost, codec.plain(with_input.input))
+            if resting(run) or run.status == "completed":
+                read = newest_answer if resting(run) else output_of
+                found[name] = found[name]._replace(answer=await read(connection, run, codec.plain))
+    return [found.get(name, RunFigures()) for name in runs]
+
+
+def summary(waiting: Waiting, limit: int) -> str:
+    """Return what a run asks, or why it is halted, in at most `limit` characters. An approval is never shortened."""
+    if waiting.kind == "approval":
+        return waiting.prompt
+    return gist(waiting.prompt or waiting.cause, limit)
+
+
+async def outcome_of(connection: Connection, run: str, *, until_pause: bool = False, plain: bool = False) -> object:
+    snapshot = await _outcome_snapshot(connection, run, until_pause)
+    read = codec.plain if plain else _answer
+    if resting(snapshot):
+        return await newest_answer(connection, snapshot, read)
+    final = snapshot.final
+    reason = final.reason if final else None
+    if snapshot.status == "cancelled":
+        uncompensated: list[str] = []
+        if final is not None and final.journal_seq is not None:
+            for rollback in await rollback_summaries(connection, run, snapshot.step_name):
+                uncompensated += rollback.uncompensated
+        raise RunCancelledError(run, reason, uncompensated)
+    if snapshot.status == "aborted":
+        await raise_aborted(connection, snapshot)
+    if snapshot.status != "completed" or final is None:
+        if final is None or final.error is None:
+            raise RunFailed(run, snapshot.status, "no error was recorded", reason, None)
+        raise RunFailed(run, final.error.type, final.error.message, reason, place_in_user_code(final.error))
+    return await output_of(connection, snapshot, read)
+
+
+def _answer(stored: JsonValue) -> object:
+    try:
+        return codec.decode(stored)
+    except JournalError as error:
+        error.args = (f"{error} To read the answer as plain data, write run.wait(plain=True).",)
+        raise
+
+
+async def _outcome_snapshot(connection: Connection, run: str, until_pause: bool) -> RunSnapshot:
+    """Wait for a snapshot that holds the run's outcome, and raise if the run has stopped without one."""
+    snapshot = await settled(connection, run, until_pause=until_pause)
+    if snapshot.status == "purged":
+        raise RunEnded(f"Run {run} was purged.")
+    refuse_suspended(snapshot)
+    if _waits(snapshot):
+        prompts = [summary(item, 200) async for item in waiting_in(connection, snapshot) if item.prompt]
+        # A sub-agent's handle and the shell command would read one position differently.
+        positions = None
+        if prompts and snapshot.parent is None:
+            positions = await positions_in(connection, run)
+        raise RunWaiting(run, info_of(snapshot).waiting_for or "", asked_by(snapshot), prompts, positions)
+    if snapshot.status == "halted":
+        halts = await halts_of(connection, snapshot)
+        if not halts:
+            await raise_at_bound(connection, snapshot)
+        error = _halt_error(snapshot, halts or [])
+        await show_positions(connection, error)
+        raise error
+    return snapshot
+
+
+def _halt_error(snapshot: RunSnapshot, halts: Sequence[ResumeHalt]) -> RunHalted:
+    """Return the error for a halted run. Its message explains only the first of the unresolved calls."""
+    cause = info_of(snapshot).cause or "no cause was recorded"
+    if not halts:
+        return RunHalted(snapshot.run, cause)
+    first = halts[0]
+    name = first.name if len(halts) == 1 else f"{first.name} (1 of {len(halts)} calls to resolve)"
+    return RunHalted(snapshot.run, cause, first, summary=describe_unknown(name, first.cause))
+
+
+async def settled(connection: Connection, run: str, *, until_pause: bool, is_new: bool = False) -> RunSnapshot:
+    """Wait until a run has ended, halted or answered its messages; with `until_pause`, also until it waits."""
+
+    def has_stopped(now: RunSnapshot) -> bool:
+        if now.ended or now.shown.status == "halted" or resting(now):
+            return True
+        return until_pause and _waits(now)
+
+    while True:
+        snapshot = await until(connection, run, has_stopped, is_new=is_new)
+        is_new = False
+        if snapshot.ended or snapshot.suspended:
+            is_settled = True
+        elif resting(snapshot):
+            is_settled = await nothing_queued(connection, snapshot)
+        elif _waits(snapshot):
+            is_settled = len(await questions_of(connection, snapshot)) == len(asked_by(snapshot))
+        else:
+            is_settled = await halts_of(connection, snapshot) is not None
+        if is_settled:
+            return snapshot
+        # An input, an answer or the last resolution is stored, and the engine has not processed it yet.
+        await until(connection, run, lambda now, seen=snapshot: now != seen)
+
+
+async def next_pending(connection: Connection, run: str, seconds: float) -> list[Waiting]:
+    """Return a run's pending items, waiting up to `seconds` for the first while the run is executing."""
+    loop = asyncio.get_running_loop()
+    end = loop.time() + seconds
+    pause = _STORED_SECONDS
+    while True:
+        snapshot = await until(connection, run, lambda _: True)
+        if snapshot.ended:
+            return []
+        found = await with_positions(connection, [item async for item in waiting_in(connection, snapshot)])
+        if found or not has_work(snapshot) or loop.time() >= end:
+            return found
+        # Poll instead of waiting for a new snapshot: a cell's run does not update its snapshot when it asks.
+        await asyncio.sleep(min(pause, end - loop.time()))
+        pause = min(pause * 2, _SOON_SECONDS)
+
+
+async def until_done_or_asking(connection: Connection, run: str) -> None:
+    while True:
+        seen = await until(connection, run, lambda _: True)
+        if seen.ended:
+            return
+        if seen.driver == "cell":
+            await next_pending(connection, run, math.inf)
+            return
+        answered = resting(seen) and await nothing_queued(connection, seen)
+        idle = answered or [item async for item in waiting_in(connection, seen)]
+        # Since the snapshot was read, the run may have woken and read its queued inputs.
+        if await until(connection, run, lambda now, seen=seen, idle=idle: bool(idle) or now != seen) == seen:
+            return
+
+
+def has_work(run: RunSnapshot) -> bool:
+    """Return True if a run can progress without a timer or input. Assumes that it has no open question or halt."""
+    return not run.shown.ended and (run.status != "waiting" or run.driver == "cell" or bool(asked_by(run)))
+
+
+def _waits(run: RunSnapshot) -> bool:
+    return run.status == "waiting" and not resting(run)
+
+
+def result_of(output: object, history: History, turns: int) -> RunResult:
+    """Build a `RunResult`. `turns` is passed in because a turn without a journal leaves no records."""
+    work = [call for call in history.calls if call.kind in ("model", "tool", "step")]
+    counts = Counter(origin for call in work for origin in call.origins.values())
+    usage = Counter[str]()
+    for call in history.calls:
+        usage.update(call.usage)
+    events = history.events
+    return RunResult(
+        output=output,
+        usage=dict(usage),
+        turns=turns,
+        duration=events[-1].ms_since(events[0]) / 1000 if events else 0.0,
+        ran=counts["ran"] + counts["ran again"] + counts["continued"],
+        replayed=counts["from the journal"],
+    )
+
+
+def resting(run: RunSnapshot) -> bool:
+    """Return True if a conversation is waiting for its next message, or a finished block for its next execution."""
+    if run.finished and not run.ended:
+        return True
+    step = run.step
+    if not run.conversation or step.status != "waiting" or step.waits_for != "wait":
+        return False
+    return bool(step.wait and step.wait.modes)
+
+
+async def nothing_queued(connection: Connection, run: RunSnapshot) -> bool:
+    wait = run.step.wait
+    if wait is None or not wait.modes:
+        return True
+    return not await queued(connection, run.run, run.step_name, wait.modes)
+
+
+async def until_over(connection: Connection, run: str) -> None:
+    while True:
+        seen = await until(connection, run, lambda now: now.shown.ended)
+        if await nothing_queued(connection, seen):
+            return
+        await until(connection, run, lambda now, seen=seen: now != seen)
+
+
+async def newest_answer(connection: Connection, run: RunSnapshot, read: Read = codec.decode) -> object:
+    typed = await output_of(connection, run, read)
+    if typed is not None:
+        return typed
+    fold = await read_fold(connection, run.run, run.step_name, run.step.head, FoldCache())
+    match fold.state:  # a remote worker's state may have any shape
+        case {"messages": [*_, {"text": text}]}:
+            return codec.decode(text)
+        case _:
+            return None
+
+
+async def until(
+    connection: Connection, run: str, reached: Callable[[RunSnapshot], bool], *, is_new: bool = False
+) -> RunSnapshot:
+    """Wait until a run's snapshot satisfies `reached`.
+
+    Every save is also visible as a core message. That message may arrive before the save is stored, or the save may be
+    rejected, so it only triggers a read, and only if its snapshot would satisfy `reached`.
+
+    Args:
+        is_new: The caller has only just created the run, so the first read can wait for a message or a poll.
+
+    Raises:
+        RunNotFound: The run does not exist.
+        JournalError: The run is waiting for an answer, but its journal is unreadable.
+    """
+
+    def wanted(announced: bytes) -> bool:
+        try:
+            return reached(storage.decode_snapshot(announced, run))
+        except JournalError:
+            return True  # the read reports it
+
+    async with connection.notices(connection.names.run(run), wanted) as notified:
+        _waiting.add(notified)
+        try:
+            pause = _SOON_SECONDS * _crowding()
+            read = 0
+            if is_new:
+                pause = await _next_pause(notified, _POLL_SECONDS * _crowding())
+            while True:
+                versioned = await _next_snapshot(connection, run, notified)
+                if reached(versioned.snapshot):
+                    return versioned.snapshot
+                if pause >= _POLL_SECONDS and read != versioned.seq and asked_by(versioned.snapshot):
+                    read = versioned.seq
+                    with suppress(RunEnded):  # purged just now, which the next read will show
+                        await questions_of(connection, versioned.snapshot)
+                pause = await _next_pause(notified, pause)
+        finally:
+            _waiting.discard(notified)
+
+
+async def _next_snapshot(connection: Connection, run: str, notified: asyncio.Event) -> storage.Versioned:
+    """Return the run's snapshot. If this book's own save has caused the notice, take it from there without a read."""
+    has_notice = notified.is_set()
+    notified.clear()  # before reading, so that a notice during the read is not lost
+    if has_notice:
+        saved = await storage.being_saved(connection, run, _SOON_SECONDS)
+        if saved is not None:
+            return saved
+    return await storage.require(connection, run)
+
+
+async def _next_pause(notified: asyncio.Event, pause: float) -> float:
+    """Wait up to `pause` seconds for a notice, and return how long to wait after the next read."""
+    try:
+        async with asyncio.timeout(pause):
+            await notified.wait()
+    except TimeoutError:
+        return min(pause * 4, _POLL_SECONDS * _crowding())
+    return _STORED_SECONDS
+
+
+def _crowding() -> float:
+    return max(1.0, len(_waiting) / _POLLS_PER_SECOND)
+
+
+async def raise_aborted(connection: Connection, run: RunSnapshot) -> NoReturn:
+    summaries = await rollback_summaries(connection, run.run, run.step_name)
+    error = run.final.error if run.final is not None else None
+    cause = error or next((rollback.cause for rollback in summaries if rollback.cause is not None), None)
+    undone = sorted(one for rollback in summaries for one in rollback.undone)
+    description = ""
+    tool_error = None
+    if cause is not None:
+        description = f"{cause.type}: {cause.message}"
+        tool_error = ToolError(cause.type, cause.message)
+    raise SagaAborted(
+        run.run,
+        cause=description,
+        compensated=[subject for _, subject in undone],
+        uncompensated=[subject for rollback in summaries for subject in rollback.uncompensated],
+        unknown=[subject for rollback in summaries for subject in rollback.unknown],
+    ) from tool_error
+
+
+async def check_tree(connection: Connection, run: str) -> CheckReport:
+    audits = await _audits(connection, run)
+    report = combined(audits)
+    violations = list(report.violations)
+    for _, records in audits:
+        violations += [violation async for violation in audit_keys(connection, records)]
+    return CheckReport(report.records, tuple(violations))
+
+
+async def _audits(connection: Connection, run: str) -> list[tuple[CheckReport, list[Record]]]:
+    # Read the snapshot first, so that the journal can be ahead of it but never behind.
+    snapshot = (await storage.require(connection, run)).snapshot
+    settled = snapshot.status == "completed"
+    report, records = await audit(connection, run, snapshot.step_name, turns=snapshot.step.commits, settled=settled)
+    audits = [(report, records)]
+    for child in children_in(records):
+        if await storage.load(connection, child) is not None:
+            audits += await _audits(connection, child)
+    return audits

@@ -1,0 +1,153 @@
+"""Identify the notebook and cell that this process executes, and which notebook owns a run (internals/notebook.md)."""
+
+from __future__ import annotations
+
+import functools
+import json
+import logging
+import os
+import socket
+import sys
+import threading
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Literal
+
+from agentbook.base import system
+from agentbook.book.runtime.loop_thread import process_kind
+from agentbook.durable.journal.error_locations import warn
+from agentbook.durable.runs.snapshots import Origin, RunSnapshot
+
+log = logging.getLogger(__name__)
+
+_SERVER_SECONDS = 2.0
+
+
+class _ActedFor(threading.local):
+    """The cell that this thread acts for. A context variable would leak into tools, and the runs that they start."""
+
+    origin: Origin | None = None
+
+
+_acting = _ActedFor()
+
+
+def here() -> Origin | None:
+    """Return the notebook and cell that are executing, or None outside a kernel."""
+    if _acting.origin is not None or process_kind() != "kernel":
+        return _acting.origin
+    shell = sys.modules["IPython"].get_ipython()
+    request = shell.get_parent()
+    metadata = request.get("metadata", {})
+    cell = str(metadata.get("cellId") or metadata.get("colab", {}).get("cell_id") or "")
+    path = (
+        shell.user_ns.get("__vsc_ipynb_file__")
+        or _path_by_server(request.get("msg_id"))
+        or os.environ.get("JPY_SESSION_NAME", "")
+    )
+    notebook = Path(shell.starting_dir, path).resolve()
+    # VS Code's cell id contains the cell's index, which may change when the notebook is reopened.
+    stable_id = "" if cell.startswith("vscode-") else cell or None
+    return Origin(notebook=str(notebook), host=socket.gethostname(), inode=_inode(notebook), cell=stable_id)
+
+
+@contextmanager
+def acting_for(origin: Origin | None) -> Generator[None]:
+    """Attribute the work in this block to the cell `origin`, on whose behalf a button or child process acts."""
+    before = _acting.origin
+    _acting.origin = origin
+    try:
+        yield
+    finally:
+        _acting.origin = before
+
+
+@functools.lru_cache(maxsize=1)
+def _path_by_server(_execution: str | None) -> Path | None:
+    """Ask the Jupyter server for the notebook's path, once per cell. ``JPY_SESSION_NAME`` does not follow a rename."""
+    from urllib.request import ProxyHandler, Request, build_opener
+
+    connection = Path(sys.modules["ipykernel.kernelapp"].IPKernelApp.instance().abs_connection_file)
+    try:
+        server = json.loads(connection.with_name(f"jpserver-{system.jupyter_pid()}.json").read_bytes())
+        request = Request(f"{server['url']}api/sessions", headers={"Authorization": f"token {server['token']}"})  # noqa: S310 - our parent's address
+        with build_opener(ProxyHandler({})).open(request, timeout=_SERVER_SECONDS) as answer:
+            notebooks = [
+                session for session in json.load(answer) if session["type"] == "notebook" and session["kernel"]
+            ]
+        paths = (session["path"] for session in notebooks if session["kernel"]["id"] in connection.name)
+        return next((Path(server["root_dir"], path) for path in paths), None)
+    except (OSError, KeyError, ValueError) as error:
+        log.debug("Could not get the notebook's path from the Jupyter server: %r", error)
+        return None
+
+
+def whose(original: Origin | None, now: Origin | None) -> Literal["own", "other", "gone"]:
+    """Return whether a run belongs to this notebook, another one, or one that no longer exists.
+
+    If either side is not a notebook, the result is ``own``.
+    """
+    if original is None or now is None:
+        return "own"
+    found = _found(original, now)
+    if found is not None:
+        return "own" if str(found) == now.notebook else "other"
+    return "own" if original.notebook == now.notebook else "gone"
+
+
+def name_now(original: Origin, now: Origin) -> str:
+    """Return the current name of a run's notebook, or its path if it is in another folder."""
+    path = _found(original, now) or Path(original.notebook)
+    return path.name if path.parent == Path(now.notebook).parent else str(path)
+
+
+def warn_if_foreign(run: RunSnapshot, now: Origin | None) -> None:
+    original = run.origin
+    if original is None or now is None:
+        return
+    kind = whose(original, now)
+    if kind == "own":
+        return
+    if kind == "other" or not (original.turn == "unnamed" or _contains_cell(Path(now.notebook), original.cell)):
+        warn(
+            f"Run {run.run} was started by {name_now(original, now)}, and its completed calls are not repeated. "
+            "For a separate run in this notebook, use another id."
+        )
+
+
+def _found(original: Origin, now: Origin) -> Path | None:
+    """Find a notebook that may have been renamed. Its old name is not enough, as names like Untitled.ipynb recur."""
+    path = Path(original.notebook)
+    if original.host != now.host:
+        return path  # another host's files cannot be checked
+
+    inode = _inode(path)
+    if inode is not None:
+        is_same_notebook = inode == original.inode or not original.cell or _contains_cell(path, original.cell)
+        if is_same_notebook:
+            return path
+
+    for folder in {path.parent, Path(now.notebook).parent}:
+        for file in folder.glob("*.ipynb"):
+            if _inode(file) != original.inode:
+                continue
+            # The inode number of a deleted file can be reused.
+            if str(file) == now.notebook or _contains_cell(file, original.cell):
+                return file
+    return None
+
+
+def _inode(path: Path) -> int | None:
+    try:
+        return path.stat().st_ino
+    except OSError:
+        return None
+
+
+def _contains_cell(path: Path, cell: str | None) -> bool:
+    try:
+        cells: list[dict[str, Any]] = json.loads(path.read_bytes())["cells"]
+    except (OSError, ValueError, KeyError):
+        return False
+    return bool(cell) and any(entry.get("id") == cell for entry in cells)

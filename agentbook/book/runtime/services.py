@@ -1,0 +1,151 @@
+"""`Runtime`: the event loops, the connection, the engine and the worker of an open book."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from pydantic import ValidationError
+
+from agentbook import views
+from agentbook.agents.worker.worker import Worker
+from agentbook.base.errors import ConfigError, UsageError, ValueNotJournalable
+from agentbook.base.ids import new_claim_id, root_of
+from agentbook.book.runtime.cell_runs import Cells
+from agentbook.book.runtime.loop_thread import LoopThread, closed, process_kind
+from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.engine import Engine
+from agentbook.durable.runs.liveness import FencedNotice
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.messages import Message, Target
+from agentbook.jetstream.server.embedded import Lease
+
+if TYPE_CHECKING:
+    from agentbook.views.run_facts import RefusedWrite
+
+_RUNS = 1000
+"""The maximum number of runs whose fenced holders are remembered."""
+
+
+Listener = Callable[[], None]
+
+
+class FencedHolders:
+    """Collects notices of fenced holders for all runs while the book is open. Use it on the service loop."""
+
+    def __init__(self) -> None:
+        self._refused: dict[str, dict[str, RefusedWrite]] = {}
+        self._listeners: dict[str, list[Listener]] = {}
+
+    async def begin(self, connection: Connection) -> None:
+        await connection.subscribe(connection.names.refused("*"), self._on_notice, wait=False)
+
+    def of(self, run: str) -> tuple[RefusedWrite, ...]:
+        return tuple(self._refused.get(run, {}).values())
+
+    def listen(self, run: str, listener: Listener) -> None:
+        self._listeners.setdefault(run, []).append(listener)
+
+    def forget(self, run: str, listener: Listener) -> None:
+        self._listeners[run].remove(listener)
+        if not self._listeners[run]:
+            del self._listeners[run]
+
+    async def _on_notice(self, message: Message) -> None:
+        try:
+            notice = FencedNotice.model_validate_json(message.data)
+        except ValidationError:
+            return
+        self._refused.setdefault(notice.run, {})[notice.claim] = views.run_facts.RefusedWrite(notice.claim, notice.what)
+        if len(self._refused) > _RUNS:
+            del self._refused[next(iter(self._refused))]
+        for listener in self._listeners.get(notice.run, ()):
+            listener()
+
+
+class Runtime:
+    """The internal parts of a `Book`, which sets them as it opens. They are not part of the public API.
+
+    Attributes:
+        id: The id by which other processes check whether this book is alive.
+        name: A description of this process, for example ``kernel 4188``.
+        service: The event loop of the engine, the worker and all reads. It runs no user code.
+        user: The event loop of tools, models and handlers.
+        connection: The service loop's connection.
+        executes: False if the book was opened with ``worker=False``. It then binds no run to its code.
+        run_of_cell: The id of the run that each notebook cell last started or found again, by `Origin.starter`.
+    """
+
+    service: LoopThread
+    user: LoopThread
+    connection: Connection
+    engine: Engine
+    worker: Worker
+    cells: Cells
+
+    def __init__(self, target: Target, redactor: Redactor, lease: Lease | None, *, executes: bool = True) -> None:
+        self.id = new_claim_id()
+        self.name = f"{process_kind()} {os.getpid()}"
+        self.target = target
+        self.redactor = redactor
+        self.lease = lease
+        self.executes = executes
+        self.refusals = FencedHolders()
+        self.run_of_cell: dict[str, str] = {}
+        self.last_writers: list[Writer] = []
+
+    @property
+    def embedded(self) -> bool:
+        return self.lease is not None
+
+    def check_open(self) -> None:
+        if self.service.closing:
+            raise closed()
+
+    def check_executes(self, method: str) -> None:
+        """Like `check_open`, for a method that executes code in this process."""
+        self.check_open()
+        if not self.executes:
+            raise UsageError(
+                f"{method} executes runs in this process, but the book was opened with worker=False. Pass an agent or "
+                "a workflow to book.start(), or open the book without worker=False."
+            )
+
+    def snapshot_of(self, run_id: str) -> RunSnapshot | None:
+        """Read a run's snapshot, or return None if there is no such run. This blocks."""
+        current = self.service.call(storage.load, self.connection, run_id)
+        return None if current is None else current.snapshot
+
+    def name_run(self, run_id: str) -> None:
+        """Allow this book to resume the run if its own book is gone and identical code was started in this one."""
+        self.check_open()
+        self.worker.known.named.add(root_of(run_id))
+
+    def written(self, field: str, text: object) -> str:
+        if not isinstance(text, str):
+            raise ConfigError(f"Invalid {field} {text!r:.80}: expected a string.")
+        try:
+            text.encode()
+        except UnicodeEncodeError:
+            raise ValueNotJournalable(field, "it contains a lone surrogate, which UTF-8 cannot encode") from None
+        self.check_open()
+        return self.redactor.text(text)
+
+    @property
+    def unrecorded(self) -> list[str]:
+        """The runs with call results that this process has but the server has not stored yet."""
+        writers = self.last_writers or self.writers()
+        return sorted({writer.place.run for writer in writers if writer.has_unsaved_outcomes})
+
+    def writers(self) -> list[Writer]:
+        if not hasattr(self, "cells"):
+            return []
+        cells = list(self.cells.held.values())
+        writers = list(self.worker.writers())
+        for cell in cells:
+            writers += cell.turn.writers()
+        return writers

@@ -1,0 +1,137 @@
+"""The notebook cell or the terminal that a caller keeps busy, and a prompt there that can be withdrawn.
+
+`input()` itself cannot be used: it would keep blocking after the answer has come from elsewhere, and would take the
+line that is meant for the next prompt.
+"""
+
+# pyright: basic
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+import sys
+import threading
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from contextvars import copy_context
+from typing import Any
+from weakref import WeakValueDictionary
+
+from agentbook.base import system
+from agentbook.book.runtime.loop_thread import process_kind
+
+_POLL_SECONDS = 0.05
+
+_keyboard = threading.Lock()
+
+_withdrawn: set[str] = set()
+"""The ids of a kernel's unanswered input requests. The protocol cannot remove their boxes."""
+
+widgets: WeakValueDictionary[str, Any] = WeakValueDictionary()
+"""The live widgets by key. During a prompt, their messages also arrive as input replies (widgets/prompts.js)."""
+
+
+@asynccontextmanager
+async def one_prompt_at_a_time() -> AsyncGenerator[None]:
+    while not _keyboard.acquire(blocking=False):  # noqa: ASYNC110 - each book has its own event loop
+        await asyncio.sleep(_POLL_SECONDS)
+    try:
+        yield
+    finally:
+        _keyboard.release()
+
+
+def front_end_of_caller() -> Terminal | KernelCell:
+    return KernelCell() if process_kind() == "kernel" else Terminal()
+
+
+class Terminal:
+    """The standard streams of a script."""
+
+    def __init__(self) -> None:
+        self.context = copy_context()
+        # If the caller is another thread, the main thread may be reading the keyboard.
+        self._is_main = threading.current_thread() is threading.main_thread()
+
+    @property
+    def can_prompt(self) -> bool:
+        return self._is_main and system.has_keyboard()
+
+    async def read_line(self, prompt: str) -> str:
+        """Show a prompt, and return the user's line. Raises `EOFError` if none can come."""
+        system.discard_typed()  # what was typed before the prompt is no decision about it
+        print(prompt, end="", file=sys.stderr, flush=True)  # noqa: T201
+        line = ""
+        try:
+            while not line.endswith("\n"):
+                await asyncio.sleep(_POLL_SECONDS)
+                line += system.read_typed()
+        except (asyncio.CancelledError, EOFError):
+            print(file=sys.stderr)  # noqa: T201
+            raise
+        return line
+
+
+class KernelCell:
+    """The cell that a kernel is executing. The kernel attributes output to it within `context`."""
+
+    def __init__(self) -> None:
+        self.context = copy_context()
+        self.shell: Any = sys.modules["IPython"].get_ipython()
+        self._kernel = self.shell.kernel
+        self._number = self.shell.execution_count
+        self._request = self._kernel.get_parent("shell")
+        self._client = getattr(self._kernel, "_parent_ident", {}).get("shell")
+
+    @property
+    def is_running(self) -> bool:
+        # The kernel replaces `input` for the duration of a cell.
+        return builtins.input == self._kernel.raw_input and self.shell.execution_count == self._number
+
+    @property
+    def can_prompt(self) -> bool:
+        allows_input = self._request.get("content", {}).get("allow_stdin")
+        return bool(allows_input and self._client) and self.is_running
+
+    async def read_line(self, prompt: str) -> str:
+        """Show the input box of `input()`, and return the user's line. Raises `EOFError` if none can come."""
+        while self._receive() is not None:
+            pass
+        content = {"prompt": prompt, "password": False}
+        kernel = self._kernel
+        sent = kernel.session.send(kernel.stdin_socket, "input_request", content, self._request, ident=self._client)
+        request = sent["header"]["msg_id"]
+        try:
+            line = await self._reply_to(request)
+        except (asyncio.CancelledError, EOFError):
+            _withdrawn.add(request)
+            raise
+        if line == "\x04":
+            raise EOFError
+        return line
+
+    async def _reply_to(self, request: str) -> str:
+        while self.is_running:
+            reply = self._receive()
+            if reply is None:
+                await asyncio.sleep(_POLL_SECONDS)
+                continue
+            answered = reply["parent_header"].get("msg_id")
+            if answered == request or not _withdrawn:
+                return str(reply["content"].get("value", ""))
+            if answered not in _withdrawn:
+                # This front end does not say which box was used, so the line may be meant for another call.
+                _withdrawn.pop()
+                return ""
+        raise EOFError
+
+    def _receive(self) -> Any:
+        """Return the next typed reply, or None if there is none yet. Pass on the messages of widgets."""
+        while True:
+            _, reply = self._kernel.session.recv(self._kernel.stdin_socket)  # does not block
+            if reply is None or "widget" not in reply["content"]:
+                return reply
+            widget = widgets.get(reply["content"]["widget"])
+            if widget is not None:
+                widget.receive(reply["content"]["message"])

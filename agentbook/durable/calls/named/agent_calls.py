@@ -1,0 +1,107 @@
+"""`run.agent`: a step that executes an agent as a child run, and waits with it (internals/calls.md, Sub-agents)."""
+
+from __future__ import annotations
+
+import asyncio
+
+from agentbook.base import codec
+from agentbook.base.errors import ConfigError, HaltSignal, LimitReached, Paused, ResumeHalt, RunHalted
+from agentbook.base.ids import outside_key
+from agentbook.base.wrappers import wrap_foreign
+from agentbook.durable.calls.execution_context import WaitMode
+from agentbook.durable.calls.named.step_functions import AgentLike, StepCall, StepOptions, step_call
+from agentbook.durable.calls.named.step_matching import take_back
+from agentbook.durable.calls.named.step_tasks import StepOutcome
+from agentbook.durable.calls.named.steps import Steps
+from agentbook.durable.calls.pausing import PauseCoordinator
+from agentbook.durable.calls.provenance import provenance_of
+from agentbook.durable.calls.replay.code_execution import execution_of
+from agentbook.durable.calls.replay.code_tasks import CodeTask
+from agentbook.durable.journal.records import Overrun
+
+CANCELLED_BY_CELL = "cancelled by the cell"
+"""The message with which a cell's code cancels a call. The stop button does not use it, and leaves an agent running."""
+
+_POLL = 0.2
+"""Seconds between a cell's checks of whether a waiting agent can continue."""
+
+
+def agent_call(name: str, agent: object, message: object, *, repeat: bool = False) -> StepCall:
+    """Validate the arguments of `run.agent`. The agent is matched by name, so its run resumes after a code fix."""
+    agent = wrap_foreign(agent)
+    if not isinstance(agent, AgentLike):
+        raise ConfigError(f"run.agent expected an Agent, got {agent!r:.80}. {_advice_for(agent)}")
+    codec.encode(message, f"the input of agent {agent.name}")
+    call = step_call(name, _agent_signature, (agent.name, message), options=StepOptions(repeat=repeat))
+    return call._replace(agent=agent, returns=agent.returns, made_by=provenance_of(agent))
+
+
+def _advice_for(not_an_agent: object) -> str:
+    if not callable(not_an_agent):
+        return 'Pass a name, an agent and its input: await run.agent("review", reviewer, text)'
+    return (
+        "Call a workflow directly, which adds its steps to this run: `await flow(run, input)`. Or give it a run of its "
+        "own: `other = await book.astart(flow, input, run_id=…)`, then `await other`. For a function or a tool, use "
+        "run.step."
+    )
+
+
+def _agent_signature(agent: str, input: object) -> None:  # noqa: A002 - as in `WorkflowContext.agent`
+    """Name the step's arguments in messages. The child run executes in place of this function."""
+
+
+async def outcome(
+    steps: Steps, pausing: PauseCoordinator, call: StepCall, caller: CodeTask, waiting: WaitMode
+) -> StepOutcome:
+    """Run a call's agent to its end, through all its waits. Call it inside `active_call`.
+
+    Raise `Paused` or `RunHalted` if the agent is blocked in a way that a cell or a tool cannot wait for.
+    """
+    try:
+        step = steps.facts.steps.get(call.name)
+        if step is not None and step.final_record is None:
+            # Release recorded results first: one may be the timeout that cancelled this call before.
+            seq = step.error.seq if step.error else pausing.journal.writer.fold.upto + 1
+            await execution_of(caller).receive(seq)
+        while True:
+            ended = await steps.run(call)
+            signal = ended.error
+            if not isinstance(signal, Paused):
+                return ended
+            signals = signal.together or (signal,)
+            halt = next((reason for reason in signals if isinstance(reason, ResumeHalt | HaltSignal)), None)
+            if waiting == "pauses":
+                await pausing.wait(*signals)
+            elif waiting == "in_place" and halt is None:
+                await asyncio.sleep(_POLL)
+            else:
+                take_back([call], caller)
+                if waiting == "in_place" and halt is not None:
+                    raise _error_for_cell(halt, pausing.journal.writer.book)
+                raise halt or signal
+    except asyncio.CancelledError as cancelled:
+        if pausing.is_active or (CANCELLED_BY_CELL in cancelled.args and not pausing.journal.stopped):
+            # Cancelled by a timeout of the code, or by a failed sibling.
+            await pausing.admitted()
+            await steps.cancel_agent(call)
+        raise
+
+
+def _error_for_cell(halt: ResumeHalt | HaltSignal, book: str) -> ResumeHalt | RunHalted:
+    """Turn a child's signal into an exception for the user. The signal's key lacks the book's id."""
+    if isinstance(halt, ResumeHalt):
+        key = outside_key(book, halt.subject) if halt.key == halt.subject else halt.key
+        return ResumeHalt(
+            halt.run,
+            halt.subject,
+            halt.name,
+            halt.cause,
+            input=halt.input,
+            attempted_at=halt.attempted_at,
+            partial=halt.partial,
+            key=key,
+        )
+    over = halt.over
+    if isinstance(over, Overrun):
+        return LimitReached(halt.run, halt.cause, over.bound, over.limit, over.reached, over.run)
+    return RunHalted(halt.run, halt.cause)

@@ -1,0 +1,99 @@
+"""What becomes of a call that the journal already knows, when plain Python would have executed it.
+
+An edited safe step of a cell runs again. In every other case **nothing is skipped in silence**: the user learns that
+the result or error is an old one, or that the step did not run, and what to do about it.
+"""
+
+from __future__ import annotations
+
+from agentbook.durable.calls.named.step_functions import StepCall
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.calls.replay.code_execution import execution_behind
+from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
+from agentbook.durable.journal.fold import Facts, NamedStep
+from agentbook.durable.journal.records import Question, SkipReason, StepAttempt, StepSkipped, StepValue
+
+
+def replaceable_value(call: StepCall, step: NamedStep) -> StepValue | None:
+    """Return the value that an earlier block has recorded for a plain safe step, if the function was edited since."""
+    value = step.value
+    if value is None or call.made_by is None or not call.made_by.changes(value.made_by):
+        return None
+
+    is_in_saga = step.saga or call.saga
+    if call.replay != "safe" or step.marker or is_in_saga:
+        return None
+    if call.attached or value.source:
+        return None
+    is_of_earlier_block = value.seq <= execution_behind(call).began
+    return value if is_of_earlier_block else None
+
+
+def call_after(value: StepValue, call: StepCall, facts: Facts) -> str | None:
+    """Describe the last unsafe call or question after `value`. It may depend on that value, which must then stay."""
+    execution = execution_behind(call)
+    if execution.last_effect is None:
+        markers = [step.marker for name, step in facts.steps.items() if step.marker and may_have_effect(facts, name)]
+        records: list[StepAttempt | Question] = [*markers, *facts.questions.values()]
+        execution.last_effect = max(records, key=lambda record: record.seq, default=None) or False
+    last = execution.last_effect
+    if not last or last.seq < value.seq:
+        return None
+    if isinstance(last, Question):
+        return f"the question {last.id!r}"
+    return f"the unsafe step {last.name!r}"
+
+
+def warn_of_old_error(journal: TurnJournal, call: StepCall, seq: int, *, has_ended: bool) -> None:
+    """Warn if a new try gets the error at `seq` from an earlier try. A replay after a crash is the same try."""
+    execution = execution_behind(call)
+    facts = journal.writer.fold.facts
+    if not has_ended and seq > max(execution.since, facts.tried):
+        return
+    if execution.retriable is None:
+        execution.retriable = set(facts.failed_steps())
+    if call.name not in execution.retriable:
+        return
+    run = journal.writer.place.run
+    step = facts.steps[call.name]
+    retry = f"book.get({run!r}).retry({call.asked!r})"
+    if has_ended:
+        advice = "The run has ended, so use a new run id to retry."
+    elif not facts.failed.keys().isdisjoint(call.sagas):
+        advice = "Its saga was rolled back, so give the saga another name to retry."
+    elif step.outcome_unknown:
+        advice = f"To retry, resolve the step, and then: {retry}"
+    else:
+        advice = f"The code has acted on that error. To retry anyway: {retry}"
+    execution.warn(f"Step {call.asked!r} of run {run} was not executed again: its error is an old one. {advice}")
+
+
+def note_equal_call(journal: TurnJournal, call: StepCall, name: str, *, has_ended: bool) -> None:
+    """Record that an unsafe call gets the result of an equal one, and warn. `name` is as in the code."""
+    run = journal.writer.place.run
+    if not has_ended:
+        _note_skipped(journal, call, "equal")
+    execution_behind(call).warn(
+        f"Step {name!r} is recorded with equal arguments: its result is "
+        f"returned, and it is not repeated. To execute it each time, pass repeat=True. (Run {run})"
+    )
+
+
+def note_prevented(journal: TurnJournal, call: StepCall) -> None:
+    """Record that a step does not start, because its run is cancelled or rolling back."""
+    _note_skipped(journal, call, "prevented")
+
+
+def _note_skipped(journal: TurnJournal, call: StepCall, reason: SkipReason) -> None:
+    writer = journal.writer
+    if writer.before_call:
+        return  # a dry run
+    number = execution_behind(call).count(("skipped", call.name)) + 1
+    if reason == "prevented" and number > 1:
+        return  # code that ignores its cancellation may try for ever
+    record = StepSkipped(name=call.name, reason=reason, replay=call.replay, number=number)
+    if number == 1:
+        journal.skipped += (record,)
+    # A cancelled run may have paused and given up its claim, so `report_warnings` writes its records.
+    if not journal.cancelled and record.identity not in writer.fold.facts.skipped:
+        writer.append_soon(record)

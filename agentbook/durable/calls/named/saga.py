@@ -1,0 +1,670 @@
+"""Sagas: groups of steps that are compensated in reverse order after a failure (internals/calls.md, Sagas).
+
+`durable/journal/saga_compensation.py` decides which calls are compensated, and this module runs the compensations.
+Each one is recorded after it returns, so an interrupted rollback resumes where it stopped, and may run its last
+compensation again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from types import TracebackType
+from typing import Self, TypeVar, overload
+
+from agentbook.base import codec
+from agentbook.base.errors import (
+    ConfigError,
+    HaltSignal,
+    JournalError,
+    Paused,
+    RollingBack,
+    RunEnded,
+    SagaAborted,
+    Signal,
+    ToolError,
+    UsageError,
+)
+from agentbook.base.failpoints import failpoint, substituted
+from agentbook.base.halt_messages import handle_code
+from agentbook.durable.calls.effect_naming import Once
+from agentbook.durable.calls.execution_context import ExecutionContext
+from agentbook.durable.calls.named.step_functions import Reconcile, StepCall, StepOptions, refuse_keyed_compensation
+from agentbook.durable.calls.named.step_functions import call as call_function
+from agentbook.durable.calls.named.steps import Steps
+from agentbook.durable.calls.pausing import PauseCoordinator, UsageChecks
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.calls.replay.code_execution import execution_behind
+from agentbook.durable.calls.replay.code_tasks import is_cancelled, logical_time
+from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
+from agentbook.durable.calls.replay.replay_order import START_TICKS, yield_to_loop
+from agentbook.durable.calls.scopes import Scope
+from agentbook.durable.calls.tool_call_types import function_name
+from agentbook.durable.journal import saga_compensation
+from agentbook.durable.journal.error_locations import warn
+from agentbook.durable.journal.error_outcomes import ErrorTypes
+from agentbook.durable.journal.fold import DIED, NamedStep
+from agentbook.durable.journal.records import ErrorInfo, Record, Replay
+from agentbook.durable.journal.saga_compensation import CallToUndo, UndoStatus
+from agentbook.durable.journal.tool_results import error_info
+from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
+from agentbook.durable.journal.workflow_records import NamedRecords
+
+T = TypeVar("T")
+
+_RESUMABLE = (JournalError, RunEnded)
+"""Errors that do not fail a saga: it continues when its block is entered again."""
+
+_NAME_SAGAS = "Sagas of one name are matched by their order: in a loop, name each by its item, as in run.saga(item_id)."
+
+Compensation = tuple[Callable[..., object], bool]
+Plan = Callable[[Sequence[Record]], list[CallToUndo]]
+"""A function that decides how to compensate each call, given the records that the rollback has written so far."""
+
+
+@dataclass(frozen=True, slots=True)
+class _SagaScope(Scope):
+    """Encloses the block of a saga."""
+
+    sagas: Sagas
+    name: str
+
+
+class MisplacedStep(JournalError):
+    """A saga's step is recorded elsewhere. The run halts without a rollback, so that corrected code can continue it."""
+
+    reason = "replay_mismatch"
+
+
+class Saga:
+    """A group of steps that are compensated together. Use it as ``async with run.saga() as saga:``.
+
+    Attributes:
+        name: The name of the saga within its run.
+    """
+
+    def __init__(self, sagas: Sagas, name: str) -> None:
+        self.name = name
+        self._sagas = sagas
+        self._full = sagas.context.prefix + name
+        self._known = sagas.known.setdefault(self._full, SagaCode())
+        self._inside = False
+
+    async def __aenter__(self) -> Self:
+        await self._sagas.enter(self._full)
+        self._inside = True
+        self._enclose(True)
+        return self
+
+    def _enclose(self, inside: bool) -> None:
+        """Mark the current task as inside or outside the saga. In a cell, `__aenter__` runs in another task."""
+        scope = _SagaScope(self._sagas, self._full)
+        scope.leave()
+        if inside:
+            scope.enter()
+
+    @overload
+    async def do(
+        self,
+        name: str,
+        fn: Callable[..., Awaitable[T]],
+        *args: object,
+        undo: Callable[[T], object] | Callable[[], object] | None = None,
+        replay: Replay = "unsafe",
+        timeout: float | None = None,
+        reconcile: Reconcile | None = None,
+        unknown_on: ErrorTypes | None = None,
+        failed_on: ErrorTypes | None = None,
+        once: Once | None = None,
+        repeat: bool = False,
+        **kwargs: object,
+    ) -> T: ...
+    @overload
+    async def do(
+        self,
+        name: str,
+        fn: Callable[..., T],
+        *args: object,
+        undo: Callable[[T], object] | Callable[[], object] | None = None,
+        replay: Replay = "unsafe",
+        timeout: float | None = None,
+        reconcile: Reconcile | None = None,
+        unknown_on: ErrorTypes | None = None,
+        failed_on: ErrorTypes | None = None,
+        once: Once | None = None,
+        repeat: bool = False,
+        **kwargs: object,
+    ) -> T: ...
+    async def do(
+        self,
+        name: str,
+        fn: Callable[..., object],
+        *args: object,
+        undo: Callable[..., object] | None = None,
+        replay: Replay = "unsafe",
+        timeout: float | None = None,
+        reconcile: Reconcile | None = None,
+        unknown_on: ErrorTypes | None = None,
+        failed_on: ErrorTypes | None = None,
+        once: Once | None = None,
+        repeat: bool = False,
+        **kwargs: object,
+    ) -> object:
+        """Execute a step of the saga, and register its compensation. The other arguments are those of `run.step`.
+
+        Args:
+            fn: The step's function. It must be atomic, because a step that raises is not compensated.
+            undo: The compensation. It receives the step's recorded result, if it takes an argument. It may run more
+                than once, so it must be idempotent. A step without `undo` is reported as uncompensated.
+
+        Raises:
+            ConfigError: An argument is invalid. Nothing was written.
+            Exception: Whatever `fn` raised. The saga is rolled back if the exception leaves its block.
+        """
+        if "on_unknown" in kwargs:
+            raise ConfigError(
+                f"Step {name!r} of a saga cannot take on_unknown=, because a rollback needs its outcome. Remove the "
+                "option, or use run.step for a call that needs no compensation."
+            )
+        options = StepOptions(
+            replay=replay,
+            timeout=timeout,
+            reconcile=reconcile,
+            unknown_on=unknown_on,
+            failed_on=failed_on,
+            once=once,
+            repeat=repeat,
+        )
+        call = self._sagas.call(name, fn, args, kwargs, options, saga=self._full)
+        if call.effect is not None:
+            call = call._replace(effect=call.effect._replace(in_saga=undo is not None))
+        takes_value = undo is not None and _takes_value(undo, name)
+        self._sagas.check(call, inside=self._inside)
+        self._known.steps[call.name] = call
+        if undo is not None:
+            self._known.undos[call.name] = (undo, takes_value)
+        return await self._sagas.perform(call)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._inside = False
+        self._enclose(False)
+        await self._sagas.leave(self._full, error)
+
+
+def _takes_value(undo: Callable[..., object], step: str) -> bool:
+    """Return whether a compensation takes its step's result. Raise ConfigError if it cannot be called that way."""
+    if not callable(undo):
+        raise ConfigError(
+            f"Step {step!r}: undo={undo!r} is not callable. Pass the function itself: a rollback calls it later."
+        )
+    refuse_keyed_compensation(undo)
+    try:
+        signature = inspect.signature(undo)
+    except (ValueError, TypeError):
+        return True
+    for arguments in (["result"], []):
+        with suppress(TypeError):
+            signature.bind(*arguments)
+            return bool(arguments)
+    named = (p for p in signature.parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD))
+    required = ", ".join(p.name for p in named if p.default is p.empty)
+    raise ConfigError(
+        f"Step {step!r}: undo={function_name(undo)} requires {required}, but receives only the step's result, "
+        "or no argument. Use a lambda to pass the other arguments."
+    )
+
+
+@dataclass(slots=True)
+class SagaCode:
+    """The steps and compensations that the code has declared for one saga.
+
+    Attributes:
+        undos: each step's compensation, and whether it takes the step's result.
+        over: True once nothing is left to compensate.
+        succeeded: True once the block has exited without an error, even if that is not recorded yet.
+    """
+
+    steps: dict[str, StepCall] = field(default_factory=dict[str, StepCall])
+    undos: dict[str, Compensation] = field(default_factory=dict[str, Compensation])
+    over: bool = False
+    succeeded: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class Sagas:
+    """The sagas of one run, by name in `known`. `call`, `perform` and `halt` are methods of its `WorkflowContext`."""
+
+    journal: TurnJournal
+    named: NamedRecords
+    steps: Steps
+    pausing: PauseCoordinator
+    context: ExecutionContext
+    checks: UsageChecks
+    call: Callable[..., StepCall]
+    perform: Callable[[StepCall], Awaitable[object]]
+    halt: Callable[[tuple[Halted, ...], BaseException | None], Awaitable[None]]
+    known: dict[str, SagaCode] = field(default_factory=dict[str, SagaCode])
+
+    @property
+    def id(self) -> str:
+        return self.journal.writer.place.run
+
+    @property
+    def open(self) -> bool:
+        """True while a saga would need a rollback if the run failed or were cancelled."""
+        facts = self.named.facts
+        started = set(self.known)
+        for step in facts.steps.values():
+            started.update(step.sagas)
+        over = {name for name, known in self.known.items() if known.over}
+        return not all(saga_compensation.saga_has_ended(facts, name) for name in started - over)
+
+    def _enclosing(self) -> list[str]:
+        facts = self.named.facts
+        own = [scope.name for scope in _SagaScope.enclosing() if scope.sagas is self]
+        return [name for name in own if not saga_compensation.saga_has_ended(facts, name)]
+
+    def enlist(self, call: StepCall) -> StepCall:
+        """Add an unsafe step to the sagas that enclose it, for their rollbacks. Return the updated call."""
+        sagas = self._enclosing() if call.replay == "unsafe" else []
+        if call.saga in sagas:
+            sagas = sagas[: sagas.index(call.saga)]  # `outer.do` in an inner block belongs to the outer saga only
+        if not sagas:
+            return call
+        call = call._replace(within=tuple(sagas), metadata={**call.metadata, "within": sagas})
+        facts = self.named.facts
+        for saga in sagas:
+            self.known[saga].steps[call.name] = call
+            if saga in facts.failed and may_have_effect(facts, call.name) and saga not in facts.steps[call.name].sagas:
+                warn(
+                    f"Step {call.asked!r} is recorded outside of saga {saga!r}, which has failed. The step's effect "
+                    f"remains, although the saga fails as before. {_NAME_SAGAS}"
+                )
+        return call
+
+    def check_outside(self, tool: str) -> None:
+        """Raise ConfigError if a saga's block encloses an unsafe tool call: a rollback knows only steps."""
+        if any(scope.sagas is self for scope in _SagaScope.enclosing()):
+            raise ConfigError(
+                f"Unsafe tool {tool!r} is called inside a saga, which cannot compensate it: use saga.do()."
+            )
+
+    def check_none_open(self) -> None:
+        """Raise UsageError if a saga that does not enclose the caller has effects and no outcome."""
+        facts = self.named.facts
+        enclosing = self._enclosing()
+        for saga in (*saga_compensation.open_sagas(facts), *filter(None, facts.failed)):
+            known = self.known.get(saga, SagaCode())
+            plan = saga_compensation.plan_saga(facts, saga, known.undos.__contains__)
+            # A failed saga has reported its uncompensated steps in `SagaAborted`.
+            settled = ("skip", "done", "uncompensated") if saga in facts.failed else ("skip", "done")
+            steps = [call.subject for call in reversed(plan) if call.status not in settled]
+            if steps and not (known.succeeded or saga in enclosing):
+                raise UsageError(
+                    f"Cannot complete run {self.id}: saga {saga!r} is still open, and these steps are not "
+                    f"compensated: {', '.join(steps)}. Run the saga's block again to finish it, or call run.cancel() "
+                    "first to roll it back. In a cell, put a timeout inside the saga's block, so that it fails the saga"
+                )
+
+    async def enter(self, saga: str) -> None:
+        """Start or resume a saga. Raise ConfigError if it is not allowed here, or if a step has its name."""
+        facts = self.named.facts
+        self.checks.not_inside("saga", saga)
+        self.journal.check()
+        step = facts.steps.get(saga)
+        if step is not None and not saga_compensation.saga_has_ended(facts, saga):
+            raise ConfigError(f"{saga!r} is the name of a recorded step. Give the saga another name.")
+        known = self.known.setdefault(saga, SagaCode())
+        known.over = saga_compensation.saga_has_ended(facts, saga)
+        if self.context.sagas and not known.over and self.context.undoing is None and not self.checks.ended:
+            await self.context.sagas.entered()
+
+    def check(self, call: StepCall, *, inside: bool) -> None:
+        """Reject a step that could not be compensated with its saga. `inside` is whether the block is still open."""
+        saga = call.saga or ""
+        facts = self.named.facts
+        if call.name == saga:
+            raise ConfigError(f"Step {call.name!r} has the same name as its saga. Give the step another name.")
+
+        step = facts.steps.get(call.name)
+        may_have_effect = step is not None and (step.final_record is not None or step.outcome_unknown)
+        if step is not None and may_have_effect and step.saga != saga:
+            if self.context.undoing is not None:
+                raise RollingBack(f"Step {call.name!r} is recorded outside of saga {saga!r}.")
+            where = f"in saga {step.saga!r}" if step.saga is not None else "outside of a saga"
+            error = MisplacedStep(
+                f"Step {call.name!r} is already recorded {where}, and its effect may remain. If it is the same work, "
+                "call it only there: a saga can be retried only if its unsafe steps have compensations. If it is new "
+                f"work, give it another name: it is then executed in this saga. {_NAME_SAGAS}"
+            )
+            execution_behind(call).withhold(facts, call, error)
+            raise error
+
+        if step is None and saga in facts.failed and self._replaces_step(call):
+            warn(
+                f"Step {call.asked!r} is recorded with other arguments in saga {saga!r}, which has failed. It is not "
+                f"executed, and the saga fails as before. {_NAME_SAGAS}"
+            )
+        if step is not None and step.final_record is not None:
+            return
+        if not inside:
+            raise UsageError(
+                f"The block of saga {saga!r} has exited. Call {call.name!r} inside its `async with` block."
+            )
+
+    def _replaces_step(self, call: StepCall) -> bool:
+        """Return whether a step of the same name and saga is recorded, and this execution has not called it."""
+        called = execution_behind(call).matched.requests
+        unmatched = (step for name, step in self.named.facts.steps.items() if name not in called)
+        return any((step.saga, step.asked) == (call.saga, call.asked) for step in unmatched)
+
+    async def leave(self, saga: str, error: BaseException | None) -> None:
+        """Exit a saga's block: complete the saga, leave it open to be resumed, or roll it back.
+
+        Raises:
+            SagaAborted: the saga failed. `RollingBack` if the whole run is being rolled back.
+            Paused: a step's outcome is unknown, or a compensation raised.
+        """
+        facts = self.named.facts
+        if self.known[saga].over:
+            return
+        undoing = self.context.undoing
+        rolls_back = undoing is not None or saga in facts.failed
+        cancelled_by_code = isinstance(error, asyncio.CancelledError) and is_cancelled() and self.pausing.is_active
+        if not cancelled_by_code and not _ends_saga(error, rolls_back=rolls_back):
+            return
+        if self.checks.ended and not rolls_back:
+            return
+        if error is None and not rolls_back:
+            self.known[saga].succeeded = True
+            await self.named.writer.wait_while_closing()  # if the last step outlasted a time limit, roll back
+            self.journal.check()
+            await self.named.store_value_once(saga, None, saga)
+            await self._over(saga)
+            return
+        cause = undoing
+        if cause is None and error is not None:
+            cause = error_info(error)
+        async with self.pausing.active_call():
+            result = await shielded(self._undo(saga, cause), self.journal.check)
+            while await self._waited_for(result):
+                result = await shielded(self._undo(saga, cause), self.journal.check)
+            aborted = await self._aborted(saga, result)
+            if result.halted or result.error is not None:
+                for call in self.known[saga].steps.values():
+                    execution_behind(call).withhold(facts, call, aborted)  # a second try would repeat the effect
+                raise aborted from self._cause(saga, error)
+            for call in self.known[saga].steps.values():
+                if call.agent is not None:  # even if its caller was cancelled, an equal call is now another try
+                    execution_behind(call).matched.finished.setdefault(call.name, logical_time())
+            await self._over(saga)  # inside the block, or a sibling's question would pause the run first
+        if cancelled_by_code:
+            if aborted.uncompensated:
+                warn(str(aborted))
+            return  # the code sees the timeout instead
+        if undoing is None or self._has_later_steps(saga):
+            raise aborted from self._cause(saga, error)
+        if error is None or isinstance(error, Exception):
+            raise RollingBack(f"Saga {saga!r} of run {self.id} was rolled back.") from error
+
+    def _has_later_steps(self, saga: str) -> bool:
+        """Return whether the code has continued after a saga failed. The run's rollback must replay that part too."""
+        facts = self.named.facts
+        return any(step.sagas and step.first_record.seq > facts.failed[saga].seq for step in facts.steps.values())
+
+    async def compensate_remaining(self) -> None:
+        """Wait for rollbacks in progress, and fail the sagas that this execution did not enter.
+
+        Their compensations are unknown, so their steps are reported as uncompensated. Raises `Paused` as `leave` does.
+        """
+        await yield_to_loop()  # let other tasks reach the exits of their sagas
+        await self.pausing.idle()
+        self.journal.check()
+        facts = self.named.facts
+        names = [*saga_compensation.open_sagas(facts), *(saga for saga in facts.failed if saga is not None)]
+        for saga in names:
+            if saga not in self.known and not saga_compensation.saga_has_ended(facts, saga):
+                self.known[saga] = SagaCode()
+                await self.leave(saga, RollingBack("the code no longer enters this saga"))
+
+    async def _undo(self, saga: str, cause: ErrorInfo | None) -> RollbackResult:
+        known = self.known[saga]
+        if saga not in self.named.facts.failed:
+            assert cause is not None, "a saga fails through an error, or because its run ends"
+            await self.named.fail_saga(cause, saga)
+        # In a replay, this task may arrive here before another task of the block has registered its compensations.
+        await yield_to_loop(START_TICKS + len(self.named.facts.steps))
+        for call in list(known.steps.values()):
+            if call.agent is not None and not self.checks.ended:
+                await self.steps.cancel_agent(call)  # it could wait for an answer, or start further calls
+                self.pausing.recheck()
+        while in_flight := [running for name, running in self.steps.in_flight.items() if name in known.steps]:
+            for running in in_flight:
+                await running.wait_ended()
+
+        def plan(_: Sequence[Record]) -> list[CallToUndo]:
+            facts = self.named.facts
+            return saga_compensation.plan_saga(facts, saga, known.undos.__contains__, known.steps.__contains__)
+
+        if self.checks.ended:
+            # A run that has ended only reports the earlier rollback.
+            return RollbackResult(saga_compensation.plan_saga(self.named.facts, saga, lambda _: False))
+
+        async def undo(planned: CallToUndo) -> bool:
+            if planned.child is not None:
+                agent = known.steps[planned.start.name].agent
+                agents = self.context.agents
+                assert agent is not None, "the step is a `run.agent`"
+                assert agents is not None, "the run has not ended"
+                await agents().roll_back(planned.child, agent, self.named.facts.failed[saga].cause)
+                summaries = await agents().summaries(planned.child)
+                return any(summary.uncompensated or summary.unknown for summary in summaries)
+            function, takes_value = known.undos[planned.start.name]
+            step = known.steps[planned.start.name]
+            function = substituted(function, step, self.context.prefix, "undo")
+            value = codec.decode(planned.value, step.returns)
+            arguments = (value,) if takes_value else ()
+            await call_function(function, arguments, {})
+            return False
+
+        def halted(planned: CallToUndo) -> Halted:
+            call = known.steps.get(planned.start.name)
+            assert isinstance(planned.call, NamedStep), "a saga has steps only"
+            return Halted(planned.call, DIED) if call is None else self.steps.halted(call)
+
+        async def reconcile(planned: CallToUndo) -> Record | None:
+            call = known.steps.get(planned.start.name)
+            if call is None or call.options.reconcile is None:
+                return None
+            return await self.steps.reconcile(call)
+
+        try:
+            return await compensate_all(self.journal, self.named, plan, undo, halted=halted, reconcile=reconcile)
+        except Paused as paused:  # the rollback of an agent needs an operator
+            return RollbackResult(plan(()), error=paused)
+
+    async def _waited_for(self, result: RollbackResult) -> bool:
+        """Pause the run for a blocked rollback. Return True if it may continue, and always False in a cell."""
+        if self.context.waiting == "in_place":
+            return False
+        if result.halted:
+            await self.halt(result.halted, None)
+            return True
+        if isinstance(result.error, Paused):
+            await self.pausing.wait(*(result.error.together or (result.error,)))
+            return True
+        if result.error is None or result.failed is None:
+            return False
+        signal = compensation_halt(self.id, result.failed, result.error)
+        if self.context.waiting != "pauses":
+            raise signal from result.error
+        await self.pausing.wait(signal)
+        return True
+
+    async def _over(self, saga: str) -> None:
+        self.known[saga].over = True
+        if self.context.sagas and self.context.undoing is None and not self.open:
+            await self.context.sagas.left()
+
+    async def _aborted(self, saga: str, result: RollbackResult) -> SagaAborted:
+        facts = self.named.facts
+        agents = self.context.agents
+        failed = facts.failed[saga].cause
+        done = [planned for planned in result.calls if planned.status == "done" and not (planned.child and agents)]
+        compensated = [(facts.compensated[planned.start.seq].seq, planned.subject) for planned in done]
+        uncompensated = list(result.subjects("uncompensated"))
+        unknown = list(result.subjects("unknown"))
+        for planned in result.calls:
+            if planned.child is None or not agents:
+                continue
+            for summary in await agents().summaries(planned.child):
+                compensated += summary.undone
+                uncompensated += summary.uncompensated
+                unknown += summary.unknown
+        book = self.named.writer.book
+        stopped = unpaused_halt(result.halted[0], book=book) if result.halted else result.error
+        return SagaAborted(
+            self.id,
+            saga,
+            f"{failed.type}: {failed.message}",
+            compensated=[subject for _, subject in sorted(compensated)],
+            uncompensated=uncompensated,
+            unknown=unknown,
+            rollback_error=stopped,
+        )
+
+    def _cause(self, saga: str, error: BaseException | None) -> BaseException:
+        if error is not None and _fails(error):
+            return error
+        recorded = self.named.facts.failed[saga].cause
+        return ToolError(recorded.type, recorded.message)
+
+
+def _fails(error: BaseException) -> bool:
+    """Return whether an exception fails its saga. A shutdown, a cancellation or a lost claim does not."""
+    return isinstance(error, Exception) and not isinstance(error, _RESUMABLE)
+
+
+def _ends_saga(error: BaseException | None, *, rolls_back: bool) -> bool:
+    """Return whether a saga ends when its block exits with `error`. Otherwise it stays open, to be resumed."""
+    if rolls_back:
+        return _continues_rollback(error)
+    return error is None or _fails(error)
+
+
+def _continues_rollback(error: BaseException | None) -> bool:
+    """Return whether a rollback in progress may continue after the saga's block exits with `error`."""
+    if error is None or isinstance(error, RollingBack) or _fails(error):
+        return True
+    return isinstance(error, BaseExceptionGroup) and error.subgroup(RollingBack) is not None  # pyright: ignore[reportUnknownMemberType] - of whatever else
+
+
+@dataclass(frozen=True, slots=True)
+class RollbackResult:
+    """The state in which a rollback has finished or stopped.
+
+    Attributes:
+        calls: every call with its status, the latest first.
+        halted: the calls that an operator must resolve before the rollback continues.
+        error: the exception of the compensation of `failed`. That compensation runs again when the rollback resumes.
+    """
+
+    calls: Sequence[CallToUndo]
+    halted: tuple[Halted, ...] = ()
+    error: BaseException | None = None
+    failed: CallToUndo | None = None
+
+    def subjects(self, status: UndoStatus) -> tuple[str, ...]:
+        return tuple(call.subject for call in self.calls if call.status == status)
+
+
+async def compensate_all(
+    journal: TurnJournal,
+    named: NamedRecords,
+    plan: Plan,
+    undo: Callable[[CallToUndo], Awaitable[bool | None]],
+    *,
+    halted: Callable[[CallToUndo], Halted],
+    reconcile: Callable[[CallToUndo], Awaitable[Record | None]] | None = None,
+) -> RollbackResult:
+    """Compensate calls in the order of the plan, until none is left or the rollback is blocked.
+
+    A compensation runs at least once: it runs again if the process dies before recording it.
+
+    Args:
+        undo: compensates a call. It returns True if a part of the call's effect remains.
+        halted: describes a call with an unknown outcome for the operator.
+        reconcile: looks up an unknown outcome first, and returns its resolution if it finds one.
+    """
+    written: list[Record] = []
+    while True:
+        planned = plan(written)
+        pending = next((call for call in planned if call.status in ("unknown", "undo", "missed", "child")), None)
+        if pending is None:
+            return RollbackResult(planned)
+        journal.check()
+        await named.writer.confirm_tail()
+        if named.writer.before_call and pending.status != "missed":
+            await named.writer.before_call("undo", "")
+        if pending.status == "unknown":
+            resolution = await reconcile(pending) if reconcile is not None else None
+            if resolution is None:
+                return RollbackResult(
+                    planned, halted=tuple(halted(call) for call in planned if call.status == "unknown")
+                )
+            written.append(resolution)
+            continue
+        if pending.status == "missed":
+            name = pending.start.name
+            missed = UsageError(
+                f"Cannot compensate step {name!r}: the code no longer calls it, so its `undo` is unknown. Restore the "
+                f"step and resume the run, or compensate it by hand and call run.override('compensated', {name!r})"
+            )
+            return RollbackResult(planned, error=missed, failed=pending)
+        iteration = named.writer.place.iteration
+        name = pending.start.name
+        # An interceptor's result has no effect. The record is still needed: it makes an equal call another try.
+        skipped = pending.child is None and pending.start.source is not None
+        try:
+            is_partial = not skipped and bool(await undo(pending))
+        except (Signal, JournalError):
+            raise
+        except BaseException as error:  # noqa: BLE001 - user code: whatever it raises stops the rollback
+            await named.store_undo(pending.start.seq, error)
+            return RollbackResult(plan(written), error=error, failed=pending)
+        failpoint("inside_undo", iteration, name)
+        written.append(await named.store_undo(pending.start.seq, partial=is_partial, skipped=skipped))
+        failpoint("after_compensated", iteration, name)
+
+
+def compensation_halt(run: str, call: CallToUndo, error: BaseException) -> HaltSignal:
+    cause = (
+        f"compensating {' '.join(call.label.split())} raised {type(error).__name__}: {error}\n"
+        f"Fix the error, then continue the rollback: {handle_code(run)}.resume()"
+    )
+    return HaltSignal(run, cause)
+
+
+async def shielded(work: Coroutine[object, object, T], stopped: Callable[[], None]) -> T:
+    """Finish `work` even if the caller is cancelled, and then propagate the cancellation.
+
+    `stopped` is called after each cancellation, and raises if this holder may not continue.
+    """
+    task = asyncio.create_task(work)
+    # Retrieve an error that no caller may await any more, or asyncio logs it. The journal holds the outcome.
+    task.add_done_callback(lambda _: task.cancelled() or task.exception())
+    cancelled: asyncio.CancelledError | None = None
+    while not task.done():
+        try:
+            await asyncio.wait({task})
+        except asyncio.CancelledError as error:
+            cancelled = error
+            stopped()
+    if cancelled is not None:
+        raise cancelled
+    return task.result()

@@ -1,0 +1,763 @@
+"""The description of a step (`StepOptions`, `StepCall`), its validation, and how its function is called."""
+
+from __future__ import annotations
+
+import asyncio
+import collections.abc
+import contextvars
+import functools
+import hashlib
+import inspect
+import math
+import threading
+import types
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, replace
+from types import MappingProxyType
+from typing import Any, Literal, NamedTuple, Protocol, cast, get_args, runtime_checkable
+
+from pydantic import JsonValue
+from pydantic_core import from_json, to_json
+
+from agentbook.base import codec
+from agentbook.base.codec.annotations import result_type_error
+from agentbook.base.errors import ConfigError, ValueNotJournalable
+from agentbook.durable.calls import approval_edits
+from agentbook.durable.calls.code_fingerprints import Declared
+from agentbook.durable.calls.effect_naming import Effect, Once, effect_of, key_of_call, typed_by_function
+from agentbook.durable.calls.gate import CallKind, NewStep
+from agentbook.durable.calls.provenance import Provenance, provenance_of
+from agentbook.durable.calls.replay.code_tasks import CodeTask
+from agentbook.durable.calls.scopes import CallScope, Scope
+from agentbook.durable.calls.step_identity import ARGUMENT, held_by, is_serializable, stable_form
+from agentbook.durable.calls.step_roles import WithRole
+from agentbook.durable.calls.tool_call_types import function_name, is_async, without_partial
+from agentbook.durable.journal.approval_requests import argument_lines
+from agentbook.durable.journal.error_outcomes import ErrorTypes
+from agentbook.durable.journal.records import Answer, OnUnknown, Replay
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.workflow_records import Editable, Metadata
+
+LONGEST_NAME = 200
+
+_SHOWN = 20_000
+"""The maximum length of a refused call's arguments, which are stored inline in the pause record."""
+
+_REPLAYS = frozenset(get_args(Replay))
+
+Reconcile = Callable[..., object]
+"""A sync or async ``reconcile(input, key)`` that returns `happened(value)`, `did_not_happen` or `unknown`.
+
+`input` is ``{"args": [...], "kwargs": {...}}``, and `key` is the step's idempotency key. A reconciler that declares a
+parameter `fencing_token` also receives the fencing token.
+"""
+
+Function = Callable[..., object]
+
+StepOnUnknown = Literal["halt", "raise"]
+
+OnLate = Callable[[object], None]
+"""Receives a value that a function returned after its caller had stopped waiting. Called from any thread."""
+
+_SCALARS = (str, int, float, bytes, types.NoneType)
+
+_AWAITED = (collections.abc.Awaitable, collections.abc.Coroutine)
+
+
+class StepOptions(NamedTuple):
+    """The options of a step, which `WorkflowContext.step` documents. They travel together, as `StepCall.options`.
+
+    `WorkflowContext.step`, `Task` and `Saga.do` name each option in their signatures and overloads, for editors. They
+    pass every other keyword to the step's function, so a new option takes its name away from those functions.
+    """
+
+    replay: Replay = "unsafe"
+    timeout: float | None = None
+    reconcile: Reconcile | None = None
+    unknown_on: ErrorTypes | None = None
+    failed_on: ErrorTypes | None = None
+    read_only: bool = False
+    once: Once | None = None
+    repeat: bool = False
+    on_unknown: OnUnknown | StepOnUnknown = "halt"
+
+    def checked(self, name: str) -> StepOptions:
+        """Return the options that apply to the step `name`. Raise ConfigError if one is invalid."""
+        if not self.read_only and self.replay not in _REPLAYS:
+            raise ConfigError(f"Invalid replay={self.replay!r} for step {name!r}: expected 'safe' or 'unsafe'.")
+        if self.timeout is not None and not 0 < self.timeout < math.inf:
+            raise ConfigError(
+                f"Invalid timeout={self.timeout} for step {name!r}: expected a positive number of seconds."
+            )
+        if type(self.repeat) is not bool or self.on_unknown not in ("halt", "raise"):
+            raise ConfigError(
+                f"Step {name!r}: repeat= must be True or False, and on_unknown= 'halt' or 'raise'. Use "
+                "functools.partial to pass an argument with such a name to the function."
+            )
+        if self.read_only:
+            return self._replace(replay="safe")
+        return self
+
+    def stored(self) -> dict[str, object]:
+        """Return the fields for the step's first record: the intent of an unsafe step, or the outcome of a safe one.
+
+        Records reject unknown fields. Declare each on `_StepRecord`, or on `StepAttempt` if only unsafe steps have it.
+        """
+        fields: dict[str, object] = {}
+        if self.repeat and self.replay == "unsafe":
+            fields["repeat"] = True
+        if self.reconcile is not None and self.replay == "unsafe":
+            fields["reconciles"] = True
+        return fields
+
+
+_DEFAULTS = StepOptions()
+
+
+@dataclass(slots=True, eq=False)
+class StepScope(Scope):
+    """Encloses the function of a step of `journal`. `caller` is the task that has called the step."""
+
+    journal: object
+    name: str
+    caller: CodeTask | None
+
+
+def running_steps(journal: object) -> tuple[str, ...]:
+    """Return the names of the steps of `journal` whose functions enclose the current code, outermost first."""
+    steps = StepScope.enclosing()
+    if not steps:
+        return ()
+    return tuple(step.name for step in steps if step.journal is journal)
+
+
+class Task:
+    """A step for `WorkflowContext.parallel`, `first_completed` or `as_completed`. Arguments are as for `run.step`.
+
+    Attributes:
+        name: The name of the step.
+        replay: ``safe`` (idempotent, at-least-once) or ``unsafe`` (at-most-once).
+        read_only: True if the step has no effects.
+
+    Example:
+        >>> Task("total", sum, [1, 2], replay="safe")
+        Task('total', replay='safe')
+    """
+
+    def __init__(
+        self,
+        name: str,
+        fn: Callable[..., object],
+        *args: object,
+        replay: Replay = "unsafe",
+        timeout: float | None = None,
+        reconcile: Reconcile | None = None,
+        unknown_on: ErrorTypes | None = None,
+        failed_on: ErrorTypes | None = None,
+        read_only: bool = False,
+        once: Once | None = None,
+        repeat: bool = False,
+        on_unknown: StepOnUnknown = "halt",
+        **kwargs: object,
+    ) -> None:
+        self.name = name
+        self.replay: Replay = "safe" if read_only else replay
+        self.read_only = read_only
+        self.function = fn
+        self.args = args
+        self.kwargs = kwargs
+        self.options = StepOptions(
+            replay=replay,
+            timeout=timeout,
+            reconcile=reconcile,
+            unknown_on=unknown_on,
+            failed_on=failed_on,
+            read_only=read_only,
+            once=once,
+            repeat=repeat,
+            on_unknown=on_unknown,
+        )
+
+    def __repr__(self) -> str:
+        return f"Task({self.name!r}, replay={self.replay!r})"
+
+
+@runtime_checkable
+class AgentLike(Protocol):
+    """The part of an `Agent` that a step uses."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def returns(self) -> object: ...
+
+    @property
+    def read_only(self) -> bool: ...
+
+
+class _KeyedTool(Protocol):
+    """The part of a `Tool` with an effect key that a step uses."""
+
+    function: Function
+
+    def step_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]: ...
+
+
+class StepCall(NamedTuple):
+    """A validated call of a step. `step_call` creates it, and `StepMatcher.match` completes it.
+
+    Attributes:
+        name: the name in the journal, unique within the run. `asked` is the name in the code, with its prefix.
+        digest: of the arguments and the function's captured values. `plain` covers only the arguments.
+        returns: the function's return annotation, or None.
+        saga: the saga that it belongs to. `within` lists other sagas whose blocks enclose an unsafe step.
+        metadata: the fields that its first record will have.
+        mutable: the values that cannot identify it, by name (`step_identity.py`).
+        is_event: True for the only step of a `book.once` run, which matches any arguments.
+        typed: the serialized value behind `digest`, if it names classes: their definitions may change.
+        agent: the agent that runs instead of a function. `args` are then its name and its input.
+        described: the function's wrapper, if the step has a role.
+        caller: the calling task; None until the call is matched.
+        made_by: the code that produces its value.
+        pinned_before: as for `Facts.seen_error`.
+        attached: True if the function runs on its caller's loop, and so is cancelled with it even in a cell.
+        waits_for_run: True if it only waits for another run, so that the end of the code does not wait for it.
+        blocks_caller: True for the step of a synchronous method, which blocks the event loop of a cell.
+        decision: the answer to its approval, which an adapter sets after it has asked the user.
+    """
+
+    name: str
+    asked: str
+    function: Function
+    args: tuple[object, ...]
+    kwargs: Mapping[str, object]
+    options: StepOptions
+    digest: str
+    plain: str
+    returns: object
+    saga: str | None = None
+    within: tuple[str, ...] = ()
+    metadata: Metadata = MappingProxyType({})
+    mutable: Mapping[str, object] = MappingProxyType({})
+    typed: JsonValue = None
+    caller: CodeTask | None = None
+    pinned_before: int = 0
+    attached: bool = False
+    waits_for_run: bool = False
+    blocks_caller: bool = False
+    decision: Answer | None = None
+    is_event: bool = False
+    agent: AgentLike | None = None
+    described: WithRole[..., object] | None = None
+    made_by: Provenance | None = None
+    effect: Effect | None = None
+
+    @property
+    def role(self) -> str | None:
+        return None if self.described is None else self.described.role.kind
+
+    @property
+    def replay(self) -> Replay:
+        return self.options.replay
+
+    @property
+    def has_effects(self) -> bool:
+        """True for an unsafe step, unless it runs an agent that only reads."""
+        return self.options.replay == "unsafe" and not (self.agent and self.agent.read_only)
+
+    @property
+    def is_answered(self) -> bool:
+        """True if its function only delivers a given outcome, such as that of an interceptor."""
+        return "source" in self.metadata
+
+    @property
+    def is_adapter_call(self) -> bool:
+        return bool(self.described and self.described.role.form)
+
+    def with_options(self, **options: Any) -> StepCall:
+        return self._replace(options=self.options._replace(**options))
+
+    def with_metadata(self, **fields: object) -> StepCall:
+        return self._replace(metadata={**self.metadata, **fields})
+
+    def for_gate(self, prefix: str, key: str = "", within: str = "", *, halts_on_unknown: bool = False) -> NewStep:
+        """Describe the call to the gate. A step with a role counts as a model request or a tool call."""
+        kind: CallKind = "step" if self.agent is None else "agent"
+        new = NewStep(
+            kind,
+            self.asked.removeprefix(prefix),
+            self.replay,
+            self.input,
+            key,
+            within=within,
+            read_only=self.options.read_only,
+            asked=self.asked,
+            arguments=self._digest_with_keys,
+            halts_on_unknown=halts_on_unknown,
+        )
+        described = self.described
+        if described is None:
+            return new
+        request = described.request_parts(self.args, self.kwargs)
+        role = described.with_request(request).role
+        if role.kind not in ("model", "tool"):
+            return replace(new, name=role.name or new.name, role=role)
+        return replace(new, kind=role.kind, name=role.name, input=described.input, origin=described.origin, role=role)
+
+    def _digest_with_keys(self, own: str, other: str) -> str:
+        """Return the digest that the call would have if its idempotency keys started with `other`, not with `own`."""
+        inner, args, kwargs = _unwrapped(self.function, self.args, self.kwargs)
+        if not other or self.agent is not None:
+            return self.digest
+        for in_cell in (False, True):
+            stable, mutable = held_by(inner, in_cell=in_cell)
+            digest, _, stored = _digests(args, kwargs, stable, mutable, keep=True)
+            if digest == self.digest:
+                replaced = to_json(stored).replace(own.encode(), other.encode())
+                return codec.digest(from_json(replaced))
+        return self.digest
+
+    @property
+    def sagas(self) -> tuple[str, ...]:
+        """The names of the step's own saga and of the sagas whose blocks enclose the step."""
+        return self.within if self.saga is None else (*self.within, self.saga)
+
+    @property
+    def since(self) -> int:
+        """In a cell, the journal sequence at which the current execution of the block started; otherwise 0."""
+        return 0 if self.caller is None else self.caller.execution.since
+
+    @property
+    def what(self) -> tuple[str, str]:
+        """The step's name in the code and its digest. Equal calls have the same pair."""
+        return self.asked, self.digest
+
+    @property
+    def input(self) -> dict[str, object]:
+        return {"args": list(self.args), "kwargs": dict(self.kwargs)}
+
+
+def step_call(
+    name: str,
+    function: Function,
+    args: tuple[object, ...] = (),
+    kwargs: Mapping[str, object] | None = None,
+    options: StepOptions = _DEFAULTS,
+    *,
+    prefix: str = "",
+    in_cell: bool = False,
+) -> StepCall:
+    """Validate the arguments of a step. Raise ConfigError if the name, the function or an option is invalid."""
+    check_name("step", name)
+    options = options.checked(name)
+    described = None
+    if isinstance(function, WithRole):
+        described = cast("WithRole[..., object]", function)
+        function = described.function
+    kwargs = kwargs or {}
+    inner, all_args, all_kwargs = _unwrapped(function, args, kwargs)
+    _check_function(name, inner)
+    stable, mutable = held_by(inner, in_cell=in_cell)
+    effect = None
+    if options.once is not None or declared_once(inner) is not None:
+        _check_keyed(name, options)
+        effect = _effect(options.once, inner, all_args, all_kwargs, stable)._replace(step=prefix + name)
+        if options.once is not None:
+            stable = {**stable, "once=": effect.key}  # another key is other work, even with equal arguments
+    digest, plain, typed = _digests(all_args, all_kwargs, stable, mutable)
+    if inner is not function:
+        _, plain, _ = _digests(args, kwargs, {}, {})
+    asked = prefix + name
+    return StepCall(
+        asked,
+        asked,
+        function,
+        args,
+        kwargs,
+        options,
+        digest,
+        plain,
+        returns(function),
+        mutable=mutable,
+        typed=typed,
+        described=described,
+        made_by=provenance_of(function),
+        effect=effect,
+    )
+
+
+def _check_function(name: str, function: object) -> None:
+    if not callable(function):
+        raise ConfigError(
+            f"Step {name!r}: {function!r} is not callable. Pass the function and its arguments separately, so that a "
+            f"replay can skip the call: run.step({name!r}, function, argument, …)"
+        )
+    if issubclass(type(function), Declared) and getattr(function, "approve", False):
+        raise ConfigError(
+            f"Step {name!r} was not started: its tool has approve=, and a step asks for no approval. Ask with "
+            "`await run.ask(…)`, and pass the tool's `.function` to the step."
+        )
+
+
+def _check_keyed(name: str, options: StepOptions) -> None:
+    if options.replay == "safe":
+        raise ConfigError(f"Step {name!r}: a step with once= is unsafe. Remove replay= and read_only=.")
+    if options.repeat:
+        raise ConfigError(f"Step {name!r} has both once= and repeat=True. Put the round into the key instead.")
+
+
+def _effect(
+    once: Once | None,
+    function: Function,
+    args: Sequence[object],
+    kwargs: Mapping[str, object],
+    captured: Mapping[str, object],
+) -> Effect:
+    """Return the effect of a step that has a key, or whose function is a tool with one."""
+    name = function_name(function)
+    declared = declared_once(function)
+    if declared is None:
+        assert once is not None, "the step has a key"
+        arguments = typed_arguments(function, args, kwargs)
+        key = key_of_call(once, name, _nested(captured) | arguments)
+        return Effect(key, name, arguments, captured=captured)
+    effect = effect_of(declared, name, cast("_KeyedTool", function).step_arguments(args, kwargs))
+    key = effect.key if once is None else key_of_call(once, name, effect.arguments)
+    if key != effect.key:
+        raise ConfigError(
+            f"A call has only one effect key, but tool {name} has {effect.key!r} and its step has {key!r}. Remove the "
+            f"step's once=, or pass {name}.function to ignore the tool's key."
+        )
+    return effect
+
+
+def _nested(captured: Mapping[str, object]) -> dict[str, object]:
+    """Group the fields of captured objects, such as ``order.id``, under their variables, for a key's template."""
+    variables: dict[str, Any] = {}
+    for path, value in captured.items():
+        *owners, field = path.split(".")
+        fields = variables
+        for owner in owners:
+            fields = fields.setdefault(owner, {})
+        fields[field] = value
+    return variables
+
+
+def typed_arguments(function: Function, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:
+    """Return a call's arguments by name, as for `typed_by_function`."""
+    try:
+        positional = inspect.signature(function).bind_partial(*args).arguments
+    except (TypeError, ValueError):
+        return {"args": list(args), **kwargs}
+    return typed_by_function(function, {**positional, **kwargs})
+
+
+def declared_once(function: object) -> Once | None:
+    """Return the ``once=`` of a `Tool`, or of a partial of one. Return None for any other function."""
+    inner = without_partial(function)
+    return getattr(inner, "once", None) if issubclass(type(inner), Declared) else None
+
+
+def function_to_call(call: StepCall) -> Function:
+    """Return a step's function. A tool with a key refuses direct calls, so the step that holds its key unwraps it."""
+    if call.effect is None or declared_once(call.function) is None:
+        return call.function
+    tool, args, kwargs = _unwrapped(call.function, (), {})
+    return functools.partial(cast("_KeyedTool", tool).function, *args, **kwargs)
+
+
+def refuse_keyed_compensation(undo: object) -> None:
+    """Raise ConfigError for a tool with an effect key, which would otherwise be refused only during a rollback."""
+    if declared_once(undo) is not None:
+        name = function_name(undo)
+        raise ConfigError(
+            f"Tool {name} has an effect key, so it cannot be a compensation, which may run twice. Pass "
+            f"{name}.function, and make it idempotent."
+        )
+
+
+def effect_of_event(key: str, function: Function, args: tuple[object, ...]) -> Effect:
+    """Return the effect of a `book.once` event. Its key is the sender's, and so may be any string."""
+    function, args, kwargs = _unwrapped(function, args, {})
+    captured, _ = held_by(function, in_cell=True)
+    return Effect(key, function_name(function), typed_arguments(function, args, kwargs), captured=captured)
+
+
+def _unwrapped(
+    function: Function, args: tuple[object, ...], kwargs: Mapping[str, object]
+) -> tuple[Function, tuple[object, ...], Mapping[str, object]]:
+    while isinstance(function, functools.partial):  # moving an argument into a partial does not make another call
+        args = (*function.args, *args)
+        kwargs = {**function.keywords, **kwargs}
+        function = cast("Function", function.func)
+    return function, args, kwargs
+
+
+def check_name(what: str, name: str) -> str:
+    """Return the name of a step, sleep or question. Raise ConfigError if it is invalid."""
+    if not isinstance(name, str) or not 1 <= len(name) <= LONGEST_NAME:  # pyright: ignore[reportUnnecessaryIsInstance] - user code
+        raise ConfigError(f"Invalid {what} name {name!r:.220}: expected a string of 1 to {LONGEST_NAME} characters.")
+    try:
+        name.encode()
+    except UnicodeEncodeError:
+        raise ConfigError(
+            f"Invalid {what} name {name!r}: it contains a lone surrogate, which UTF-8 cannot encode."
+        ) from None
+    return name
+
+
+def check_returns(call: StepCall) -> None:
+    if call.returns is None:
+        return
+    problem = result_type_error(call.returns)
+    if problem:
+        raise ConfigError(
+            f"Step {call.asked!r} was not started, because its function's return type cannot be stored: {problem}"
+        )
+
+
+def check_unique(names: list[str]) -> None:
+    twice = sorted(name for name, count in collections.Counter(names).items() if count > 1)
+    if twice:
+        raise ConfigError(f"Duplicate task names: {', '.join(map(repr, twice))}. Give each task a unique name.")
+
+
+def shown_input(call: StepCall) -> JsonValue:
+    """Return a call's serialized arguments, or their reprs if one cannot be serialized."""
+    try:
+        return codec.encode(call.input, "input")
+    except ValueNotJournalable:
+        args: JsonValue = [_text(value) for value in call.args]
+        kwargs: JsonValue = {name: _text(value) for name, value in call.kwargs.items()}
+        return {"args": args, "kwargs": kwargs}
+
+
+def shown_arguments(call: StepCall, redactor: Redactor) -> str:
+    """Return `named_arguments` with one argument per line."""
+    text = "\n".join(argument_lines(named_arguments(call, redactor)))
+    if len(text) <= _SHOWN:
+        return text
+    return f"{text[:_SHOWN]}\n… truncated: {len(text):,} characters in all"
+
+
+def named_arguments(call: StepCall, redactor: Redactor) -> JsonValue:
+    """Return a call's redacted arguments, under the parameter names of its function if possible."""
+
+    def readable(value: object) -> JsonValue:
+        try:
+            return codec.plain(redactor.value(codec.encode(value, "input")))
+        except ValueNotJournalable:
+            return f"<{type(value).__name__}>"  # not its repr: that of a client may hold credentials
+
+    if call.described is not None and call.described.role.kind == "tool":
+        return codec.plain(redactor.value(call.described.input))
+    function, positional, named = _unwrapped(call.function, call.args, call.kwargs)
+    args = [readable(value) for value in positional]
+    kwargs = {name: readable(value) for name, value in named.items()}
+    try:
+        bound = inspect.signature(function).bind_partial(*args, **kwargs).arguments
+    except (TypeError, ValueError):
+        bound = {"args": args, **kwargs}
+    for name, value in bound.items():
+        if type(value) is tuple:  # the values of `*args`
+            bound[name] = [*value]
+    return cast("JsonValue", bound)
+
+
+def editable(call: StepCall, redactor: Redactor) -> Editable | None:
+    """Return what an approval may change about a step. A compensation may hold its own copy of the arguments."""
+    if call.role not in (None, "tool"):
+        return None
+    function, args, kwargs = _unwrapped(call.function, call.args, call.kwargs)
+    parameters = None
+    if not (call.role or call.sagas):
+        parameters = approval_edits.schema_of(function, (args, kwargs))
+    return Editable(codec.encode(named_arguments(call, redactor)), parameters)
+
+
+def edited(call: StepCall, changes: Mapping[str, JsonValue], *, in_cell: bool) -> StepCall:
+    """Return a step with the arguments of its approval. Replay still matches the arguments in the code."""
+    function, args, kwargs = _unwrapped(call.function, call.args, call.kwargs)
+    args, kwargs = approval_edits.with_changes(function, (args, kwargs), changes)
+    new = step_call(call.asked[-LONGEST_NAME:], function, args, kwargs, in_cell=in_cell)
+    effect = call.effect
+    if effect is not None and (call.options.once is not None or new.effect is not None):
+        changed = _effect(call.options.once, function, args, kwargs, effect.captured)  # a template follows the edit
+        effect = effect._replace(key=changed.key, arguments=changed.arguments)
+    elif effect is not None:
+        effect = effect._replace(arguments=typed_arguments(function, args, kwargs))
+    call = call.with_metadata(approved=new.digest)
+    return call._replace(function=function, args=args, kwargs=kwargs, plain=new.plain, effect=effect)
+
+
+def has_changed_arguments(call: StepCall) -> bool:
+    if all(isinstance(value, _SCALARS) for value in (*call.args, *call.kwargs.values())):
+        return False
+    return _digests(call.args, call.kwargs, {}, {})[1] != call.plain
+
+
+def fields_of_self(call: StepCall) -> dict[str, object]:
+    """Return the flags and strings of a method's serializable object. A number may only count a client's calls."""
+    owner = call.mutable.get("self")
+    if owner is None or not is_serializable(owner, stable=True):
+        return {}
+    return {name: value for name, value in getattr(owner, "__dict__", {}).items() if isinstance(value, bool | str)}
+
+
+def is_argument(call: StepCall, returned: object) -> bool:
+    """Return whether a function has returned one of its mutable arguments, alone or in a tuple."""
+    parts = cast("tuple[object, ...]", returned) if isinstance(returned, tuple) else (returned,)
+    values = (*call.args, *call.kwargs.values(), call.mutable.get("self"))
+    mutable = {id(value) for value in values if not isinstance(value, _SCALARS)}
+    return any(id(part) in mutable for part in parts)
+
+
+def _digests(
+    args: tuple[object, ...],
+    kwargs: Mapping[str, object],
+    stable: dict[str, object],
+    mutable: dict[str, object],
+    *,
+    keep: bool = False,
+) -> tuple[str, str, JsonValue]:
+    """Return `digest`, `plain` and `typed` of a `StepCall`. Unserializable arguments are added to `mutable`.
+
+    With `keep`, the last item is the serialized value even if it names no classes.
+    """
+    if not keep and not stable and not kwargs and all(map(_is_simple, args)):
+        # A fast path with the same result as below: every step computes this, also in a replay.
+        digest = hashlib.sha256(to_json((args, {}))).hexdigest()
+        return digest, digest, None
+    values: object = [list(args), dict(kwargs)]
+    try:
+        stored = codec.encode(values, "arguments", stable=True)
+    except ValueNotJournalable:
+        values = [
+            [stable_form(f"{ARGUMENT}{number}", value, mutable) for number, value in enumerate(args, 1)],
+            {name: stable_form(ARGUMENT + name, value, mutable) for name, value in kwargs.items()},
+        ]
+        stored = codec.encode(values, "arguments", stable=True)
+    digest = plain = codec.digest(stored)
+    if stable:
+        values = [values, stable]
+        stored = codec.encode(values, "arguments", stable=True)
+        digest = codec.digest(stored)
+    if stored is values and not keep:
+        return digest, plain, None
+    return digest, plain, stored
+
+
+def _is_simple(value: object) -> bool:
+    """Return whether every JSON encoder writes a value as `codec.canonical` does."""
+    if type(value) is str:
+        return value.isascii() and value.isprintable()
+    return type(value) is int and value.bit_length() < 53
+
+
+def _text(value: object) -> str:
+    try:
+        return repr(value)[:200]
+    except Exception as broken:  # noqa: BLE001 - user code
+        return f"<{type(value).__name__}, whose repr raises {type(broken).__name__}>"
+
+
+def identity(function: Callable[..., object]) -> str:
+    """Return a function's qualified name, which all closures of one definition share; for a lambda, also a digest."""
+    inner = function if type(function) is types.FunctionType else without_partial(function)
+    named: Any = inner if hasattr(inner, "__qualname__") else type(inner)
+    name = f"{getattr(named, '__module__', None) or 'builtins'}.{named.__qualname__}"  # str.upper has no module
+    code = getattr(inner, "__code__", None)
+    if "<lambda>" not in name or code is None:
+        return name
+    constants = [const for const in code.co_consts if not isinstance(const, types.CodeType)]
+    body = repr((code.co_code, code.co_names, constants))
+    digest = hashlib.sha256(body.encode()).hexdigest()
+    return f"{name} {digest[:8]}"
+
+
+async def call(
+    function: Function, args: Sequence[object], kwargs: Mapping[str, object], on_late: OnLate | None = None
+) -> object:
+    """Call an async function on this loop, or a regular one in a thread. Await the result if it is awaitable."""
+    with CallScope():
+        if is_async(function):
+            result = function(*args, **kwargs)
+        else:
+            result = await in_thread(function, args, kwargs, on_late)
+        if inspect.isawaitable(result):
+            return await result
+        return result
+
+
+def returns(function: Function) -> object:
+    if type(function) is types.FunctionType:
+        return _returns(function)
+    return _returns(routine_of(function))
+
+
+def routine_of(function: object) -> Any:
+    """Return the function or method that a callable runs, which has its annotations."""
+    plain = without_partial(function)
+    return plain if inspect.isroutine(plain) else type(plain).__call__
+
+
+@functools.lru_cache(maxsize=256)
+def _returns(target: Function) -> object:
+    # Cached, because string annotations are compiled each time they are read.
+    try:
+        hint: object = typing.get_type_hints(target, include_extras=True).get("return")
+    except (NameError, TypeError, AttributeError):
+        # A library's annotations may not resolve. The stored value still keeps its own type.
+        return None
+    if typing.get_origin(hint) in _AWAITED:
+        hint = cast("tuple[object, ...]", typing.get_args(hint))[-1]
+    return hint
+
+
+async def in_thread(
+    function: Function, positional: Sequence[object], keywords: Mapping[str, object], on_late: OnLate | None = None
+) -> object:
+    """Run a function in a new daemon thread, with this task's context variables.
+
+    asyncio's thread pool is small, so waiting tools would starve others, and its threads keep the process from exiting.
+    `on_late` receives the function's value if the caller is cancelled first.
+    """
+    # The error travels as a value: if a future threw a GeneratorExit into the coroutine, that would close its callers.
+    outcome: Future[tuple[object, BaseException | None]] = Future()
+    outcome.set_running_or_notify_cancel()  # so that cancelling the caller does not discard the outcome
+    context = contextvars.copy_context()
+
+    def work() -> None:
+        result: object = None
+        failure: BaseException | None = None
+        try:
+            result = context.run(function, *positional, **keywords)
+        except StopIteration as error:
+            # A coroutine cannot raise it.
+            failure = RuntimeError("the function raised StopIteration")
+            failure.__cause__ = error
+        except BaseException as error:  # noqa: BLE001 - it is raised again where the result is awaited
+            failure = error
+        outcome.set_result((result, failure))
+
+    def deliver_late(_: object) -> None:
+        result, error = outcome.result()
+        if on_late is not None and error is None and not inspect.isawaitable(result):
+            on_late(result)
+
+    threading.Thread(target=work, name=f"user {getattr(function, '__name__', '')}", daemon=True).start()
+    try:
+        result, error = await asyncio.wrap_future(outcome)
+    except asyncio.CancelledError:
+        outcome.add_done_callback(deliver_late)
+        raise
+    if error is None:
+        return result
+    original = error.__context__
+    try:
+        raise error
+    finally:
+        error.__context__ = original  # `raise` replaces it with the exception that the caller is handling

@@ -1,0 +1,375 @@
+"""Step matching: which step of the journal does a call refer to? (internals/calls.md, Step identity)
+
+A step is identified by its name and the digest of its arguments. Calls that are equal in both are handled like this:
+
+| equal calls | are |
+|---|---|
+| with different mutable or unserializable values | refused |
+| safe steps, ``repeat=True`` | different steps, identified by their task and their order in it |
+| agents that only read | different steps, identified by their order |
+| unsafe steps, other agents | one step, until the code has seen it fail or be compensated |
+
+Each step has a unique name in the journal: ``charge``, ``charge·2``. Matching only finds that name. The gate decides
+whether a step without a recorded outcome may start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Sequence
+
+from agentbook.base import codec
+from agentbook.base.codec.changed_classes import Classes, as_of, classes_in
+from agentbook.base.errors import ConfigError
+from agentbook.durable.calls.named.step_functions import StepCall, check_returns, identity
+from agentbook.durable.calls.replay.code_execution import CodeExecution, MatchedSteps, StepRequest, execution_of
+from agentbook.durable.calls.replay.code_tasks import CodeTask
+from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
+from agentbook.durable.calls.step_identity import ARGUMENT, is_same
+from agentbook.durable.journal.workflow_records import Metadata, NamedRecords
+
+
+class NameIndex:
+    """The names that calls of one kind have in the journal, by the name and digest that the code asks with."""
+
+    __slots__ = ("_highest", "_names", "_taken")
+
+    def __init__(self, recorded: Iterable[tuple[str, str, str | None]]) -> None:
+        """Index recorded calls, given as (name in the journal, name in the code, digest).
+
+        A call that the user has just declared renamed has no digest, and matches the first new digest under its name.
+        """
+        self._names: dict[tuple[str, str | None], list[str]] = {}
+        self._taken: dict[str, int] = {}  # each name, with the highest number that was appended to it
+        self._highest: dict[str, int] = {}  # the same for the recorded calls, whose numbers may have gaps
+        for name, asked, digest in recorded:
+            self._names.setdefault((asked, digest), []).append(name)
+            self._taken[name] = 1
+            number = name.removeprefix(f"{asked}·")
+            if number != name and number.isdecimal():
+                self._highest[asked] = max(int(number), self._highest.get(asked, 1))
+
+    def names_of(self, asked: str) -> list[str]:
+        """Return every name that a call of `asked` may have in the journal."""
+        highest = max(self._highest.get(asked, 1), self._taken.get(asked, 1))
+        return [asked, *(f"{asked}·{number}" for number in range(2, highest + 1))]
+
+    def __contains__(self, call: tuple[str, str]) -> bool:
+        return bool(self._names.get(call))
+
+    def known(self, asked: str, digest: str) -> list[str]:
+        """Return the journal names of the calls with this name and digest, in the order of their first use."""
+        names = self._names.setdefault((asked, digest), [])
+        renamed = self._names.get((asked, None))
+        if renamed and not names:
+            names.append(renamed.pop(0))
+        return names
+
+    def add(self, asked: str, digest: str) -> str:
+        """Return a name for a new call: `asked` itself, unless another call has it."""
+        name = asked
+        number = self._taken.get(asked, 0)
+        while name in self._taken:
+            number += 1
+            name = f"{asked}·{number}"
+        self._taken[asked] = number or 1
+        self._taken[name] = 1
+        self._names.setdefault((asked, digest), []).append(name)
+        return name
+
+
+def caller_fields(name: str, asked: str, task: CodeTask) -> dict[str, object]:
+    """Return the record fields for a call's name in the code and its task's path, omitting default values."""
+    fields: dict[str, object] = {}
+    if name != asked:
+        fields["asked"] = asked
+    if task.path:
+        fields["branch"] = list(task.path)
+        fields["fan_outs"] = [fan_out.name_after(name) for fan_out in task.fan_outs]
+    return fields
+
+
+def _by_number(names: Iterable[str]) -> list[str]:
+    """Sort names so that ``pay·9`` precedes ``pay·10``."""
+    return sorted(sorted(names), key=len)
+
+
+def _has_only_objects(call: StepCall) -> bool:
+    names = [f"{ARGUMENT}{label}" for label in (*range(1, len(call.args) + 1), *call.kwargs)]
+    return bool(names) and all(name in call.mutable for name in names)
+
+
+class StepMatcher:
+    """Matches the calls of a run's code with the steps of its journal, under one claim.
+
+    Attributes:
+        keys_taken: the names whose idempotency keys the code has read outside of their steps.
+    """
+
+    __slots__ = ("_classes", "_in_cell", "_index", "_named", "_prefix", "keys_taken")
+
+    def __init__(self, named: NamedRecords, prefix: str, *, in_cell: bool) -> None:
+        self.keys_taken: set[str] = set()
+        self._named = named
+        self._prefix = prefix
+        self._in_cell = in_cell
+        self._classes: dict[str, list[Classes]] = {}
+        self._index = NameIndex(())
+        self.read_journal()
+
+    def read_journal(self) -> None:
+        """Index the recorded steps. Call it again after an override, which may have renamed one."""
+        steps = self._named.facts.steps
+        # By their numbers and not by their records, because an earlier one may have been retried later.
+        recorded = [(name, steps[name]) for name in _by_number(steps) if steps[name].saga != name]
+        calls = {name: (step.asked, step.args) for name, step in recorded}
+        identities = set(calls.values())
+        for code, fired in self._named.facts.fired.items():
+            # A cell's step that timed out keeps its place, or it would get the result of the next equal call.
+            if fired.asked and (fired.asked, fired.args) in identities:
+                calls.setdefault(code.removeprefix("around "), (fired.asked, fired.args))
+        self._index = NameIndex((name, *calls[name]) for name in _by_number(calls))
+        for _, step in recorded:
+            record = step.first_record
+            if record.classes:
+                self._note_classes(step.asked, record.classes)
+
+    def names_of(self, asked: str) -> list[str]:
+        return self._index.names_of(asked)
+
+    def match(self, call: StepCall, task: CodeTask) -> StepCall:
+        """Return a call under its name in the journal, with its metadata. Raise ConfigError if it is ambiguous."""
+        execution = execution_of(task)
+        function = identity(call.function)
+        if call.is_event:
+            return self._match_event(call._replace(caller=task), function)
+        execution.order.note_call()
+        matched = execution.matched
+        classes = None
+        if call.typed is not None:
+            call, classes = self._with_recorded_classes(call)
+        arguments = call.what
+        if call.mutable:
+            self._refuse_other_objects(call, matched)
+        call, counter = self._counted(call, arguments, task, execution)
+        request = StepRequest(function, arguments, counter)
+
+        names = self._equal_steps(call, request, matched)
+        position = 0
+        if counter is not None:
+            position = execution.counts.get(counter, 0)
+        elif names:
+            position = len(self._spent(call, names, task))
+        if position < len(names):
+            name = names[position]
+            self._check_reuse(call, name, task)
+        else:
+            name = self._new_name(call, request, task, matched)
+
+        if counter is not None:
+            execution.counts[counter] = position + 1
+        matched.requests[name] = request
+        if call.mutable:
+            matched.objects[arguments] = name, call.mutable
+        execution.unmatched.match(name)
+
+        fields = caller_fields(name, call.asked, task)
+        fields["args"] = call.digest
+        fields |= call.options.stored()
+        if classes:
+            fields["classes"] = classes
+        if call.options.replay == "unsafe":
+            fields |= self._intent_fields(call, name, function, execution)
+        return call._replace(name=name, caller=task, metadata=fields)
+
+    def _intent_fields(self, call: StepCall, name: str, function: str, execution: CodeExecution) -> dict[str, object]:
+        errors = execution.errors_to_pin(self._named.facts)
+        step = self._named.facts.steps.get(name)
+        if step is not None and step.marker is not None:
+            errors += filter(execution.was_observed, step.marker.after)  # a new intent takes the old one's place
+        fields: dict[str, object] = {"after": errors}
+        if not call.has_effects:
+            fields["read_only"] = True
+        if self._in_cell:
+            fields["function"] = function
+            beside = next(iter(execution.awaited), name)
+            if call.described is None and beside != name:
+                fields["beside"] = beside
+        return fields
+
+    def _check_reuse(self, call: StepCall, name: str, task: CodeTask) -> None:
+        """Warn or raise ConfigError if it is doubtful that a call should get the recorded result of the step `name`."""
+        step = self._named.facts.steps.get(name)
+        if step is None or step.final_record is None or step.interruption or call.effect:
+            return
+        execution = execution_of(task)
+        finished = execution.matched.finished.get(name)
+        if finished is None:
+            if self._in_cell and _has_only_objects(call):
+                execution.warn(
+                    f"Step {self._shown(call)!r} returns its recorded result, but its arguments cannot be compared. "
+                    "Pass an id with them."
+                )
+        elif call.described is None and any(ancestor.waited > finished for ancestor in task.lineage()):
+            # After a wait, the next round of a loop and the retry of a block look the same.
+            once = "keep its first result in a variable" if call.agent else "give it a key with once="
+            message = (
+                f"Step {self._shown(call)!r} has already run with equal arguments, before a sleep or a question.\n"
+                f"To execute it each time, pass repeat=True. If it must take effect only once, {once}."
+            )
+            execution.warn(message)  # such a loop may catch every exception
+            raise ConfigError(message)
+
+    def match_group(self, asked: str, calls: Sequence[StepCall], task: CodeTask) -> tuple[str, Metadata]:
+        """Return the journal name and record fields for a `first_completed` or `as_completed` group of steps."""
+        digest = codec.digest([[call.asked, call.digest] for call in calls])
+        names = self._index.known(asked, digest)
+        position = task.count((asked, digest))
+        name = names[position] if position < len(names) else self._index.add(asked, digest)
+        return name, {**caller_fields(name, asked, task), "args": digest}
+
+    def _match_event(self, call: StepCall, function: str) -> StepCall:
+        """Match the single step of a `book.once` run, ignoring its arguments."""
+        if call.name not in self._named.facts.steps:
+            check_returns(call)
+        assert call.caller is not None, "`match` has set it"
+        execution_of(call.caller).unmatched.match(call.name)
+        if call.options.replay == "unsafe":
+            return call.with_metadata(args=call.digest, after=[], function=function)
+        return call.with_metadata(args=call.digest)
+
+    def _with_recorded_classes(self, call: StepCall) -> tuple[StepCall, Classes]:
+        """Match a call whose argument classes have changed: return it with its recorded digest, and those classes."""
+        classes = classes_in(call.typed)
+        if call.what not in self._index:
+            for earlier in self._classes.get(call.asked, ()):
+                if earlier == classes:
+                    continue
+                digest = codec.digest(as_of(call.typed, earlier))
+                if (call.asked, digest) in self._index:
+                    return call._replace(digest=digest), earlier
+        self._note_classes(call.asked, classes)
+        return call, classes
+
+    def _note_classes(self, asked: str, classes: Classes) -> None:
+        if classes and classes not in self._classes.setdefault(asked, []):
+            self._classes[asked].append(classes)
+
+    def _counted(
+        self, call: StepCall, arguments: Hashable, task: CodeTask, execution: CodeExecution
+    ) -> tuple[StepCall, Hashable | None]:
+        """Return the call, and the key of the counter that numbers equal calls. Unsafe steps have no counter: None."""
+        if call.has_effects and not call.options.repeat:
+            return call, None
+        if (call.agent is not None or call.attached) and not call.options.repeat:
+            return call, arguments
+        turn = self._named.writer.place.iteration
+        if call.options.repeat and turn:  # each turn of a handler is an execution of its own, which counts from 0
+            call = call._replace(digest=codec.digest([call.digest, turn]))
+        # The first caller's digest does not depend on its task, so that a reordered list reuses its results. Nor does
+        # that of a step inside another step, whose function may not run in a replay.
+        is_nested = task.parent is None and task is not execution.root
+        if not is_nested and execution.matched.first_callers.setdefault(arguments, task) is not task:
+            call = call._replace(digest=codec.digest([call.digest, list(task.path)]))
+        return call, (arguments, task)
+
+    def _equal_steps(self, call: StepCall, request: StepRequest, matched: MatchedSteps) -> list[str]:
+        """Return the names of the steps that equal a call, in order. Raises ConfigError as `match`."""
+        names = self._index.known(call.asked, call.digest)
+        if names and request.counter is None:
+            before = matched.requests.get(names[0], request).function
+            if before != request.function:
+                raise ConfigError(
+                    f"Step {self._shown(call)!r} was called with {before} before, and now with {request.function} and "
+                    "equal arguments. Give each of them a name of its own."
+                )
+        return names
+
+    def _refuse_other_objects(self, call: StepCall, matched: MatchedSteps) -> None:
+        """Raise ConfigError if only mutable values separate a call from the previous one, unless that has failed."""
+        name, before = matched.objects.get(call.what, ("", {}))
+        step = self._named.facts.steps.get(name)
+        if name not in matched.requests or (step and step.error and not step.final_record):
+            return
+        differing = [key for key, value in call.mutable.items() if not is_same(before.get(key, value), value)]
+        if differing:
+            raise self._indistinguishable(call, differing)
+
+    def _indistinguishable(self, call: StepCall, values: Iterable[str]) -> ConfigError:
+        name = self._shown(call)
+        return ConfigError(
+            f"Cannot distinguish the calls of step {name!r}: they differ only in values that are mutable or cannot be "
+            f"serialized ({', '.join(values)}), so a replay could give one the result of another. Create a client or "
+            "a connection once, or inside the function. Otherwise pass an argument that identifies each call, or "
+            f'give each a name of its own: f"{name} {{id}}".'
+        )
+
+    def _spent(self, call: StepCall, names: Sequence[str], task: CodeTask) -> list[str]:
+        """Return the earlier tries of an unsafe step that `task` may have seen fail or be compensated, in order."""
+        facts = self._named.facts
+        spent = list[str]()
+        for name in names:
+            step = facts.steps.get(name)
+            if name not in execution_of(task).matched.finished or step is None:
+                break
+            if step.marker and step.marker.child and step.marker.seq in facts.compensated:
+                is_spent = True  # its answer no longer holds. The gate guards what the agent's rollback has left
+            elif step.final_record is None:
+                is_spent = facts.seen_error(name, execution_of(task).since, call.pinned_before) is not None
+            else:
+                is_spent = step.marker is not None and not may_have_effect(facts, name)
+            if not is_spent:
+                break
+            spent.append(name)
+        return spent
+
+    def _new_name(self, call: StepCall, request: StepRequest, task: CodeTask, matched: MatchedSteps) -> str:
+        """Check a call that is new, and return its name in the journal. Raises ConfigError as `match`."""
+        name = self._shown(call)
+        check_returns(call)
+        self._named.writer.redactor.refuse_in_name(name)
+        if task.after_block and call.options.replay == "unsafe" and call.asked in self._named.facts.steps:
+            raise ConfigError(
+                f"Step {name!r} is recorded, and is called again outside of the run's block, where a rerun of the "
+                "cell is indistinguishable from a new call. Make the call inside `async with book.run(…) as run:`."
+            )
+        seen = ()
+        if task.execution.left and call.options.replay == "unsafe":
+            seen = execution_of(task).visible_errors()
+        if seen and not {record.seq for record in self._named.facts.records()}.issuperset(seen):
+            raise ConfigError(
+                f"Step {name!r} follows an error in a block that has ended, and a later block has retried the failed "
+                "step. Make the call inside `async with book.run(…) as run:`."
+            )
+        if call.asked in self.keys_taken:
+            first = matched.requests.get(call.asked)
+            if first is None:
+                is_other_work = call.asked in self._named.facts.steps
+            else:
+                is_other_work = call.options.repeat or first.arguments != request.arguments
+            if is_other_work:
+                raise ConfigError(
+                    f"Step {name!r} is called again for other work after run.key({name!r}) was read outside of "
+                    "it. Both calls would use the same idempotency key, and a service would drop the second. Call "
+                    f'run.key inside the function, or give each step a name of its own: f"{name} {{id}}".'
+                )
+        return self._index.add(call.asked, call.digest)
+
+    def _shown(self, call: StepCall) -> str:
+        return call.asked.removeprefix(self._prefix)
+
+
+def take_back(calls: Iterable[StepCall], task: CodeTask, group: tuple[str, Metadata] | None = None) -> None:
+    """Undo the matching of calls that returned no outcome, so that calling them again matches the same steps.
+
+    Args:
+        group: what `StepMatcher.match_group` returned for them, if anything.
+    """
+    execution = execution_of(task)
+    matched = execution_of(task).matched
+    for call in calls:
+        request = matched.requests.pop(call.name, None)
+        if request is not None and request.counter is not None:
+            execution.counts[request.counter] -= 1
+    if group is not None:
+        name, fields = group
+        task.count((fields.get("asked", name), fields["args"]), -1)

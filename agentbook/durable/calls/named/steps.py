@@ -1,0 +1,831 @@
+"""How a step takes the path of a call (`call_path.py`), and the steps that are in flight.
+
+An unsafe step records an intent (its `marker`) before its function starts. A safe step records none, and so runs again
+after a crash (internals/calls.md, step).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from time import perf_counter
+
+from pydantic import JsonValue
+
+from agentbook.base import codec, tracing
+from agentbook.base.codec.exceptions import error_to_stored
+from agentbook.base.errors import (
+    ConfigError,
+    HaltSignal,
+    InvalidInput,
+    JournalError,
+    OutcomeUnknown,
+    PayloadTooLarge,
+    RollingBack,
+    RunFailed,
+    Signal,
+    StepMismatch,
+    ToolError,
+    ValueNotJournalable,
+)
+from agentbook.base.failpoints import failpoint, substituted
+from agentbook.base.halt_messages import DETAIL
+from agentbook.base.ids import named_child_id, outside_key, step_key
+from agentbook.base.notices import NOT_STORED
+from agentbook.base.usage import is_auxiliary
+from agentbook.durable.calls import effect_keys, gate, mismatches
+from agentbook.durable.calls.call_output import CallOutput
+from agentbook.durable.calls.call_path import DurableCall, FunctionResult, ms_since
+from agentbook.durable.calls.effect_naming import Effect
+from agentbook.durable.calls.execution_context import AgentsPort, ExecutionContext
+from agentbook.durable.calls.named.step_functions import (
+    Function,
+    OnLate,
+    StepCall,
+    edited,
+    fields_of_self,
+    function_to_call,
+    has_changed_arguments,
+    is_argument,
+    running_steps,
+    shown_arguments,
+    shown_input,
+)
+from agentbook.durable.calls.named.step_tasks import HeldStep, InFlightStep, StepOutcome, recorded_outcome
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.calls.reconcilers import Verdict, fence_argument, resolve, verdict_of
+from agentbook.durable.calls.replay.code_execution import execution_behind
+from agentbook.durable.calls.replay.replay_order import yield_to_loop
+from agentbook.durable.calls.step_roles import step_span
+from agentbook.durable.calls.tool_call_types import function_name
+from agentbook.durable.journal.approval_requests import changed_arguments, verdict
+from agentbook.durable.journal.error_outcomes import classify
+from agentbook.durable.journal.fenced_writer import Before
+from agentbook.durable.journal.fold import Facts
+from agentbook.durable.journal.model_requests import RequestPart
+from agentbook.durable.journal.records import (
+    Answer,
+    ErrorOutcome,
+    Observed,
+    Record,
+    Resolution,
+    Role,
+    StepError,
+    usage_in,
+)
+from agentbook.durable.journal.saga_compensation import saga_has_ended
+from agentbook.durable.journal.tool_results import denial_text, sharing_advice
+from agentbook.durable.journal.unknown_outcomes import Halted
+from agentbook.durable.journal.workflow_records import NamedRecords, as_recorded
+
+_NEXT_CALL_TICKS = 50
+"""The number of event loop iterations within which a task receives a step's result and starts its next step."""
+
+
+class Steps:
+    """The steps of one claim.
+
+    Attributes:
+        in_flight: the running steps by name. `on_end` is called when one has ended.
+        decisions: the user's answers about held steps, by their names and digests.
+    """
+
+    __slots__ = ("context", "decisions", "in_cell", "in_flight", "journal", "named", "on_end", "writer")
+
+    on_end: Callable[[], None]
+
+    def __init__(self, journal: TurnJournal, named: NamedRecords, context: ExecutionContext) -> None:
+        self.in_flight: dict[str, InFlightStep] = {}
+        self.decisions: dict[tuple[str, str], Answer] = {}
+        self.journal = journal
+        self.writer = journal.writer
+        self.named = named
+        self.context = context
+        self.in_cell = context.waiting == "in_place"
+
+    def run(self, call: StepCall) -> Awaitable[StepOutcome]:
+        """Take an identified step through `DurableCall.perform`."""
+        if call.agent is not None:
+            return AgentStep(self, call).perform()
+        return DurableStep(self, call).perform()
+
+    @property
+    def facts(self) -> Facts:
+        return self.writer.fold.facts
+
+    def key(self, name: str) -> str:
+        place = self.writer.place
+        return outside_key(self.writer.book, step_key(place.run, place.step, name))
+
+    def started_key(self, name: str) -> str:
+        """Return the idempotency key of a step that has started. It derives from the step's effect key, if any."""
+        step = self.facts.steps.get(name)
+        if step and step.marker and step.marker.once:
+            return step.marker.once.outside
+        return self.key(name)
+
+    def value(self, call: StepCall) -> object:
+        """Return a step's recorded value, decoded as the return type of its function."""
+        record = self.facts.steps[call.name].final_record
+        assert record is not None, "it has a value"
+        try:
+            return codec.decode(record.value, call.returns)
+        except Exception as error:
+            if isinstance(error, JournalError):
+                advice = "Fix the value's class or the function's return annotation, and resume."
+                error.args = (f"Cannot restore the result of step {call.asked!r}. {advice} {error}",)
+            execution_behind(call).withhold(self.facts, call, error)
+            raise
+
+    def is_unknown(self, call: StepCall) -> bool:
+        step = self.facts.steps.get(call.name)
+        return step is not None and step.outcome_unknown
+
+    def waits_for_key(self, call: StepCall) -> bool:
+        step = self.facts.steps.get(call.name)
+        return step is not None and step.waits_for_key
+
+    def is_shielded(self, call: StepCall) -> bool:
+        """Return whether a step runs to its end, and returns its outcome, even if its caller is cancelled.
+
+        Interrupting it would leave its effect unknown, and the code might repeat that effect in a fallback.
+        """
+        return call.options.replay == "unsafe" and call.agent is None and not self.journal.stopped
+
+    @property
+    def has_tool_calls(self) -> bool:
+        fold = self.writer.fold
+        return bool(
+            fold.children or fold.intents or fold.unknown_calls or fold.step_owners or fold.facts.has_interruption
+        )
+
+    def for_gate(self, call: StepCall) -> gate.NewStep:
+        """Describe a step, and its place in the run, to the gate."""
+        place = self.writer.place
+        within = self.context.prefix.removesuffix("/")
+        enclosing = running_steps(self.journal)
+        if enclosing:
+            within = step_key(place.run, place.step, enclosing[-1])
+        key = step_key(place.run, place.step, call.name)
+        return call.for_gate(self.context.prefix, key, within, halts_on_unknown=self._halts_on_unknown(call))
+
+    def _halts_on_unknown(self, call: StepCall) -> bool:
+        if not self.has_tool_calls or call.options.replay == "safe" or call.agent is not None:
+            return False
+        if self.context.prefix:
+            return False  # a step inside a tool is covered by the check of that tool's call
+        # For an adapter's call, `AgentSession` has asked the gate already, because it can wait for an approval.
+        return call.described is None or not (call.described.role.form or call.described.role.agent)
+
+    def halted(self, call: StepCall, reason: str = "") -> Halted:
+        """Describe a step with an unknown outcome for the operator. `reason` is why its reconciler could not decide."""
+        step = self.facts.steps[call.name]
+        why = step.why_unknown
+        if reason:
+            why += f"; {reason}"
+        has_timed_out = step.error is not None and step.error.error.type == "TimeoutError"
+        is_plain = not (call.described or call.is_event or call.saga)
+        if has_timed_out and is_plain and call.options.on_unknown == "halt":
+            why += f"{DETAIL}to catch this in the code, pass on_unknown='raise'"
+        if f"{call.asked}·2" in self.facts.steps:  # only its arguments tell the operator which of the calls it is
+            arguments = shown_arguments(call, self.writer.redactor)
+            why += f"{DETAIL}its arguments: {mismatches.brief(arguments)}"
+        return Halted(step, why, self.writer.redactor.value(shown_input(call)))
+
+    async def reconcile(self, call: StepCall) -> Record | None:
+        """Ask the reconciler about a stopped step whose outcome is unknown. Return the resolution, or None."""
+        await DurableStep(self, call).reconcile(live=False)
+        return self.facts.steps[call.name].resolution
+
+    async def join(self, call: StepCall, running: InFlightStep) -> StepOutcome:
+        """Wait for the outcome of a step in flight."""
+        cancellation: asyncio.CancelledError | None = None
+        running.callers += 1
+        try:
+            while running.outcome is None:
+                try:
+                    await running.wait_ended()
+                except asyncio.CancelledError as error:
+                    cancellation = error
+                    if not self.is_shielded(call):
+                        await self._leave(call, running)
+                        raise
+        finally:
+            running.callers -= 1
+        if isinstance(running.outcome, BaseException):
+            raise running.outcome
+        if cancellation is not None and running.outcome.held is not None:
+            raise cancellation  # the step only waits for its key, so there is no effect to shield
+        return running.outcome
+
+    async def _leave(self, call: StepCall, running: InFlightStep) -> None:
+        """Cancel a step if its last caller was cancelled, and wait until its outcome is recorded."""
+        # In a cell, an interrupted caller leaves its step running. For an agent, see `cancel_agent`.
+        continues = (self.in_cell and not call.attached) or call.agent is not None or running.storing_outcome
+        if running.callers == 1 and not continues:
+            running.cancel()
+            await running.wait_ended()  # a second cancellation ends this wait, if the function ignores the first
+
+    async def wait_for_turn(self, call: StepCall, order: int) -> None:
+        """Wait until the steps with a lower `Use.order` have ended, so that a race in a fork keeps its winner."""
+        execution = execution_behind(call)
+        while not (execution.alone and len(self.in_flight) == 1):
+            was_idle = execution.order.empty  # else a task has yet to receive a result, and to make its next call
+            await yield_to_loop(_NEXT_CALL_TICKS)
+            earlier = [other for other in self.in_flight.values() if 0 < other.order < order]
+            if earlier:
+                previous = max(earlier, key=lambda other: other.order)
+                await previous.wait_ended()
+            elif was_idle and execution.order.empty:
+                return
+
+    def launch(self, running: InFlightStep, work: Awaitable[StepOutcome]) -> None:
+        self.in_flight[running.name] = running
+        running.start(work, self._ended)
+
+    def _ended(self, running: InFlightStep) -> None:
+        del self.in_flight[running.name]
+        self.on_end()
+
+    def cancel_waits_for_runs(self) -> None:
+        """Stop waiting for other runs, because the code has ended. They may take days, and continue on their own."""
+        for running in self.in_flight.values():
+            if running.waits_for_run:
+                running.cancel()
+
+    async def cancel_all(self) -> None:
+        """Cancel every running function, and wait until the outcome of each step is recorded."""
+        in_flight = list(self.in_flight.values())
+        for running in in_flight:
+            running.cancel()
+        for running in in_flight:
+            await running.wait_ended()
+
+    def child_id(self, call: StepCall) -> str:
+        place = self.writer.place
+        return named_child_id(place.run, place.step, call.name)
+
+    async def cancel_agent(self, call: StepCall) -> None:
+        """Cancel the agent of an abandoned call, after its unsafe calls in flight have finished."""
+        if self.context.agents is None:
+            return
+        agents = self.context.agents()
+        child = self.child_id(call)
+        running = self.in_flight.get(call.name)
+        if running is not None:
+            await agents.drain(child)
+            running.cancel()
+            await running.wait_ended()
+        step = self.facts.steps.get(call.name)
+        if step is not None and step.open_child is not None:
+            why = f"run {self.writer.place.run} has stopped waiting for this agent"
+            await agents.cancel(child, why)
+            await self.named.store_error(call.name, asyncio.CancelledError(why), "failed")
+
+
+class DurableStep(DurableCall[StepOutcome]):
+    """The phases of a step, in the order of `DurableCall.perform`.
+
+    Attributes:
+        call: the step as it will run. An approval may change its arguments, and an interceptor its function.
+    """
+
+    _has_intent = False
+    _output: CallOutput | None = None
+    _on_late: OnLate | None = None
+    _fields_before: dict[str, object] | None = None
+
+    def __init__(self, steps: Steps, call: StepCall) -> None:
+        self.call = call
+        self.writer = steps.writer
+        self._steps = steps
+        self._journal = steps.journal
+        self._named = steps.named
+        self._context = steps.context
+        self._running = InFlightStep(steps.journal, call)
+
+    @property
+    def _facts(self) -> Facts:
+        return self.writer.fold.facts
+
+    async def recorded_outcome(self) -> StepOutcome | None:
+        call = self.call
+        if call.effect and self._steps.waits_for_key(call):
+            await execution_behind(call).order.replayed()  # a recorded timeout or result may cancel the wait again
+        self._journal.check()
+        running = self._steps.in_flight.get(call.name)
+        if running is not None:
+            return await self._steps.join(call, running)  # an equal call is about to record it
+        facts = self._facts
+        if call.name not in facts.steps:
+            return None
+        recorded = self._read_outcome()
+        if facts.rulings and not self._context.ended:
+            self._limit_overrides(is_replayed=recorded is not None)
+        if recorded is not None:
+            self._journal.replayed += 1
+            tracing.answered("replayed", {"agentbook.call": call.name})
+        return recorded
+
+    def _read_outcome(self) -> StepOutcome | None:
+        call = self.call
+        record = self._facts.replayed_outcome(call.name, call.since, call.pinned_before)
+        if record is None or record.seq == call.metadata.get("replaces"):
+            return None
+        return recorded_outcome(record, call)
+
+    def _limit_overrides(self, *, is_replayed: bool) -> None:
+        """Record that the code makes a step that was declared renamed or removed, so that a later edit halts."""
+        call = self.call
+        step = self._facts.steps[call.name]
+        if step.renamed and step.args is None:
+            self.writer.append_soon(Observed(matched=call.name, args=call.digest))
+        if is_replayed and step.marker and self._facts.is_removed(call.name):
+            self.writer.append_soon(Observed(matched=call.name, args=call.digest))
+
+    async def admit(self) -> StepOutcome | None:
+        call = self.call
+        facts = self._facts
+        if self._context.undoing is not None or (facts.failed and facts.is_rolling_back(call.sagas)):
+            raise RollingBack(f"Cannot start step {call.name!r}: no new step starts during a rollback")
+        if self._gate_has_facts():
+            refusal = await self._pass_gate()
+            if refusal is not None:
+                return refusal
+            if call.name in self._steps.in_flight or self._read_outcome() is not None:
+                return await self._steps.run(self.call)  # another task started it while this one waited at the gate
+        # This comes after the gate, which explains changed code better.
+        if call.saga is not None and saga_has_ended(self._facts, call.saga):
+            raise ConfigError(
+                f"Saga {call.saga!r} has ended, so it cannot compensate {call.name!r}. Put the step into a saga with "
+                "another name: run.saga(name)"
+            )
+        return None
+
+    def _gate_has_facts(self) -> bool:
+        """Return False if the gate would certainly admit the call. Skipping the gate makes a step 10% faster."""
+        call = self.call
+        if call.decision or self._journal.interceptors() or self.writer.before_call:
+            return True
+        code = execution_behind(call)
+        if call.options.replay == "safe":
+            return code.unmatched.was_unsafe(self._facts, call)
+        in_doubt = code.unmatched or code.abandoned or code.refusal or code.withheld or self._facts.refused_fallbacks
+        return bool(in_doubt or len(code.tasks) > 1 or self._steps.has_tool_calls)
+
+    async def _pass_gate(self) -> StepOutcome | None:
+        try:
+            return self._apply_decision(await self._ask_gate())
+        except InvalidInput as invalid:
+            return StepOutcome(error=invalid)
+        except gate.ForkDiverged as diverged:
+            return StepOutcome(held=HeldStep(self.call, diverged))
+        except gate.UnknownToolCallError as error:
+            return StepOutcome(halted=error.earlier.halted)
+        except StepMismatch as mismatch:
+            return self._refused(mismatch)
+        except asyncio.CancelledError:
+            if self._steps.is_unknown(self.call) and self._steps.is_shielded(self.call):
+                return await self._steps.run(self.call)  # it has started before, so its caller must learn how it ended
+            raise
+
+    async def _ask_gate(self) -> gate.Admission:
+        call = self.call
+        answer = call.decision or self._steps.decisions.get((call.name, call.digest))
+        if answer is not None and verdict(answer.value) == "denied":
+            return gate.Use(error=ToolError("Denied", denial_text(answer)), source="denial")
+        if answer is not None and verdict(answer.value) == "supplied":
+            return gate.supplied(answer)
+        if self._steps.in_cell and self._facts.rulings:
+            await self.writer.decide_pending()  # `_limit_overrides` of the previous block may still be writing
+        new = self._steps.for_gate(call)
+        if answer is not None:
+            new = replace(new, approved=True)
+        execution = execution_behind(call)
+        if call.options.replay == "safe":
+            if not execution.unmatched.was_unsafe(self._facts, call):
+                return await self._journal.admit(new)
+            new = replace(new, replay="unsafe")
+        replay_state = execution.replay_state(self._journal, call.asked, call)
+        return await self._journal.admit(new, replay_state)
+
+    def _apply_decision(self, decision: gate.Admission) -> StepOutcome | None:
+        if isinstance(decision, gate.Use):
+            self._answer_with(decision)
+            return None
+        call = self.call
+        execution = execution_behind(call)
+        if call.options.replay == "unsafe" and execution.unmatched:
+            markers = execution.unmatched.relevant_to(self.writer, call.asked, call, execution.order.first_released)
+            newest = max((marker.seq for marker in markers), default=None)
+            self.call = call.with_metadata(unmatched=newest)
+        self._apply_approved_edits()
+        if isinstance(decision, gate.AskApproval):
+            return StepOutcome(held=HeldStep(self.call, decision))
+        return None
+
+    def _apply_approved_edits(self) -> None:
+        answer = self._steps.decisions.get((self.call.name, self.call.digest))
+        changes = changed_arguments(answer)
+        if changes:
+            self.call = edited(self.call, changes, in_cell=self._steps.in_cell)
+
+    def _answer_with(self, use: gate.Use) -> None:
+        """Replace the step's function with one that only delivers a given outcome."""
+        steps = self._steps
+        call = self.call
+        self._running.order = use.order
+        if call.described is not None:
+            use = call.described.convert(use)
+            call = call._replace(described=call.described.without_usage())
+
+        async def deliver(*_: object, **__: object) -> object:
+            if use.order:  # only after the intent, because intents must keep the order of the code
+                await steps.wait_for_turn(call, use.order)
+            return await use.outcome()
+
+        is_failure = use.error is not None and not isinstance(use.error, OutcomeUnknown)
+        failed_on = BaseException if is_failure else None
+        call = call.with_options(timeout=None, unknown_on=None, failed_on=failed_on)
+        call = call.with_metadata(source=use.source)
+        self.call = call._replace(function=deliver)
+
+    def _refused(self, mismatch: StepMismatch) -> StepOutcome:
+        if self._steps.is_unknown(self.call):  # it has to be resolved in any case
+            self._apply_approved_edits()
+            return StepOutcome(halted=self._steps.halted(self.call))
+        step = self._facts.steps.get(mismatch.recorded)
+        is_lost = mismatch.abandoned and mismatch.recorded not in self._steps.in_flight
+        if is_lost and step and step.outcome_unknown and step.interruption is None:
+            return StepOutcome(halted=Halted(step, step.why_unknown))
+        if mismatch is execution_behind(self.call).refusal:  # it describes an earlier call
+            return StepOutcome(refused=mismatch)
+        detailed = mismatches.mismatch(
+            self.writer.place.run,
+            mismatch.recorded,
+            self.call.asked,
+            abandoned=mismatch.abandoned,
+            arguments=shown_arguments(self.call, self.writer.redactor),
+            step=step,
+        )
+        return StepOutcome(refused=detailed)
+
+    def supervise(self, run: Callable[[], Awaitable[StepOutcome]]) -> Awaitable[StepOutcome]:
+        """Give the step its own task, so that its outcome is recorded even if its caller is cancelled."""
+        if self.call.role == "model" and not self.call.is_answered:
+            run = partial(self._within_budget, run)
+        self._steps.launch(self._running, run())
+        return self._steps.join(self.call, self._running)
+
+    async def _within_budget(self, run: Callable[[], Awaitable[StepOutcome]]) -> StepOutcome:
+        """Execute a model request if the budgets cover it. Where the run cannot pause, only count the request."""
+        tally = self._journal.tally
+        can_wait = not (self._context.unsafe_tool or running_steps(self._journal))
+        described = self.call.described
+        is_model_call = described is None or not is_auxiliary(described.role.usage)
+        try:
+            with contextlib.ExitStack() as stack:
+                if tally is not None and can_wait:
+                    stack.enter_context(tally.request(is_model_call=is_model_call))
+                outcome = await run()
+        except HaltSignal as over_budget:
+            return StepOutcome(error=over_budget)
+        if tally is not None and outcome.record is not None:
+            tally.add(usage_in(outcome.record))
+        return outcome
+
+    def was_interrupted(self) -> bool:
+        return self._steps.is_unknown(self.call)
+
+    async def recover(self) -> StepOutcome | None:
+        step = self._facts.steps[self.call.name]
+        await self.writer.decide_pending()  # a record whose caller was cancelled may be stored by now
+        if step.outcome_unknown:
+            outcome = await super().recover()
+            if outcome is not None:
+                return outcome
+        if step.final_record is None:
+            return None
+        return recorded_outcome(step.final_record, self.call)
+
+    def effect_to_take(self) -> Effect | None:
+        if self.call.effect is None or self.call.is_answered or self._stop_reason():
+            return None
+        return self.call.effect
+
+    async def write_intent(self, once: object = None, before: Before = None) -> int:
+        call = self.call
+        fields = dict(call.metadata)
+        if call.described is not None:
+            fields |= call.described.start
+        if once is not None:
+            fields["once"] = once
+        intent = await self._named.mark_started(call.name, fields, call.saga, before)
+        self._has_intent = True
+        return intent.seq
+
+    async def wait_for_key(self, busy: effect_keys.Busy) -> StepOutcome:
+        call = self.call
+        if not (self._steps.waits_for_key(call) or call.is_adapter_call):
+            # Record the step as not started, so that a replay knows what a timeout has cancelled.
+            use, once = busy.duplicate
+            assert use.error is not None, "it says what the call waits for"
+            self.call = call.with_metadata(source=use.source)
+            await self.write_intent(once)
+            await self._named.store_error(call.name, use.error, "not_started")
+        return StepOutcome(held=HeldStep(call, busy))
+
+    async def start_as_duplicate(self, duplicate: effect_keys.Duplicate) -> StepOutcome | None:
+        use, once = duplicate
+        already_done = self._already_done(once["entry"])
+        if already_done is not None:
+            return recorded_outcome(already_done)  # a new record would void an `added` override
+        if once.get("other_arguments") and not self.call.is_event:  # `Book.once` warns itself
+            execution_behind(self.call).warn(
+                f"Step {self.call.asked!r} captures other values than when it did {once['key']!r} in this run. It "
+                "returns its first result. If it is other work now, put those values into its key."
+            )
+        if self.call.is_adapter_call:  # to an adapter, `Encoded` is its own stored form
+            use = replace(use, value=codec.decode(codec.encode(use.value)))
+        self.call = self.call.with_metadata(once=once)
+        self._answer_with(use)
+        return await self.start()
+
+    def _already_done(self, entry: object) -> StepError | None:
+        """Return the step's recorded ``AlreadyDone``, if it is about this entry of the ledger."""
+        step = self._facts.steps.get(self.call.name)
+        if step is None or step.error is None or step.error.outcome != "failed" or not step.is_unserved_duplicate:
+            return None
+        if step.effect_key is None or step.effect_key.entry != entry:
+            return None
+        return step.error
+
+    async def start(self) -> StepOutcome | None:
+        call = self.call
+        if not (self._has_intent or self._stop_reason()):
+            if call.options.replay == "unsafe":
+                await self.write_intent()
+            elif call.described is not None and call.role == "tool":
+                await self._running.unless_cancelled(self._named.announce(call.name, call.described.start))
+            else:
+                # No record is written, so only a read can reveal that another worker has claimed the run.
+                await self._running.unless_cancelled(self.writer.confirm_held())
+        stopped = self._stop_reason()
+        if stopped is not None:
+            if self._has_intent:
+                await self._named.store_error(call.name, stopped, "not_started")
+            return StepOutcome(error=stopped)
+        return None
+
+    def _stop_reason(self) -> BaseException | None:
+        if self._running.cancelled:
+            return self._running.cancellation()
+        return self._journal.stop_reason
+
+    async def execute(self) -> FunctionResult:
+        call = self.call
+        if call.options.replay == "unsafe":
+            self._on_late = self._late_result_handler()
+        if call.mutable:
+            self._fields_before = fields_of_self(call)
+        if call.described is not None and call.role != "tool":
+            return await self._call_in_span()
+        with CallOutput(self.writer.redactor, in_cell=self._steps.in_cell) as output:
+            self._output = output
+            return await self._call_in_span()
+
+    def _late_result_handler(self) -> OnLate:
+        name = self.call.name
+        in_flight = self._steps.in_flight
+        marker = self._facts.steps[name].marker
+        assert marker is not None, "its intent is recorded"
+        return partial(self._journal.late_result, marker, in_flight=lambda: name in in_flight)
+
+    async def _call_in_span(self) -> FunctionResult:
+        call = self.call
+        redact = self.writer.redactor.report
+        request = ()
+        if call.described is not None:
+            self._role_failpoint(call.described.role, tool="after_intent")
+            request = call.described.request_parts(call.args, call.kwargs)
+        with step_span(call.name, call.described, call.options.replay, redact) as span:
+            started = perf_counter()
+            function = substituted(function_to_call(call), call, self._context.prefix)
+            result = await self._running.call(function, call.args, call.kwargs, call.options.timeout, self._on_late)
+            if call.described is not None and call.role != "tool":
+                role = call.described.with_request(request).ended(result.value, result.error, ms_since(started))
+                tracing.used(span, role.usage)
+                self._note_request(role, request, result)
+            if result.error is not None:
+                tracing.failed(span, result.error, redact)
+        self._running.storing_outcome = call.options.replay == "safe" and not self._running.cancelled
+        failpoint("inside_step", self.writer.place.iteration, call.name)
+        if call.described is not None:
+            self._role_failpoint(call.described.role, tool="inside_tool", model="inside_model")
+        return result
+
+    def _note_request(self, role: Role, request: Sequence[RequestPart], result: FunctionResult) -> None:
+        """Keep a model's request and usage for the step's last record."""
+        call = self.call
+        self.call = call.with_metadata(role=role, **self.writer.fold.request_fields(request))
+        is_cancelled = self._running.cancelled and result.started and result.error is not None
+        if is_cancelled and role.kind == "model" and call.options.replay == "safe" and not call.is_answered:
+            self._journal.note_cancelled_request(role.name, request, role.ms, name=call.name, role=role)
+
+    def _role_failpoint(self, role: Role, **by_kind: str) -> None:
+        """Trigger the failpoint that an `Agent` would trigger for the same model request or tool call."""
+        if role.kind in by_kind:
+            failpoint(by_kind[role.kind], self.writer.place.iteration, role.name)
+
+    async def record_value(self, value: object) -> StepOutcome:
+        call = self.call
+        has_mutated = has_changed_arguments(call)
+        outcome = await self._store_value(value)
+        if call.described is not None:
+            self._role_failpoint(call.described.role, tool="after_result", model="after_model")
+        if call.mutable and self._fields_before != fields_of_self(call):
+            has_mutated = True
+        if has_mutated and not is_argument(call, value):
+            self._warn_of_mutation()
+        return outcome
+
+    async def _store_value(self, value: object) -> StepOutcome:
+        call = self.call
+        try:
+            stored = codec.encode(value, f"the value of step {call.name}")
+            record = await self._named.store_value(call.name, stored, call.saga, self._value_fields(stored))
+        except (ValueNotJournalable, PayloadTooLarge) as error:
+            if call.options.replay == "safe":
+                return StepOutcome(error=error)
+            # The effect happened, so the step must not run again, and an operator supplies a value. The code must not
+            # see an error, or it might repeat the effect in a fallback.
+            advice = "Fix its return value, and resolve it with value=…: did_not_happen=True would repeat it."
+            error.args = (f"{NOT_STORED}: {error}{DETAIL}{advice}",)
+            await self._named.store_error(call.name, error, "unknown")
+            return StepOutcome(error=error, halted=self._steps.halted(call))
+        self._journal.ran += 1
+        return StepOutcome(record, seq=record.seq, at=record.at)
+
+    def _value_fields(self, stored: JsonValue) -> dict[str, object]:
+        call = self.call
+        fields: dict[str, object] = {}
+        if call.options.replay == "safe":  # it has no intent that holds them
+            fields.update(call.metadata)
+        elif call.role == "model":  # an intent cannot have the usage, and does not have the request
+            fields = {name: call.metadata[name] for name in ("role", "parts", "sent") if name in call.metadata}
+        if self._output is not None and not self._output.is_empty:
+            if call.is_adapter_call and isinstance(stored, dict):
+                stored = stored.get("output")  # views read only this part of an adapter's value
+            fields.update(self._output.fields(stored))
+        if call.made_by is not None:
+            fields["made_by"] = call.made_by.stored
+        return fields
+
+    def _warn_of_mutation(self) -> None:
+        call = self.call
+        execution_behind(call).warn(
+            f"step {call.asked.removeprefix(self._context.prefix)!r}: {function_name(call.function)} has changed one "
+            "of its arguments or its `self`. Only the return value is recorded, so the change will be missing in a "
+            "replay after a crash. Return the data from the function instead: `data = await run.step(…)`"
+        )
+
+    async def record_error(self, error: BaseException, result: FunctionResult) -> StepOutcome | None:
+        call = self.call
+        advice = sharing_advice(error)
+        if advice:
+            error.args = (f"{advice}{error}",)  # in a cell, the user sees only the exception
+        is_own_signal = call.role == "internal" and isinstance(error, Signal)
+        if call.options.replay == "safe" and (self._running.cancelled or is_own_signal):
+            return StepOutcome(error=error)
+        outcome = self._classify(error, result)
+        fields: dict[str, object] = {}
+        if call.options.replay == "safe":
+            fields.update(call.metadata)
+        if self._output is not None:
+            fields.update(self._output.fields())
+        if call.made_by is not None and call.options.read_only and call.role == "tool":
+            fields["made_by"] = call.made_by.stored
+        if outcome != "unknown" and not self._running.cancelled:
+            return await self._store_failure(error, outcome, fields)
+        await self._named.store_error(call.name, error, outcome, metadata=fields)
+        if self._running.cancelled:
+            return StepOutcome(error=error)
+        return None
+
+    async def _store_failure(
+        self, error: BaseException, outcome: ErrorOutcome, fields: Mapping[str, object]
+    ) -> StepOutcome:
+        """Record an error that the code receives, in the form in which a replay will raise it."""
+        raised = error_to_stored(error)
+        record = await self._named.store_error(self.call.name, error, outcome, raised=raised, metadata=fields)
+        return StepOutcome(error=as_recorded(error, record), seq=record.seq, at=record.at)
+
+    def _classify(self, error: BaseException, result: FunctionResult) -> ErrorOutcome:
+        options = self.call.options
+        if options.replay == "safe":
+            return "failed"
+        if not result.started:
+            return "not_started"
+        unknown_errors = self._context.settings.unknown_errors
+        outcome = classify(
+            error, unknown_errors=unknown_errors, unknown_on=options.unknown_on, failed_on=options.failed_on
+        )
+        interrupted = self._running.cancelled or result.timed_out
+        if interrupted and outcome == "failed" and not isinstance(error, options.failed_on or ()):
+            return "unknown"  # an error caused by the interruption says nothing about the effect
+        return outcome
+
+    def report_late(self, value: object) -> None:
+        if self._on_late is not None:
+            self._on_late(value)
+
+    async def reconcile(self, *, live: bool) -> Resolution | str:
+        step = self._facts.steps[self.call.name]
+        assert step.marker is not None, "only a step with an intent can be unknown"
+        ask = None
+        if self.call.options.reconcile is not None:
+            ask = partial(self._ask_reconciler, self.call.options.reconcile)
+        return await resolve(self.writer, step.marker, ask, is_unexecuted=step.is_unexecuted(live=live), live=live)
+
+    async def _ask_reconciler(self, reconcile: Function) -> Verdict | str:
+        call = self.call
+        reconcile = substituted(reconcile, call, self._context.prefix, "reconcile")
+        key = self._steps.started_key(call.name)
+        fence = fence_argument(reconcile, self.writer.claimed_at)
+        result = await self._running.call(reconcile, (call.input, key), fence)
+        if self._running.cancelled:
+            return "reconcile was cancelled"
+        return verdict_of(result.value, result.error)
+
+    async def apply_resolution(self, resolution: Resolution) -> StepOutcome | None:
+        if resolution.outcome == "did_not_happen":
+            return None
+        return recorded_outcome(resolution)
+
+    async def report_unknown(self, reason: str, error: BaseException | None) -> StepOutcome:
+        call = self.call
+        if reason and self._running.cancelled:  # the reconciler may still decide when it is asked again
+            return StepOutcome(error=self._running.cancellation())
+        halted = self._steps.halted(call, reason)
+        if call.options.on_unknown == "halt":
+            return StepOutcome(error=error, halted=halted)
+        start = self._facts.steps[call.name].start_record
+        resolution = await self._named.store_unknown(start.seq, halted.why)
+        return recorded_outcome(resolution, call)
+
+
+class AgentStep(DurableStep):
+    """The step of `run.agent`. It starts or resumes a child run, and executes it until it ends or pauses."""
+
+    def _agents(self) -> AgentsPort:
+        assert self._context.agents is not None, "every active run can start agents"
+        return self._context.agents()
+
+    def was_interrupted(self) -> bool:
+        return False  # the child's journal says what has happened
+
+    async def start(self) -> None:
+        call = self.call
+        assert call.agent is not None
+        await self.writer.confirm_held()
+        self._agents().prepare(call.agent)
+        step = self._facts.steps.get(call.name)
+        if step is not None and step.open_child is not None:
+            return
+        fields = {**call.metadata, "replay": "safe"}
+        if not call.is_answered:
+            child = self._steps.child_id(call)
+            fields["child"] = child
+            if step is not None:
+                await self._agents().try_again(child)
+        await self._named.mark_started(call.name, fields)
+
+    async def execute(self) -> FunctionResult:
+        call = self.call
+        if call.is_answered:
+            return await self._running.call(call.function, (), {})
+        _, message = call.args
+        return await self._running.call(self._agents().run, (self._steps.child_id(call), call.agent, message), {})
+
+    async def record_value(self, value: object) -> StepOutcome:
+        return await self._store_value(value)
+
+    async def record_error(self, error: BaseException, result: FunctionResult) -> StepOutcome:
+        failure = _error_of_agent(error)
+        if self._running.cancelled or failure is None:
+            return StepOutcome(error=error)  # paused or cancelled: the child's journal has its state
+        return await self._store_failure(failure, "failed", {})
+
+
+def _error_of_agent(raised: BaseException) -> BaseException | None:
+    """Return the error for the caller of an agent. None if the agent waits, has a limit or an unknown outcome."""
+    if isinstance(raised, RunFailed):
+        return raised
+    if not isinstance(raised, HaltSignal):
+        return None
+    if all(isinstance(signal, HaltSignal) and signal.error for signal in raised.together):
+        return raised.error
+    return None

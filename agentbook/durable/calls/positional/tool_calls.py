@@ -1,0 +1,511 @@
+"""How a tool call takes the path of a call (`call_path.py`), and the tool calls that are in flight.
+
+No call of a model's reply starts while another needs an approval. So `ToolRunner.decide` identifies all of them and
+asks the gate first, and each `DurableToolCall` then applies the decision about itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import cast
+
+from pydantic import JsonValue
+
+from agentbook.base import codec, tracing
+from agentbook.base.errors import JournalError, OutcomeUnknown, Paused, Signal, UsageError, ValueNotJournalable
+from agentbook.base.failpoints import failpoint, substituted
+from agentbook.base.ids import child_id
+from agentbook.base.notices import RETURNED_BUT
+from agentbook.durable.calls import effect_keys
+from agentbook.durable.calls.call_output import CallOutput
+from agentbook.durable.calls.call_path import DurableCall, FunctionResult, ms_since
+from agentbook.durable.calls.effect_naming import Effect
+from agentbook.durable.calls.gate import Use
+from agentbook.durable.calls.journal_port import JournalPort
+from agentbook.durable.calls.positional.approvals import Admitted, Approvals, Settled, recorded_input
+from agentbook.durable.calls.reconcilers import reconciled
+from agentbook.durable.calls.scopes import CallScope, Scope
+from agentbook.durable.calls.tool_call_types import (
+    Binding,
+    Blocked,
+    CallProgress,
+    How,
+    PreparedCall,
+    ToolCall,
+    ToolContextPort,
+    ToolOutcome,
+    halt_for_other_run,
+    is_unpaused,
+    outcome_of,
+)
+from agentbook.durable.journal import replay_by_position
+from agentbook.durable.journal.approval_requests import approved_input, denial_of
+from agentbook.durable.journal.error_outcomes import why_unknown
+from agentbook.durable.journal.fenced_writer import Before, Writer
+from agentbook.durable.journal.fold import DIED, PastCall
+from agentbook.durable.journal.records import Interruption, Replay, Resolution, ToolIntent, ToolPartial, ToolResult
+from agentbook.durable.journal.tool_results import (
+    append_result,
+    cancelled_outcome,
+    denied_result,
+    error_info,
+    resolved_result,
+)
+from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
+from agentbook.durable.journal.workflow_records import NamedRecords
+
+
+class ToolRunner:
+    """Runs tool calls and records their results, for as long as the worker's claim on the run lasts."""
+
+    def __init__(self, journal: JournalPort, unknown_errors: Collection[str]) -> None:
+        self.journal = journal
+        self._writer = journal.writer
+        self.unknown_errors = unknown_errors
+        self.approvals = Approvals(journal)
+        self.started: set[int] = set()
+        """The sequences of the intents whose tools this holder has started."""
+        self.running: set[ToolContextPort] = set()
+
+    @property
+    def waiting_tools(self) -> int:
+        return sum(inside.only_waits for inside in self.running)
+
+    def identify(self, places: Sequence[tuple[int, PreparedCall]]) -> list[replay_by_position.ToolDecision]:
+        """Match each call with the journal, taking the decisions for the preceding calls into account."""
+        fold = self._writer.fold
+        attempt = self._writer.place.attempt
+        decisions: list[replay_by_position.ToolDecision] = []
+        for position, prepared in places:
+            name = prepared.call.name
+            value = recorded_input(self._writer, prepared.call)
+            decision = replay_by_position.decide_tool_call(
+                fold, attempt, position, name, value, prepared.replay, prepared.on_unknown, batch=decisions
+            )
+            decisions.append(decision)
+            past = fold.attempt(attempt).calls.get(position)
+            if isinstance(past, PastCall) and past.open and past.intent is not None:
+                _refuse_changed_kind(prepared, past.intent)
+        return decisions
+
+    async def decide(self, places: Sequence[tuple[int, PreparedCall]]) -> list[Settled] | Blocked:
+        """Match the calls with the journal, and pass those that would start through the gate."""
+        return await self.approvals.settle(places, self.identify(places))
+
+    async def close_interrupted_calls(self, by: str = "") -> None:
+        """Record the outcomes of cancelled calls. `by` names who cancelled them, unless the whole run was cancelled."""
+        await self._writer.decide_pending()
+        for call in list(self._writer.fold.intents.values()):
+            intent = call.intent
+            if intent is None or not call.open:
+                continue
+            if intent.claim != self._writer.claim and intent.seq not in self.started:
+                continue
+            await append_result(self._writer, self._cancelled_result(call, intent, by), intent.name)
+
+    def _cancelled_result(self, call: PastCall, intent: ToolIntent, by: str) -> ToolResult:
+        denial = denial_of(self._writer.fold.facts, intent)
+        if denial:
+            return denied_result(call.position, intent.seq, denial)
+        replay = intent.replay
+        if intent.seq not in self.started:
+            replay = "safe"  # a call that never started has no effect
+        outcome = cancelled_outcome(replay, call.partial, by)
+        return ToolResult.model_validate({"position": call.position, "intent": intent.seq, **outcome})
+
+    async def record_known(self) -> None:
+        writer = self._writer
+        await writer.decide_pending()
+        for seq, call in list(writer.fold.intents.items()):
+            intent = call.intent
+            if intent is None or intent.claim != writer.claim or seq in self.started or not call.open:
+                continue
+            if intent.replay == "unsafe" and denial_of(writer.fold.facts, intent) is None:
+                await NamedRecords(writer).store_resolution(seq, happened=False, value=None, by="its holder")
+
+    async def run(
+        self, position: int, prepared: PreparedCall, decision: Settled, slots: asyncio.Semaphore | None = None
+    ) -> ToolOutcome | Blocked:
+        """Take an identified call through `DurableCall.perform`. The call holds one of `slots`."""
+        while True:
+            outcome = await DurableToolCall(self, position, prepared, decision, slots).perform()
+            if isinstance(outcome, ToolOutcome) or outcome.signals:
+                return outcome
+
+    async def begin(self, position: int, prepared: PreparedCall, admitted: Admitted) -> ToolOutcome | Blocked | None:
+        """Record the intent of a call that a remote worker executes. Return its outcome if it must not run."""
+        call = DurableToolCall(self, position, prepared, admitted)
+        blocked = await call.record_intent()
+        if blocked is not None:
+            return blocked
+        if call.use is None:
+            return None
+        return await call.record_outcome(await call.execute())
+
+
+class DurableToolCall(DurableCall[ToolOutcome | Blocked]):
+    """The phases of a tool call, in the order of `DurableCall.perform`.
+
+    Attributes:
+        use: the outcome that is recorded instead of running the tool, if there is one.
+    """
+
+    use: Use | None = None
+    _output: CallOutput
+    _started_at: float
+    _ms = 0.0
+    _on_late: Callable[[object], None] | None = None
+    _has_returned = False
+
+    def __init__(
+        self,
+        runner: ToolRunner,
+        position: int,
+        prepared: PreparedCall,
+        decision: Settled,
+        slots: asyncio.Semaphore | None = None,
+    ) -> None:
+        self.writer = runner.journal.writer
+        self._runner = runner
+        self._journal = runner.journal
+        self._position = position
+        self._prepared = prepared
+        self._decision = decision
+        self._slots = slots
+        self._name = prepared.call.name
+        self._replay: Replay = prepared.replay or "unsafe"
+        self._may_not_repeat = self._replay == "unsafe" or prepared.transactional
+        self._how: How = "ran"
+        self._why_unknown = DIED
+        self._key = ""
+        self._intent: int | None = None
+        if isinstance(decision, (Admitted, replay_by_position.DeniedCall)):
+            self._key = decision.key
+            self._intent = decision.intent
+
+    @property
+    def _past(self) -> PastCall:
+        """What the journal holds about the call, once it has an intent."""
+        if isinstance(self._decision, replay_by_position.Unresolved):
+            return self._decision.call
+        assert self._intent is not None, "the call has started"
+        return self.writer.fold.intents[self._intent]
+
+    async def recorded_outcome(self) -> ToolOutcome | None:
+        match self._decision:
+            case replay_by_position.Recorded(record):
+                assert isinstance(record, ToolResult)
+                if record.reused is None:
+                    return self._report(record, "replayed")
+                original = self.writer.fold.intents[record.intent].result
+                assert original is not None
+                assert original.seq == record.reused
+                return self._report(original, "reused")
+            case replay_by_position.Reuse(result):
+                await self.writer.append(ToolResult(position=self._position, intent=result.intent, reused=result.seq))
+                return self._report(result, "reused")
+            case replay_by_position.Resolved(past):
+                return await self._store(resolved_result(past), "resolved")
+            case _:
+                return None
+
+    async def admit(self) -> ToolOutcome | None:
+        match self._decision:
+            case replay_by_position.DeniedCall(_, denial, intent):
+                if intent is None:
+                    intent = await self.write_intent()
+                return await self._store(denied_result(self._position, intent, denial), "resolved")
+            case Admitted(_, intent, use):
+                if use is not None:
+                    self._answer_with(use)
+                if intent is not None:
+                    self._how = "re-ran"
+                    # No intent is written this time, so only a read can reveal that another worker has claimed the run.
+                    await self.writer.confirm_held()
+                return None
+            case _:
+                return None  # an interrupted call passes the gate only if it did not happen
+
+    def _answer_with(self, use: Use) -> None:
+        self.use = use
+        self._prepared = replace(self._prepared, run=use.outcome, child=False, durable=False)
+
+    def was_interrupted(self) -> bool:
+        return not isinstance(self._decision, Admitted)
+
+    async def recover(self) -> ToolOutcome | Blocked | None:
+        self._how = "interrupted"
+        if isinstance(self._decision, replay_by_position.Interrupted):
+            self._intent = self._decision.intent
+            self._why_unknown = f"{DIED}, so it may have happened"
+        return await super().recover()
+
+    def effect_to_take(self) -> Effect | None:
+        if self._prepared.effect is None or self.use is not None or self._intent is not None:
+            return None
+        try:
+            return self._prepared.effect(self._approved_input(self._key))
+        except Exception as error:  # noqa: BLE001 - user code. A call without its key must not run
+            self._answer_with(Use(error=error, source="no key"))
+            return None
+
+    def _approved_input(self, key: str) -> JsonValue:
+        return approved_input(self.writer.fold.facts, key, self._prepared.call.input)
+
+    async def write_intent(self, once: object = None, before: Before = None) -> int:
+        fields = self._intent_fields()
+        if once is not None:
+            fields["once"] = once
+        intent = ToolIntent.model_validate(fields)
+        record = await self.writer.append(intent, what=f"the input of {self._name}", before=before)
+        failpoint("after_intent", record.iteration, self._name)
+        self._intent = record.seq
+        return record.seq
+
+    def _intent_fields(self) -> dict[str, object]:
+        prepared = self._prepared
+        requested = recorded_input(self.writer, prepared.call)
+        fields: dict[str, object] = {
+            "position": self._position,
+            "key": self._key,
+            "call_id": prepared.call.id,
+            "name": self._name,
+            "input": requested,
+            "replay": self._replay,
+        }
+        approved = self._approved_input(self._key)
+        if approved is not prepared.call.input:
+            fields["input"] = self.writer.redactor.value(codec.encode(approved))
+            fields["requested"] = codec.digest(requested)
+        if self.use is not None:
+            fields["source"] = self.use.source
+        if prepared.reconcile is not None:
+            fields["reconciles"] = True
+        if prepared.child:
+            fields["child"] = child_id(self._key)
+        if prepared.replay == "unsafe" and prepared.function not in (None, self._name):
+            fields["function"] = prepared.function
+        if prepared.on_unknown != "ask":
+            fields["on_unknown"] = prepared.on_unknown
+        return fields
+
+    async def wait_for_key(self, busy: effect_keys.Busy) -> Blocked:
+        signal = busy.halt or busy.sleep
+        if signal is None:
+            return Blocked(())  # ask again without pausing the run
+        return Blocked((signal,))
+
+    async def start_as_duplicate(self, duplicate: effect_keys.Duplicate) -> None:
+        self._answer_with(duplicate.use)
+        await self.write_intent(duplicate.once)
+        await self.start()
+
+    async def start(self) -> None:
+        intent = self._intent or await self.write_intent()
+        self._runner.started.add(intent)
+
+    async def execute(self) -> FunctionResult:
+        """Call the tool. The result's value is serialized, because a failure to do so counts as the tool's error."""
+        past = self._past  # the fold is dropped while a tool waits
+        binding = self._binding()
+        self._journal.report(CallProgress(self._position, "tool", self._name, "started"))
+        self._started_at = time.perf_counter()
+        self._output = CallOutput(self.writer.redactor)
+        try:
+            with self._span(), ToolScope(self.writer, self._name, self._replay), CallScope(), self._output:
+                returned = await self._call_tool(binding)
+            stored = _encoded(returned, self._may_not_repeat)
+        except (OutcomeUnknown, Paused) as error:
+            return FunctionResult(error=error)
+        except JournalError:
+            raise  # raised by `emit`: a journal error is not the tool's error
+        except (Signal, asyncio.CancelledError):
+            past.abandoned = True
+            raise
+        except BaseException as error:  # noqa: BLE001 - what a tool raises is its result, SystemExit too
+            return FunctionResult(error=error)
+        finally:
+            self._has_returned = True
+        await self._wait_until_writable()
+        return FunctionResult(stored)
+
+    def _binding(self) -> Binding:
+        writer = self.writer
+        intent = self._past.intent
+        assert intent is not None, "the call has started"
+        inside = None
+        if self._journal.inside is not None:
+            inside = self._journal.inside(self._key, self._name, self._replay)
+        if self._may_not_repeat:
+            self._on_late = partial(self._journal.late_result, intent)
+        once = intent.once.outside if intent.once else ""
+        return Binding(
+            run=writer.place.run,
+            iteration=writer.place.iteration,
+            position=self._position,
+            key=self._key,
+            intent=intent.seq,
+            emit=partial(self._emit, intent.seq),
+            inside=inside,
+            book=writer.book,
+            fence=lambda: writer.claimed_at,
+            on_late=self._on_late,
+            once=once,
+        )
+
+    async def _emit(self, intent: int, chunk: object) -> None:
+        if self._has_returned:
+            raise UsageError(f"Tool {self._name} has already returned, so it cannot emit more output.")
+        output = codec.encode(chunk, f"{self._name} partial output")
+        await self.writer.append(ToolPartial(intent=intent, output=output), what=f"partial output of {self._name}")
+
+    def _span(self) -> AbstractContextManager[tracing.Span]:
+        attributes = {
+            "agentbook.position": self._position,
+            "agentbook.key": self._key,
+            "agentbook.replay": self._replay,
+            "agentbook.how": self._how,
+        }
+        call_id = self._prepared.call.id or self._key
+        return tracing.tool_span(self._name, call_id, attributes, self.writer.redactor.report)
+
+    async def _call_tool(self, binding: Binding) -> object:
+        """Call the tool, and return its value once every durable call that it started has finished."""
+        prepared = self._prepared
+        call = ToolCall(self._name, self._approved_input(self._key), prepared.call.id, binding=binding)
+        run = substituted(prepared.run, prepared)
+        inside = binding.inside
+        if inside is None or not (prepared.durable or self._key in self.writer.fold.step_owners):
+            return await run(call)
+        inside.slot = self._slots
+        self._runner.running.add(inside)
+        try:
+            with inside.code():
+                returned = await run(call)
+            await inside.finish(cancel=False)
+            return returned
+        except BaseException:
+            await inside.finish(cancel=True)
+            raise
+        finally:
+            self._runner.running.discard(inside)
+
+    async def _wait_until_writable(self) -> None:
+        await self._journal.admitted()
+        failpoint("inside_tool", self.writer.place.iteration, self._name)
+
+    async def record_value(self, value: object) -> ToolOutcome:
+        return await self._store_result(output=value, **self._output.fields(cast("JsonValue", value)))
+
+    async def record_error(self, error: BaseException, result: FunctionResult) -> ToolOutcome | Blocked | None:
+        if isinstance(error, Paused):
+            signal = halt_for_other_run(error, self.writer.place.run) or error
+            if not is_unpaused(signal):
+                raise error
+            if self._replay == "safe":
+                return Blocked(signal.together or (signal,))  # its intent stays open, so that it runs again
+        why = self._leaves_unknown(error)
+        if why is not None:
+            self._why_unknown = why
+            self._ms = ms_since(self._started_at)
+            return None
+        await self._wait_until_writable()
+        return await self._store_result(error=error_info(error), **self._output.fields())
+
+    def _leaves_unknown(self, error: BaseException) -> str | None:
+        """Return why an error leaves the call's effect unknown, or None if the call has failed."""
+        if isinstance(error, OutcomeUnknown):
+            return str(error)
+        if isinstance(error, Paused):
+            return f"the tool is unsafe and tried to wait, which only a safe tool may do: {error}"
+        if self._may_not_repeat:
+            return why_unknown(error, self._runner.unknown_errors)
+        return None
+
+    def report_late(self, value: object) -> None:
+        if self._on_late is not None:
+            self._on_late(codec.decode(cast("JsonValue", value)))
+
+    async def reconcile(self, *, live: bool) -> Resolution | str:
+        past = self._past
+        assert past.intent is not None, "a call that was started has an intent"
+        value = self._approved_input(past.intent.key)
+        return await reconciled(self.writer, past, self._prepared.reconcile, value, live=live)
+
+    async def apply_resolution(self, resolution: Resolution) -> ToolOutcome | Blocked:
+        if resolution.outcome != "did_not_happen":
+            return await self._store(resolved_result(self._past), "resolved")
+        position = self._past.position
+        decisions = await self._runner.decide([(position, self._prepared)])
+        if isinstance(decisions, Blocked):
+            return decisions
+        return await self._runner.run(position, self._prepared, decisions[0])
+
+    async def report_unknown(self, reason: str, error: BaseException | None) -> ToolOutcome | Blocked:
+        past = self._past
+        assert past.intent is not None, "a call that was started has an intent"
+        why = self._why_unknown
+        if reason:
+            why += f"; {reason}"
+        if self._prepared.on_unknown == "halt":
+            past.abandoned = True
+            halt = unpaused_halt(Halted(past, why), brief=True)
+            return Blocked((halt,))
+        interrupted = Interruption(partial=list(past.partial), cause=why)
+        result = ToolResult(position=past.position, intent=past.intent.seq, interrupted=interrupted, ms=self._ms)
+        return await self._store(result, self._how)
+
+    async def _store_result(self, **ending: object) -> ToolOutcome:
+        fields = {"position": self._position, "intent": self._intent, "ms": ms_since(self._started_at), **ending}
+        return await self._store(ToolResult.model_validate(fields), self._how)
+
+    async def _store(self, result: ToolResult, how: How) -> ToolOutcome:
+        record = await append_result(self.writer, result, self._name)
+        failpoint("after_result", record.iteration, self._name)
+        return self._report(record, how)
+
+    def _report(self, record: ToolResult, how: How) -> ToolOutcome:
+        outcome = outcome_of(self._name, record, how)
+        self._journal.report(CallProgress(self._position, "tool", self._name, how))
+        return outcome
+
+
+def _refuse_changed_kind(prepared: PreparedCall, intent: ToolIntent) -> None:
+    was_sub_agent = intent.child is not None
+    if prepared.replay and intent.source is None and prepared.child != was_sub_agent:
+        raise JournalError(
+            f"Cannot resume call {intent.key}: tool {prepared.call.name!r} has changed to or from a sub-agent, and "
+            "would not see what the call has done so far. Restore the old tool and resume."
+        )
+
+
+def _encoded(returned: object, may_not_repeat: bool) -> JsonValue:
+    try:
+        return codec.encode(returned, "result")
+    except ValueNotJournalable as error:
+        if not may_not_repeat:
+            raise
+        # The effect happened. Recorded as a failure, the call would be repeated or not be compensated.
+        raise OutcomeUnknown(f"{RETURNED_BUT}{error}") from error
+
+
+@dataclass(slots=True, eq=False)
+class ToolScope(Scope):
+    """Encloses the function of a tool whose call `writer` journals."""
+
+    writer: Writer
+    name: str
+    replay: Replay
+
+
+def running_tool(writer: Writer) -> ToolScope | None:
+    """Return the innermost running tool that `writer` journals, or None."""
+    for scope in reversed(ToolScope.enclosing()):
+        if scope.writer is writer:
+            return scope
+    return None

@@ -1,0 +1,345 @@
+"""`Call` and `Event`: a uniform view of a run's model requests, tool calls, steps, questions, sleeps and inputs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Literal
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.base.usage import amounts
+from agentbook.durable.journal.records import ErrorInfo, InputPlaced, Record, Replay, Resolution, WithRequest
+from agentbook.history.model_requests import Request, RequestLog
+
+CallKind = Literal["model", "tool", "step", "question", "sleep", "input"]
+CallStatus = Literal["open", "completed", "failed", "unknown", "unanswered", "skipped", "stopped"]
+EventKind = Literal[
+    "started",
+    "emitted",
+    "returned",
+    "failed",
+    "not_started",
+    "unknown",
+    "interrupted",
+    "did_not_happen",
+    "unanswered",
+    "skipped",
+    "stopped",
+    "other",
+]
+
+Origin = Literal[
+    "ran",
+    "from the journal",
+    "ran again",
+    "interrupted",
+    "outcome unknown",
+    "stopped",
+    "from the original",
+    "already done",
+    "started",
+    "continued",
+    "resolved",
+    "supplied",
+    "skipped",
+]
+"""How a process got the outcome of a call, or why it has none. `views.words.ORIGINS` explains each."""
+
+PROMPT = "prompt"
+"""The input name under which the initial prompt of an adapter's agent is listed."""
+
+_STATUS: dict[EventKind, CallStatus] = {
+    "returned": "completed",
+    "failed": "failed",
+    "not_started": "failed",
+    "unknown": "unknown",
+    "interrupted": "unknown",
+    "unanswered": "unanswered",
+    "skipped": "skipped",
+    "stopped": "stopped",
+}
+
+
+@dataclass(slots=True, eq=False)
+class Event:
+    """One record, and what it means for its call.
+
+    Attributes:
+        kind: ``unknown`` is an error after which the effect may have happened; the call stays open until it is
+            resolved. ``interrupted`` closes a call whose outcome is unknown. ``other`` belongs to no call.
+        claim: the claim that wrote the record. A remote worker that changed gateways keeps its first claim.
+        name: the call's name at this point; a fallback changes the name of a model call.
+        value: the serialized input of a start, an emitted piece, an output, a truncated reply, or the list of pieces
+            that an interrupted call had emitted.
+        ms: the duration of a model or tool call.
+        replay: how a start declares its call.
+        resolution: the record, if an operator or a reconciler stated this outcome.
+        start: the event that started this execution of the call, if one is recorded.
+        reuses: the result from an earlier attempt that this event repeats.
+        hidden: True for bookkeeping that views omit, such as an adapter's internal steps.
+    """
+
+    record: Record
+    claim: str
+    kind: EventKind = "other"
+    call: Call | None = None
+    name: str = ""
+    value: JsonValue = None
+    error: ErrorInfo | None = None
+    ms: float | None = None
+    usage: dict[str, JsonValue] | None = None
+    replay: Replay | None = None
+    resolution: Resolution | None = None
+    start: Event | None = field(default=None, repr=False)
+    reuses: Event | None = field(default=None, repr=False)
+    hidden: bool = False
+
+    @property
+    def seq(self) -> int:
+        return self.record.seq
+
+    @property
+    def at(self) -> str:
+        return self.record.at
+
+    @property
+    def of(self) -> CallKind | None:
+        """The kind of the event's call."""
+        return self.call.kind if self.call else None
+
+    @property
+    def printed(self) -> str:
+        """The text that the call printed, if this event ends the call."""
+        return getattr((self.reuses or self).record, "printed", "")
+
+    @property
+    def shown(self) -> list[JsonValue]:
+        """The serialized values that the call displayed for the user, if this event ends the call."""
+        shown: JsonValue = getattr((self.reuses or self).record, "shown", None)
+        if isinstance(shown, list):
+            return shown
+        return [shown] if shown else []
+
+    @property
+    def is_outcome(self) -> bool:
+        """True if the event ends an execution of its call, with a known or an unknown outcome."""
+        return self.kind in _STATUS
+
+    @property
+    def turn(self) -> tuple[int, int]:
+        """The turn (from 0) and the attempt in which the event was recorded."""
+        return self.record.iteration, self.record.attempt
+
+    def ms_since(self, earlier: Event) -> float:
+        """Return the milliseconds between two records, by the clocks of their writers."""
+        elapsed = datetime.fromisoformat(self.at) - datetime.fromisoformat(earlier.at)
+        return max(0.0, elapsed.total_seconds()) * 1000
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class Call:
+    """A model request, tool call, step, question, sleep or input of a run. `Run.calls` lists them.
+
+    A call that is executed again after a crash or an error remains one call. A new attempt of a turn makes new model
+    and tool calls.
+
+    Attributes:
+        kind: ``model``, ``tool``, ``step``, ``question``, ``sleep`` or ``input``.
+        run: the id of the run that made the call; a sub-agent has its own.
+        key: the key of a model call, tool call or step, as a halt names it; the id of a question or an input; the name
+            of a sleep.
+        own_position: the `position` within the call's own run, which for a sub-agent lacks that of its `parent`.
+        turn: the turn of the run, from 1. An adapter's agent that has its own run takes a turn for each request.
+        order: the rank of the call's first record among the calls of its own run, from 1.
+        step: the name of the step under which the call is recorded; None for a call that is recorded by position.
+        replay: whether a tool or step is declared ``safe`` or ``unsafe``.
+        call_id: the model's own id for a tool call.
+        child: the id of the sub-agent's run, if this call started one.
+        source: where the outcome came from if the call was not executed: a call of a fork's original, such as
+            ``order-42#2.1``; ``edited``, ``pretend`` or ``denial`` in a fork; ``supplied`` by `Run.approve`; or
+            ``recording``. Otherwise None.
+        done_by: the tool or step that owns the call's effect key, if that has another name.
+        saga: the saga that a step belongs to.
+        branch: the path of the asyncio task that made a step, question or sleep.
+        elapsed: True once the run has continued past a sleep's deadline, or has ended. Most sleeps record no end.
+        within: the call of the same run that encloses this one: a tool, or the prompt of an agent in a workflow.
+        parent: the call that started this call's run, if that run is a sub-agent.
+        children: the calls of the sub-agent that this call started.
+        events: the call's records, in order.
+
+    Example:
+        >>> refund = run.calls().find("refund")
+        >>> refund.input, refund.status, refund.output
+        ({'order': 42}, 'completed', 'refunded')
+    """
+
+    kind: CallKind
+    run: str
+    key: str
+    own_position: str = ""
+    turn: int = 1
+    order: int = 0
+    step: str | None = None
+    replay: Replay | None = None
+    call_id: str | None = None
+    child: str | None = None
+    source: str | None = None
+    done_by: str | None = None
+    saga: str | None = None
+    branch: tuple[int, ...] = ()
+    elapsed: bool = False
+    within: Call | None = None
+    parent: Call | None = None
+    children: list[Call] = field(default_factory=list["Call"])
+    events: list[Event] = field(default_factory=list[Event])
+    _requests: RequestLog = field(default_factory=RequestLog)
+    _origins_of: Callable[[Call], dict[int, Origin]] | None = None
+
+    def __repr__(self) -> str:
+        return f"<Call {self.position}: {self.kind} {self.name!r}, {self.status}>"
+
+    @property
+    def position(self) -> str:
+        """The call's address, which never changes: ``2.1`` in turn 2, a step's name, or ``2.1/1.0`` in a sub-agent."""
+        if self.parent is None:
+            return self.own_position
+        return f"{self.parent.position}/{self.own_position}"
+
+    @property
+    def origins(self) -> dict[int, Origin]:
+        """The call's `origin` in each process that has met it, such as ``{1: "interrupted", 2: "ran again"}``."""
+        if self._origins_of is None:
+            return {}
+        return self._origins_of(self)
+
+    @property
+    def origin(self) -> Origin:
+        """How the latest process got the outcome: ``ran``, ``from the journal``, ``ran again`` and so on."""
+        if self.events[-1].resolution:
+            return "resolved"
+        origins = self.origins
+        if not origins:
+            return "ran"
+        return next(reversed(origins.values()))
+
+    @property
+    def is_named(self) -> bool:
+        """True if a replay finds the call by its name, and False if by its place in the turn."""
+        first = self.events[0].record
+        if isinstance(first, InputPlaced):
+            return first.before is not None
+        return self.step is not None or self.kind in ("question", "sleep")
+
+    @property
+    def name(self) -> str:
+        """The name of the model, tool, step, question or sleep; the mode of an input."""
+        return self.events[-1].name
+
+    @property
+    def start(self) -> Event | None:
+        """The event that last started the call. None for model calls, inputs and plain safe steps, which have none."""
+        last = self.events[-1]
+        return last if last.kind == "started" else last.start
+
+    @property
+    def end(self) -> Event | None:
+        """The event that holds the outcome; None while the call is open."""
+        last = self.events[-1]
+        if not last.is_outcome:
+            return None
+        return last.reuses or last
+
+    @property
+    def status(self) -> CallStatus:
+        """``open`` (no outcome yet), ``completed``, ``failed``, ``unknown`` (may have happened) or ``unanswered``.
+
+        A step is ``skipped`` if it got the result of an equal unsafe step, or if a cancellation prevented it. `source`
+        is then ``equal`` or ``prevented``. A model request is ``stopped`` if the user stopped the answer during it.
+        """
+        without_outcome = "completed" if self.elapsed else "open"
+        return _STATUS.get(self.events[-1].kind, without_outcome)
+
+    @property
+    def is_copied(self) -> bool:
+        """True if a fork took the outcome from its original. `source` then names the original's call."""
+        return self.source is not None and "#" in self.source
+
+    @property
+    def input(self) -> JsonValue:
+        """A tool's arguments, a question's prompt or a sleep's deadline, as plain data.
+
+        None for model calls, which have a `request`, and for plain steps, whose arguments are stored as a digest.
+        """
+        return codec.plain(self.start.value) if self.start else None
+
+    @property
+    def request(self) -> Request | None:
+        """What a model call sent: the model, settings, instructions, tools and messages.
+
+        After retries or fallbacks, this is the last request. None for other calls, and if the code that called the
+        model did not report its request.
+        """
+        for event in reversed(self.events):
+            if isinstance(event.record, WithRequest) and event.record.parts:
+                return self._requests.request(event.record, event.name)
+        return None
+
+    @property
+    def output(self) -> JsonValue:
+        """The reply, return value, answer or message as plain data; None unless the call has completed."""
+        end = self.end
+        if end is None or end.kind != "returned":
+            return None
+        return codec.plain(end.value)
+
+    @property
+    def error(self) -> ErrorInfo | None:
+        """The type, message and traceback of the error, or the reason why the outcome is unknown."""
+        return self.end.error if self.end else None
+
+    @property
+    def usage(self) -> dict[str, float]:
+        """The tokens and cost that the model reported, including those of truncated replies."""
+        total = Counter[str]()
+        for event in self.events:
+            total.update(amounts(event.usage))
+        return dict(total)
+
+    @property
+    def at(self) -> datetime:
+        """The time of the call's first record."""
+        return datetime.fromisoformat(self.events[0].at)
+
+    @property
+    def ms(self) -> float | None:
+        """The duration of the latest execution in milliseconds; None if it is not known."""
+        end = self.end
+        if end is None or end.kind == "interrupted" or end.resolution:
+            return None
+        if end.ms is None and end.start:
+            return end.ms_since(end.start)
+        return end.ms
+
+    @property
+    def iteration(self) -> int:
+        """The turn in which the call was first made, from 0."""
+        return self.events[0].record.iteration
+
+    @property
+    def attempt(self) -> int:
+        """The attempt of the turn in which the call was first made, from 1."""
+        return self.events[0].record.attempt
+
+    @property
+    def seqs(self) -> list[int]:
+        """The sequence numbers of the call's records."""
+        return [event.seq for event in self.events]
+
+    @property
+    def depth(self) -> int:
+        """The nesting level: 0 for the run's own calls, 1 for a sub-agent's calls, and so on."""
+        return self.parent.depth + 1 if self.parent else 0

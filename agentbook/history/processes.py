@@ -1,0 +1,339 @@
+"""The processes that have held a run, and the origin of each call in each of them.
+
+A replay writes no records, so the journal shows it only indirectly: a claim that starts the code from the top, and then
+records something, has replayed what its turn had recorded before.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Literal
+
+from agentbook.base.ids import CELL_CODE
+from agentbook.durable.journal.approval_requests import key_of_approval
+from agentbook.durable.journal.block_steps import Tries
+from agentbook.durable.journal.records import (
+    Claim,
+    Commit,
+    ErrorInfo,
+    Observed,
+    Pause,
+    Question,
+    Resolution,
+    StepAttempt,
+    StepError,
+    StepRuling,
+    Stopped,
+)
+from agentbook.history.calls import Call, Event, Origin
+
+Ending = Literal["released", "lost", "abandoned"]
+"""How a claim ended: by a commit, pause or stop; without a record, as in a crash; or by a new attempt of its turn."""
+
+_OF_SOURCE: dict[str, Origin] = {
+    "once": "already done",
+    "stop": "stopped",
+    "equal": "skipped",
+    "prevented": "skipped",
+    "denial": "skipped",
+}
+
+
+@dataclass(slots=True, eq=False)
+class Process:
+    """A kernel, script or worker that has held the run. It claims the run once for each turn, and after each wait.
+
+    Attributes:
+        number: counted from 1, in the order of first claims. A sub-agent uses the numbers of its root run.
+        worker: its name, such as ``kernel 4188``.
+        ended: how its latest claim ended; None while that claim holds the run, as far as the journal shows.
+    """
+
+    number: int
+    worker: str
+    claims: list[Claim] = field(default_factory=list[Claim], repr=False)
+    ended: Ending | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Handover:
+    """The run has passed to another process, whose `claim` is the fence. `ended` is how the claim before it ended."""
+
+    before: Process
+    after: Process
+    claim: Claim
+    ended: Ending
+
+    @property
+    def is_takeover(self) -> bool:
+        """True if the earlier process died, stalled or was shut down in the middle of its work."""
+        return self.ended == "lost"
+
+
+@dataclass(slots=True, eq=False)
+class _Holding:
+    """What one claim has recorded: `worked` for a call or an ending, and `decided` for a resolution or an override."""
+
+    claim: Claim
+    process: Process
+    ended: Ending | None = None
+    stopped: bool = False
+    worked: bool = False
+    decided: bool = False
+    until: float = math.inf  # the sequence of the next claim
+
+    @property
+    def has_replayed(self) -> bool:
+        # The newest claim may be far into a call that records nothing until it ends.
+        return self.worked or (self.ended is None and not self.decided)
+
+
+class ProcessLog:
+    """Follows the claims of one run, and derives the origins of its calls on demand.
+
+    Attributes:
+        parent: the log of the parent run, whose numbers a sub-agent uses.
+        tries: the executions of the run's edited `journaled` blocks.
+    """
+
+    def __init__(self) -> None:
+        self.processes: list[Process] = []
+        self.handovers: list[Handover] = []
+        self.parent: ProcessLog | None = None
+        self.tries = Tries()
+        self._by_identity: dict[str, Process] = {}
+        self._holdings: dict[str, _Holding] = {}
+        self._newest: _Holding | None = None
+        self._replays: dict[tuple[int, int | None], dict[Process, list[_Holding]]] = {}
+        self._removed: dict[str, int] = {}
+        self._pinned_errors: set[int] = set()
+
+    def process_of(self, claim: str) -> Process | None:
+        holding = self._holdings.get(claim)
+        return holding.process if holding else None
+
+    def add(self, event: Event) -> None:
+        record = event.record
+        if isinstance(record, Claim):
+            if not event.hidden:
+                self._claim(record)
+            return
+        self.tries.add(record)
+        if isinstance(record, StepRuling) and record.ruling == "removed":
+            self._removed[record.was or record.name] = record.seq
+        if isinstance(record, StepAttempt | Question | Observed | StepRuling):
+            self._pinned_errors.update(record.after)
+        holding = self._holdings.get(event.claim)
+        if holding is None:
+            return
+        if isinstance(record, Resolution | StepRuling) and event.kind != "interrupted":
+            holding.decided = True
+        elif not (isinstance(record, Pause) and (holding.decided or record.mismatch)):
+            holding.worked = True
+        if isinstance(record, Commit | Pause | Stopped):
+            holding.ended = holding.process.ended = "released"
+            holding.stopped = holding.stopped or isinstance(record, Stopped)
+
+    def renumber(self) -> None:
+        """Give each process the number that it has in the root run. One that is unknown there follows those."""
+        root = self
+        while root.parent is not None:
+            root = root.parent
+        highest = len(root.processes)
+        for identity, process in self._by_identity.items():
+            if identity in root._by_identity:
+                process.number = root._by_identity[identity].number
+            else:
+                highest += 1
+                process.number = highest
+
+    def _claim(self, claim: Claim) -> None:
+        process = self._process(claim)
+        before = self._newest
+        if before is not None:
+            before.until = claim.seq
+            if before.ended is None:
+                before.ended = "abandoned" if claim.attempt > before.claim.attempt else "lost"
+                before.process.ended = before.ended
+            if before.process is not process:
+                self.handovers.append(Handover(before.process, process, claim, before.ended))
+        process.claims.append(claim)
+        process.ended = None
+        self._newest = self._holdings[claim.claim] = _Holding(claim, process)
+        if claim.in_place:
+            return
+        # Calls by position are replayed within their attempt, and named calls in every attempt of their turn.
+        for scope in ((claim.iteration, claim.attempt), (claim.iteration, None)):
+            self._replays.setdefault(scope, {}).setdefault(process, []).append(self._newest)
+
+    def _process(self, claim: Claim) -> Process:
+        identity = claim.process or claim.worker
+        if identity not in self._by_identity:
+            self._by_identity[identity] = Process(len(self.processes) + 1, claim.worker)
+            self.processes.append(self._by_identity[identity])
+            if self.parent is not None:
+                self.renumber()
+        return self._by_identity[identity]
+
+    def origins(self, call: Call) -> dict[int, Origin]:
+        """Return the origin of a call by process number, in the order in which the processes last met the call."""
+        met: dict[Process, tuple[int, Origin]] = {}
+        events = [event for event in call.events if event.kind != "emitted"]
+        last_own = {self.process_of(event.claim): index for index, event in enumerate(events)}
+        for process, index in last_own.items():
+            if process is not None:
+                met[process] = events[index].seq, self._recorded(call, events[index], events[:index])
+        for holding in self._replaying(call):
+            before = _last_before(events, holding.claim.seq)
+            if before is None or (holding.process in met and before.is_outcome):
+                continue  # a process that replays its own result still is the one that ran the call
+            has_recorded_since = holding.process in met and met[holding.process][0] > holding.claim.seq
+            if has_recorded_since:
+                continue
+            origin = self._replayed(call, before, holding)
+            if origin is not None:
+                met[holding.process] = holding.claim.seq, origin
+        return {process.number: met[process][1] for process in sorted(met, key=met.__getitem__)}
+
+    def _replaying(self, call: Call) -> Iterator[_Holding]:
+        """Yield the latest claim of each process that has replayed the call's turn."""
+        attempt = None if call.is_named else call.attempt
+        for holdings in self._replays.get((call.iteration, attempt), {}).values():
+            latest = next((holding for holding in reversed(holdings) if holding.has_replayed), None)
+            if latest is not None:
+                yield latest
+
+    def _recorded(self, call: Call, event: Event, earlier: Sequence[Event]) -> Origin:
+        """Return the origin in a process, from the last event that the process has recorded for the call."""
+        if event.reuses:
+            return "from the journal"
+        unexecuted = _why_not_executed(call, event)
+        if unexecuted is not None:
+            return unexecuted
+        if call.kind in ("input", "question", "sleep"):
+            return "ran" if event.is_outcome or call.elapsed else "started"
+        if event.kind in ("unknown", "interrupted"):
+            if call.replay == "safe":
+                return "interrupted"
+            return "outcome unknown"
+        if event.resolution or (earlier and earlier[-1].resolution and earlier[-1].is_outcome):
+            return "resolved"
+        holding = self._holdings[event.claim]
+        if event.kind == "started" and holding.stopped:
+            return "stopped"
+        if event.kind == "started" and holding.ended in ("lost", "abandoned"):
+            return "interrupted"
+        return self._executed(call, event, earlier)
+
+    def _executed(self, call: Call, event: Event, earlier: Sequence[Event]) -> Origin:
+        holding = self._holdings[event.claim]
+        starter = self._holdings.get((event.start or event).claim, holding)
+        if starter is not holding:
+            if call.child is not None:
+                return "ran" if starter.process is holding.process else "continued"
+            if call.replay == "unsafe":
+                return "resolved"  # only a reconciler can know how another claim's unsafe call has ended
+            if not holding.claim.in_place or starter.process is not holding.process:
+                return "ran again"
+        if any(other is not event.start and not _never_ran(other, earlier) for other in earlier):
+            return "ran again"
+        return "ran" if event.is_outcome else "started"
+
+    def _replayed(self, call: Call, before: Event, holding: _Holding) -> Origin | None:
+        """Return the origin in a process that has recorded nothing for a call, or None if it has not met the call."""
+        if not self._is_met_again(call, before, holding):
+            return None
+
+        if before.kind in ("unknown", "interrupted"):
+            return "outcome unknown"
+        if before.is_outcome:
+            if before.resolution:
+                return "resolved"
+            is_replayed = _is_replayable(before) and not self._is_retried(before, holding.claim)
+            return "from the journal" if is_replayed else None
+        if call.kind in ("question", "sleep"):
+            if self.process_of(before.claim) is holding.process:
+                return None
+            return "from the journal"
+
+        # The call was in flight when the earlier process ended.
+        if call.replay == "unsafe" and call.child is None:
+            return "outcome unknown"
+        if holding.stopped:
+            return "stopped"
+        if holding.ended in ("lost", "abandoned"):
+            return "interrupted"
+        return "ran again" if call.child is None else "continued"
+
+    def _is_met_again(self, call: Call, before: Event, holding: _Holding) -> bool:
+        """Return True if the replay of a later holder comes across a call whose last event is `before`."""
+        if before.kind in ("skipped", "did_not_happen"):
+            return False
+        claimed_at = holding.claim.seq
+        removed_at = self._removed.get(call.step or "", 0)
+        if before.seq < removed_at < claimed_at:
+            return False
+        if _is_inside_finished_tool(call, claimed_at):
+            return False
+        return not is_of_earlier_try(self.tries, call, before, holding.until)
+
+    def _is_retried(self, outcome: Event, claim: Claim) -> bool:
+        """Return whether a claim runs a failed step again, if it gets that far. See `Facts.seen_error`."""
+        error = outcome.record
+        if not isinstance(error, StepError) or outcome.of != "step" or error.seq in self._pinned_errors:
+            return False
+        start = outcome.start
+        if start and isinstance(start.record, StepAttempt) and start.record.saga:
+            return False
+        return claim.code == CELL_CODE or claim.attempt > error.attempt
+
+
+def is_of_earlier_try(tries: Tries, call: Call, latest: Event, before: float = math.inf) -> bool:
+    """Return True if an edited block has not reached a call, whose last event so far is `latest`."""
+    is_of_loop = call.kind in ("model", "tool") or key_of_approval(call.key) is not None
+    return is_of_loop and tries.is_unused(call.step or call.key, latest.seq, before)
+
+
+def _why_not_executed(call: Call, event: Event) -> Origin | None:
+    if event.kind == "not_started":
+        return "started" if call.source else "skipped"  # with a source, it waits for its effect key
+    if event.kind in ("unknown", "interrupted") and (call.source or "").startswith("once "):
+        return "outcome unknown"  # like that of the call that has its effect key
+    if call.is_copied:
+        return "from the original"
+    if call.source is not None:
+        return _OF_SOURCE.get(call.source.partition(" ")[0], "supplied")
+    # The user's own exceptions may have the same names.
+    match event.error:
+        case ErrorInfo(type="Stopped", message=message) if "the user stopped the answer" in message:
+            return "stopped"
+        case ErrorInfo(type="Denied", traceback=None):
+            return "skipped"
+        case _:
+            return None
+
+
+def _last_before(events: Sequence[Event], seq: int) -> Event | None:
+    return next((event for event in reversed(events) if event.seq < seq), None)
+
+
+def _never_ran(event: Event, events: Sequence[Event]) -> bool:
+    return any(other.kind == "not_started" and event in (other, other.start) for other in events)
+
+
+def _is_replayable(outcome: Event) -> bool:
+    """Return False for a failed request, and for an error that the code never received. Those calls are made again."""
+    if isinstance(outcome.record, StepError):
+        return outcome.record.raised is not None
+    return not (outcome.of == "model" and outcome.error)
+
+
+def _is_inside_finished_tool(call: Call, seq: int) -> bool:
+    """Return whether a replay from `seq` on leaves out the function of the tool that has made the call."""
+    tool = call.within
+    if tool is None or tool.kind != "tool" or tool.step is not None:
+        return False
+    before = _last_before(tool.events, seq)
+    return before is not None and (before.is_outcome or tool.replay == "unsafe")

@@ -1,0 +1,467 @@
+"""`History` reads the records of a run once, in order, and groups them into calls.
+
+The journal stores a call either by position (`model`, `tool.intent`, `tool.result`) or as a named step that may have a
+role (internals/journal.md, Roles). This module hides that difference from all other readers of the history.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterable
+from heapq import heappop, heappush
+from itertools import chain
+from operator import attrgetter
+from typing import Any, cast
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.base.ids import call_key, step_key
+from agentbook.durable.journal.payloads import is_blob
+from agentbook.durable.journal.records import (
+    FENCING,
+    Answer,
+    Claim,
+    Commit,
+    ErrorInfo,
+    FailedRequest,
+    InputPlaced,
+    ModelResponse,
+    Pause,
+    Question,
+    QuestionClosed,
+    Record,
+    Resolution,
+    Role,
+    StepAttempt,
+    StepError,
+    StepSkipped,
+    StepStarted,
+    StepValue,
+    Timer,
+    TimerFired,
+    ToolIntent,
+    ToolPartial,
+    ToolResult,
+    usage_in,
+)
+from agentbook.durable.journal.unknown_outcomes import unsettled_starts
+from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind
+from agentbook.history.model_requests import RequestLog
+from agentbook.history.positions import Positions
+from agentbook.history.processes import Handover, Process, ProcessLog
+
+_Outcome = tuple[EventKind, JsonValue, ErrorInfo | None]
+_SEQ = attrgetter("seq")
+_RESOLVED: dict[str, EventKind] = {
+    "happened": "returned",
+    "failed": "failed",
+    "did_not_happen": "did_not_happen",
+    "unknown": "interrupted",
+}
+
+
+class History:
+    """The calls and holders of one run. It grows with the journal.
+
+    Attributes:
+        records: the stored records, by sequence.
+        events: one for each record, in order. The list only grows, so a reader can continue where it stopped.
+        calls: the run's own calls, in the order of their first records. `call_tree` adds those of sub-agents.
+        processes: the processes that have held the run, in the order of their first claims.
+        handovers: each change from one process to another, in order.
+        claims: the claim records, by claim id.
+        endings: the commit or pause that ended each claim.
+        changed_code: the claims whose code differs from that of the previous claim.
+        agents: the sequence and the agent's name of each step that names its agent.
+        tries: the executions of its edited `journaled` blocks.
+    """
+
+    def __init__(self, records: Iterable[Record] = ()) -> None:
+        self.records: dict[int, Record] = {}
+        self.events: list[Event] = []
+        self.calls: list[Call] = []
+        self.claims: dict[str, Claim] = {}
+        self.endings: dict[str, Commit | Pause] = {}
+        self.changed_code: set[str] = set()
+        self.agents: list[tuple[int, str]] = []
+        self._log = ProcessLog()
+        self.tries = self._log.tries
+        self.processes = self._log.processes
+        self.handovers = self._log.handovers
+        self._positions = Positions()
+        self._parent: Call | None = None
+        self._seqs: list[int] = []
+        self._requests = RequestLog()
+        self._by_seq: dict[int, Event] = {}
+        self._by_identity: dict[tuple[object, ...], Call] = {}
+        self._roles: dict[str, Role] = {}
+        self._fences: list[Record] = []
+        self._sleeps: list[tuple[str, int, Call]] = []  # a heap, by deadline
+        self._continued: dict[str, str] = {}
+        for record in records:
+            self.add(record)
+
+    def add(self, record: Record) -> Event:
+        """Read the next record and return its event."""
+        self.records[record.seq] = record
+        self._requests.add(record)
+        event = self._read(record)
+        self._by_seq[record.seq] = event
+        self.events.append(event)
+        self._seqs.append(record.seq)
+        self._log.add(event)
+        return event
+
+    def for_later_turns(self) -> History:
+        """Return an empty history that continues this one's count of turns."""
+        later = History()
+        later._positions.continue_turns(self._positions)
+        return later
+
+    def adopt(self, call: Call, child: History) -> None:
+        """Link the sub-agent that `call` has started. Its calls, also later ones, get positions below it."""
+        child._parent = call
+        child._log.parent = self._log
+        child._log.renumber()
+        call.children = child.calls
+        for child_call in child.calls:
+            child_call.parent = call
+
+    @property
+    def takeovers(self) -> list[Handover]:
+        """The handovers from a process that had not released the run."""
+        return [handover for handover in self.handovers if handover.is_takeover]
+
+    def process_of(self, claim: str) -> Process | None:
+        """Return the process that made a claim, or None for the claim id of an operator's record."""
+        return self._log.process_of(self._continued.get(claim, claim))
+
+    def replayed_at(self, handover: Handover) -> list[Call]:
+        """Return the calls, without inputs, whose outcomes the new process took from the journal."""
+        claim = handover.claim
+        in_turn = (call for call in self.calls if call.iteration == claim.iteration and call.kind != "input")
+        earlier = (call for call in in_turn if call.events[0].seq < claim.seq)
+        return [call for call in earlier if call.origins.get(handover.after.number) == "from the journal"]
+
+    def call_at(self, position: str) -> Call | None:
+        """Return the call that has this `Call.own_position`."""
+        return self._positions.calls.get(position)
+
+    def number_of(self, seq: int) -> int:
+        """Convert a record's sequence, which all runs of a book share, to its number within this run, from 1."""
+        return bisect_right(self._seqs, seq)
+
+    def seq_of(self, number: int) -> int:
+        """Convert a record's number within this run to its sequence."""
+        return self._seqs[number - 1]
+
+    def fill(self, record: Record) -> None:
+        """Replace a record that was added earlier with `record`, a copy whose large values have been loaded."""
+        self._requests.add(record)
+        event = self._by_seq[record.seq]
+        event.record = record
+        self.tries.add(record)
+        self._read_outcome(event)
+
+    def event_at(self, seq: int | None) -> Event | None:
+        """Return the event of a record."""
+        return self._by_seq.get(seq or 0)
+
+    def unknown_calls(self) -> list[str]:
+        """Return the names of the unsafe calls that may have happened although no result is recorded."""
+        return [self._by_seq[start.seq].name for start in unsettled_starts(self.records.values())]
+
+    def name_at(self, seq: int) -> str:
+        """Return the name of the call that a record belongs to."""
+        event = self.event_at(seq)
+        if event and event.call:
+            return event.name
+        return f"record {self.number_of(seq)}"
+
+    def fence_after(self, seq: int) -> Record | None:
+        """Return the first fencing record after `seq`. That record fenced the holder that wrote `seq`."""
+        index = bisect_right(self._fences, seq, key=_SEQ)
+        return self._fences[index] if index < len(self._fences) else None
+
+    def claim_before(self, claim: Claim) -> Claim | None:
+        """Return the claim that `claim` directly replaced, or None if the previous fencing record is not a claim."""
+        index = bisect_right(self._fences, claim.seq - 1, key=_SEQ)
+        if index == 0:
+            return None
+        before = self._fences[index - 1]
+        return before if isinstance(before, Claim) else None
+
+    def _read(self, record: Record) -> Event:
+        event = Event(record, self._continued.get(record.claim, record.claim), usage=usage_in(record))
+        if isinstance(record, StepSkipped):  # after a cancellation, the last holder writes it under a new claim id
+            event.claim = next(reversed(self.claims), event.claim)
+        if isinstance(record, Claim):
+            self._read_claim(event, record)
+        elif isinstance(record, Commit | Pause):
+            self.endings[event.claim] = record
+        else:
+            self._add_to_call(event)
+        self._track_sleeps(event)
+        if event.hidden or (event.kind == "interrupted" and event.of != "step"):
+            return event  # this includes the resolution with which a holder closes an interrupted tool call
+        if isinstance(record, Resolution):
+            event.resolution = record
+        if record.kind in FENCING and event.kind != "skipped":
+            self._fences.append(record)
+        return event
+
+    def _add_to_call(self, event: Event) -> None:
+        call = self._call_of(event)
+        if call is None:
+            return
+        record = event.record
+        event.call = call
+        self._read_outcome(event)
+        if event.kind != "started" and event.start is None and call.events:
+            event.start = call.start
+        has_intent = event.start is not None and isinstance(event.start.record, StepAttempt)
+        if isinstance(record, ModelResponse | Answer | Timer | StepValue | StepError) and not has_intent:
+            call.source = record.source
+        if isinstance(record, ToolIntent | StepAttempt):
+            call.done_by = record.once.owner if record.once else None
+        if isinstance(record, StepValue | StepError) and call.kind != "model" and event.start:
+            event.ms = event.ms_since(event.start)
+        call.events.append(event)
+        call.replay = (event.start or event).replay
+        if call.replay is None and call.kind == "step":
+            call.replay = "safe"
+        if not (call.order or event.hidden):
+            self._list(call, event)
+
+    def _list(self, call: Call, event: Event) -> None:
+        self.calls.append(call)
+        call.order = len(self.calls)
+        call.parent = self._parent
+        role = self._roles.get(call.step or "")
+        self._positions.assign(call, event, by_adapter=bool(role and role.form))
+
+    def _track_sleeps(self, event: Event) -> None:
+        record = event.record
+        if isinstance(record, Timer) and event.call is not None:
+            heappush(self._sleeps, (record.wake_at, record.seq, event.call))
+        ends_run = isinstance(record, Commit) and record.action in ("complete", "abort")
+        while self._sleeps and (ends_run or self._sleeps[0][0] <= record.at):
+            _, _, sleep = heappop(self._sleeps)
+            sleep.elapsed = True
+
+    def _read_claim(self, event: Event, claim: Claim) -> None:
+        before = next(reversed(self.claims.values()), None)
+        if claim.in_place and before is not None and before.dispatch == claim.dispatch:
+            self._continued[claim.claim] = event.claim = before.claim
+            event.hidden = True
+            return
+        self.claims[claim.claim] = claim
+        if before is not None and before.code != claim.code:
+            self.changed_code.add(claim.claim)
+
+    def _call(self, kind: CallKind, record: Record, key: str, *identity: object) -> Call:
+        identity = (kind, key, *identity)
+        call = self._by_identity.get(identity)
+        if call is None:
+            call = Call(kind, record.run, key, _requests=self._requests, _origins_of=self._log.origins)
+            self._by_identity[identity] = call
+        return call
+
+    def _call_of(self, event: Event) -> Call | None:
+        """Find or create the call of an event, and copy the record's description of the call."""
+        record = event.record
+        match record:
+            case StepAttempt() | StepStarted() | StepValue() | StepError():
+                return self._step_call(event, record)
+            case StepSkipped():
+                call = self._call("step", record, step_key(record.run, record.step, record.name), record.seq)
+                call.step = event.name = record.name
+                call.source = record.reason
+                event.replay = record.replay
+                return call
+            case ModelResponse() | FailedRequest():
+                return self._model_call(event, record)
+            case ToolIntent():
+                return self._intent_call(event, record)
+            case ToolResult():
+                return self._result_call(event, record)
+            case ToolPartial(intent=seq) | Resolution(of=seq):
+                event.start = start = self.event_at(seq)
+                if start is None:
+                    return None
+                event.name = start.name
+                event.hidden = start.hidden
+                return start.call
+            case InputPlaced():
+                event.name = record.mode
+                return self._call("input", record, record.request_id, record.iteration, record.attempt)
+            case Question(id=name) | Answer(id=name) | QuestionClosed(id=name):
+                call = self._call("question", record, name)
+            case Timer(name=name) | TimerFired(name=str() as name):
+                call = self._call("sleep", record, name)
+            case _:
+                return None
+        event.name = name
+        if isinstance(record, Question | Timer):
+            call.branch = tuple(record.branch)
+        return call
+
+    def _model_call(self, event: Event, record: ModelResponse | FailedRequest) -> Call:
+        event.name = record.model
+        event.ms = record.ms
+        if isinstance(record, FailedRequest) and record.name is not None:
+            call = self._call("model", record, step_key(record.run, record.step, record.name))
+            call.step = record.name
+            return call
+        key = call_key(record.run, record.step, record.iteration, record.position)
+        return self._call("model", record, key, record.attempt)
+
+    def _intent_call(self, event: Event, intent: ToolIntent) -> Call:
+        event.name = intent.name
+        event.replay = intent.replay
+        call = self._call("tool", intent, intent.key, intent.attempt, intent.name)
+        call.child = intent.child
+        call.source = intent.source
+        call.call_id = intent.call_id
+        return call
+
+    def _result_call(self, event: Event, result: ToolResult) -> Call:
+        event.start = self.event_at(result.intent)
+        event.reuses = self.event_at(result.reused)
+        event.ms = result.ms
+        if event.start is None or event.start.call is None:
+            event.name = "tool"
+            key = call_key(result.run, result.step, result.iteration, result.position)
+            return self._call("tool", result, key, result.attempt, event.name)
+        first = event.start.call
+        event.name = first.name
+        if result.reused is None:
+            return first
+        call = self._call("tool", result, first.key, result.attempt, event.name)
+        call.call_id = first.call_id
+        call.child = first.child
+        call.source = first.source
+        call.done_by = first.done_by
+        return call
+
+    def _step_call(self, event: Event, record: StepAttempt | StepStarted | StepValue | StepError) -> Call:
+        key = step_key(record.run, record.step, record.name)
+        role = record.role or self._roles.get(record.name)
+        kind: CallKind = "step"
+        event.name = record.name
+        if role is not None:
+            self._roles[record.name] = role
+            self._positions.note_scope(record)
+            if role.agent and isinstance(record, StepAttempt | StepValue):
+                self.agents.append((record.seq, role.agent))
+            kind = self._read_role(event, role, key)
+        call = self._call(kind, record, key)
+        is_internal = kind == "step" and role is not None and role.kind != "tool"
+        event.hidden = is_internal and not call.order and not isinstance(record, StepError)
+        call.step = record.name
+        call.call_id = role.call_id if role else None
+        if isinstance(record, StepAttempt):
+            event.replay = record.replay
+            call.child = record.child
+            call.source = record.source
+        elif isinstance(record, StepStarted):
+            event.replay = "safe"
+        if isinstance(record, StepAttempt | StepValue):
+            call.saga = record.saga or call.saga
+            call.branch = tuple(record.branch) or call.branch
+        return call
+
+    def _read_role(self, event: Event, role: Role, key: str) -> CallKind:
+        """Return the kind of call that a step with a role stands for, and name its event accordingly."""
+        if role.kind == "model":
+            event.name = role.name
+            event.ms = role.ms
+            return "model"
+        is_start = isinstance(event.record, StepAttempt | StepStarted)
+        if role.kind == "tool" and (is_start or ("tool", key) in self._by_identity):
+            event.name = role.name
+            return "tool"
+        if role.kind == "prompt" and isinstance(event.record, StepValue):
+            event.name = PROMPT
+            return "input"
+        return "step"
+
+    def _read_outcome(self, event: Event) -> None:
+        record = (event.reuses or event).record
+        event.kind, event.value, event.error = outcome_in(record)
+        if event.of == "model" and isinstance(record, StepError) and not (event.call and event.call.replay):
+            event.kind = "failed"  # a request without an intent has no effect that could be in doubt
+        if isinstance(record, StepValue) and event.of in ("model", "tool") and not is_blob(record.value):
+            event.kind, event.value, event.error = _from_adapter(self._roles[record.name], record.value)
+
+
+def call_tree(history: History, history_of: Callable[[str], History | None]) -> list[Call]:
+    """Link the calls of a run with those of its sub-agents, and list them all in the order of their first records.
+
+    Args:
+        history_of: returns the history of a sub-agent by its run id, or None if that run does not exist.
+    """
+    histories = [history]
+    seen = set[str]()
+    for above in histories:  # the list grows during the loop
+        for call in above.calls:
+            if call.child is None or call.child in seen:
+                continue
+            seen.add(call.child)
+            below = history_of(call.child)
+            if below is not None:
+                above.adopt(call, below)
+                histories.append(below)
+    calls = list(chain.from_iterable(part.calls for part in histories))
+    # All runs share one stream, so a later call never sorts before an earlier one.
+    calls.sort(key=lambda call: next(event.seq for event in call.events if not event.hidden))
+    return calls
+
+
+def outcome_in(record: Record) -> _Outcome:
+    """Return the event kind, the value and the error that a record represents."""
+    match record:
+        case StepValue(value=value) | Answer(value=value) | ModelResponse(response=value) | InputPlaced(content=value):
+            return "returned", value, None
+        case ToolIntent(input=value) | StepAttempt(input=value) | StepStarted(input=value):
+            return "started", value, None
+        case Question(prompt=value) | Timer(wake_at=value):
+            return "started", value, None
+        case ToolResult(interrupted=None):
+            kind = "failed" if record.error else "returned"
+            return kind, record.output, record.error
+        case ToolResult(interrupted=cut) if cut is not None:
+            return "interrupted", cut.partial, ErrorInfo(type="OutcomeUnknown", message=cut.cause)
+        case ToolPartial():
+            return "emitted", record.output, None
+        case FailedRequest():
+            kind = "stopped" if record.stopped else "failed"
+            return kind, record.response, record.error
+        case StepError():
+            return record.outcome, None, record.error
+        case Resolution():
+            return _RESOLVED[record.outcome], record.value, record.error
+        case StepSkipped():
+            return "skipped", None, None
+        case QuestionClosed():
+            return "unanswered", None, None
+        case TimerFired(name=str()):
+            return "returned", None, None
+        case _:
+            return "other", None, None
+
+
+def _from_adapter(role: Role, value: JsonValue) -> _Outcome:
+    """Extract a model's reply or a tool's outcome from a step's value, without the payload of an adapter's library."""
+    stored = cast("Any", value)
+    if role.kind == "model" and role.form:
+        reply = {"text": stored["text"] or None, "tool_calls": stored["tool_calls"], "usage": role.usage}
+        return "returned", codec.plain(reply), None
+    if role.kind == "model":
+        return "returned", codec.plain(value), None
+    if not role.form:
+        return "returned", value, None
+    if stored["error"]:
+        return "failed", None, ErrorInfo(**stored["error"])
+    return "returned", stored["output"], None

@@ -1,0 +1,104 @@
+"""Converts between the positions that people use and the keys that a journal stores, by reading that journal."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import cast
+
+from agentbook.base.errors import AgentbookError, ResumeHalt, RunHalted
+from agentbook.base.ids import AGENT_STEP, root_of, run_of, subject_of
+from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, key_of_approval
+from agentbook.durable.journal.reader import read_journal
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.pending import Waiting, by_position
+from agentbook.history.calls import Call
+from agentbook.history.run_history import History, call_tree
+from agentbook.jetstream.client.connection import Connection
+
+# The layers that write this advice know only the current turn, and a position depends on the whole journal.
+_RESOLVE_ADVICE = re.compile(r"book\.get\('(?P<run>[\w~-]{1,500})'\)\.resolve\('(?P<key>[^'\\]+)'")
+
+
+async def key_at(connection: Connection, run: str, typed: str) -> str:
+    """Return the key of the call at a position. Any other reference, such as a key, is returned unchanged."""
+    if _is_key(typed, run):
+        return typed
+    keys = await _keys_by_position(connection, run)
+    return keys.get(typed, typed)
+
+
+async def positions_in(connection: Connection, run: str) -> dict[str, str]:
+    """Return, by key, the latest position that leads back to that key when it is pasted into a command."""
+    try:
+        keys = await _keys_by_position(connection, run)
+    except AgentbookError:
+        return {}  # the key works too, and a damaged or purged journal must not hide the message
+    return {key: position for position, key in keys.items() if _can_be_pasted(position, run)}
+
+
+async def with_positions(connection: Connection, items: Iterable[Waiting]) -> list[Waiting]:
+    """Return pending items whose commands name calls by position. This reads the journals of their runs."""
+    positions: dict[str, dict[str, str]] = {}
+    shown: list[Waiting] = []
+    for item in items:
+        names_calls = item.kind in ("halt", "approval") or item.unknown
+        if names_calls and item.run not in positions:
+            positions[item.run] = await positions_in(connection, item.run)
+        cause = await advice_with_positions(connection, item.cause)
+        shown.append(by_position(replace(item, cause=cause), positions.get(item.run, {})))
+    return shown
+
+
+async def advice_with_positions(connection: Connection, text: str) -> str:
+    """Replace the key by the position in a message's advice to resolve a call."""
+    advice = _RESOLVE_ADVICE.search(text)
+    if advice is None:
+        return text
+    run, key = advice.groups()
+    positions = await positions_in(connection, run)
+    return text.replace(advice[0], f"book.get({run!r}).resolve({positions.get(key, key)!r}")
+
+
+async def show_positions(connection: Connection, error: BaseException) -> None:
+    """Apply `advice_with_positions` to the message of a halt, or of each halt in a group."""
+    if isinstance(error, ResumeHalt | RunHalted):
+        error.args = (await advice_with_positions(connection, error.args[0]),)
+    elif isinstance(error, BaseExceptionGroup):
+        for inner in cast("BaseExceptionGroup[BaseException]", error).exceptions:  # pyright: ignore[reportUnnecessaryCast]
+            await show_positions(connection, inner)
+
+
+def _is_key(typed: str, run: str) -> bool:
+    subject = subject_of(typed, run).removeprefix(APPROVAL_PREFIX)
+    return subject.count(".") >= 2 and root_of(run_of(subject)) == root_of(run)
+
+
+def _can_be_pasted(position: str, run: str) -> bool:
+    """Return False for a step whose name would be read as an option or as a key."""
+    return not position.startswith("-") and not _is_key(position, run)
+
+
+async def _keys_by_position(connection: Connection, run: str) -> dict[str, str]:
+    keys: dict[str, str] = {}
+    for call in await _read_calls(connection, run):
+        approved = key_of_approval(call.key)
+        keys[call.position] = approved or call.key
+        if approved is not None:
+            # A call that waits for its approval has no record of its own yet. Its position is the one to show.
+            position = call.position.removesuffix("/approval")
+            keys[position] = keys.pop(position, approved)
+    return keys
+
+
+async def _read_calls(connection: Connection, run: str) -> list[Call]:
+    snapshot = (await storage.require(connection, run)).snapshot
+    histories: dict[str, History] = {}
+    runs = [run]
+    for member in runs:  # the list grows during the loop
+        if member not in histories:
+            step = snapshot.step_name if member == run else AGENT_STEP
+            histories[member] = History(await read_journal(connection, member, step))
+            runs += [call.child for call in histories[member].calls if call.child]
+    return call_tree(histories[run], histories.get)
