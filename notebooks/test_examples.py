@@ -11,8 +11,8 @@ from pathlib import Path
 
 import nbformat
 import pytest
-from deadlines import DEADLINE, NEVER
-from tiers import EXHAUSTIVE
+from support.deadlines import DEADLINE, NEVER
+from support.tiers import EXHAUSTIVE
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded

@@ -19,10 +19,10 @@ from pathlib import Path
 
 import hypothesis
 import pytest
-import tiers
-from deadlines import DEADLINE, NEVER
-from nats_servers import NatsServer
 from providers.server import ModelServer
+from support import tiers
+from support.deadlines import DEADLINE, NEVER
+from support.nats_servers import NatsServer
 
 from agentbook.base.clock import SettableClock
 from agentbook.base.settings import Settings
@@ -33,7 +33,7 @@ from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.streams import layout
 from agentbook.jetstream.server import embedded
 
-pytest_plugins = ["agentbook.testing", "async_hangs", "pytester"]
+pytest_plugins = ["agentbook.testing", "support.async_hangs", "pytester"]
 
 STARTUP = Path(__file__).with_name("startup")
 runpy.run_path(str(STARTUP / "sitecustomize.py"))

@@ -10,8 +10,8 @@ import json
 import os
 import sys
 
-from deadlines import DEADLINE
 from pydantic import TypeAdapter
+from support.deadlines import DEADLINE
 
 import agentbook
 from agentbook.base.settings import Settings

@@ -6,7 +6,7 @@ The run's input is the path of its ledger, where each request and each call adds
 import json
 from pathlib import Path
 
-from agent_hosts import AGENT_HOSTS, HostedTool
+from support.agent_hosts import AGENT_HOSTS, HostedTool
 
 
 def _note(ledger, line):

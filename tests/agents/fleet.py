@@ -8,7 +8,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from deadlines import NEVER
+from support.deadlines import NEVER
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.base import system

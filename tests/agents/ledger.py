@@ -13,7 +13,7 @@ from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ import sys
 import time
 from pathlib import Path
 
-from library_loops import LOOPS, Setup
+from support.library_loops import LOOPS, Setup
 
 from agentbook import journaled, journaled_tools
 

@@ -6,7 +6,7 @@ import asyncio
 import os
 from pathlib import Path
 
-from made_up_programs import perform
+from support.made_up_programs import perform
 
 from agentbook import workflow
 from agentbook.durable.calls.reconcilers import did_not_happen, happened

@@ -7,7 +7,7 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 from agentbook.crashlab import fork_server
 

@@ -16,8 +16,8 @@ from pathlib import Path
 from statistics import median, quantiles
 
 import nats
-from kernels import Heard, Kernel
-from nats_servers import NatsServer
+from support.kernels import Heard, Kernel
+from support.nats_servers import NatsServer
 
 SETUP = """
 %load_ext agentbook

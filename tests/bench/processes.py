@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from dataclasses import dataclass
 from pathlib import Path
 
-from nats_servers import NatsServer
+from support.nats_servers import NatsServer
 
 from bench.libraries.servers import INSTALLED
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import median
 
 import pytest
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 import bench.__main__ as command
 from bench import agents, compare

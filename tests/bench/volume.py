@@ -8,8 +8,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import psutil
-from kernels import Kernel
-from nats_servers import NatsServer
+from support.kernels import Kernel
+from support.nats_servers import NatsServer
 
 _SETUP = """
 %load_ext agentbook
@@ -17,7 +17,7 @@ import sys
 sys.path.append({tests!r})
 import agentbook, pandas
 from bench.batch import agent
-from big_books import copy_runs
+from support.big_books import copy_runs
 
 book = agentbook.open({url!r})
 """

@@ -24,7 +24,7 @@ from pathlib import Path
 from agents import shop
 from crash import outages
 from crash.outages import OF_THE_DISK, OUTAGES, Site
-from processes import ROOT, environment
+from support.processes import ROOT, environment
 
 import agentbook
 from agentbook.base.settings import Settings

@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from processes import ROOT, environment, wait_until
+from support.processes import ROOT, environment, wait_until
 
 from agentbook import cli
 from agentbook.crashlab import Fault, HolderProcess

@@ -24,7 +24,7 @@ from pathlib import Path
 
 import psutil
 from crash.chaos.adversary import AWAY, url_of
-from nats_servers import Cluster, NatsServer
+from support.nats_servers import Cluster, NatsServer
 
 import agentbook
 from agentbook import (

@@ -17,7 +17,7 @@ import urllib.request
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from nats_servers import NatsServer
+from support.nats_servers import NatsServer
 
 from agentbook import Agent, ToolCall, tool
 from agentbook import open as open_book

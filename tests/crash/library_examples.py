@@ -20,10 +20,10 @@ from pathlib import Path
 from agents.program import program
 from langchain.agents import create_agent
 from langgraph.prebuilt import create_react_agent
-from library_loops import SLOW_IMPORTS
-from processes import environment
 from providers.script import Answer, Call
 from providers.server import ModelServer
+from support.library_loops import SLOW_IMPORTS
+from support.processes import environment
 
 import agentbook
 from agentbook.base import system

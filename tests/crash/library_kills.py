@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from agents.program import program
 from crash import pydantic_ai_kills
-from library_loops import LOOPS, SLOW_IMPORTS
-from processes import ROOT, environment
+from support.library_loops import LOOPS, SLOW_IMPORTS
+from support.processes import ROOT, environment
 
 WAYS = [f"{name}{options}" for options in ("", "+stream+once", "+stream", "+once") for name in LOOPS]
 

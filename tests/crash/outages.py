@@ -22,8 +22,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from clock_jumps import set_clock
-from processes import alive, wait_until
+from support.clock_jumps import set_clock
+from support.processes import alive, wait_until
 
 from agentbook.base.settings import Settings
 from agentbook.book.runtime.loop_thread import LoopThread

@@ -17,9 +17,9 @@ from importlib.resources import files
 from pathlib import Path
 
 from agents.program import SLOW_TO_LOAD, program
-from processes import environment
 from providers.script import Answer, Call
 from providers.server import ModelServer
+from support.processes import environment
 
 import agentbook
 from agentbook.crashlab import fork_server

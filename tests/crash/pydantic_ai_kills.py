@@ -22,10 +22,10 @@ from itertools import cycle
 from pathlib import Path
 
 from agents.program import SLOW_TO_LOAD, program
-from deadlines import DEADLINE
-from processes import ROOT, environment, wait_until
 from providers.script import Answer, Call
 from providers.server import ModelServer
+from support.deadlines import DEADLINE
+from support.processes import ROOT, environment, wait_until
 
 import agentbook
 from agentbook.crashlab import fork_server

@@ -15,7 +15,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from nats_servers import Cluster, NatsServer
+from support.nats_servers import Cluster, NatsServer
 
 from agentbook.base.errors import JournalUnavailable
 from agentbook.base.settings import Settings

@@ -30,11 +30,11 @@ from crash.cells import (
     prove_inside,
 )
 from crash.side_by_side import beginning, cell
-from deadlines import DEADLINE
-from gateways import Gateway
-from prerequisites import require_node
-from processes import wait_until
-from tiers import EXHAUSTIVE
+from support.deadlines import DEADLINE
+from support.gateways import Gateway
+from support.prerequisites import require_node
+from support.processes import wait_until
+from support.tiers import EXHAUSTIVE
 
 from agentbook import crashlab
 from agentbook.base.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook

@@ -11,8 +11,8 @@ from dataclasses import asdict
 import pytest
 from agents import cells
 from agents.ledger import Ledger
-from deadlines import DEADLINE
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import ResumeHalt
 from agentbook.base import system

@@ -9,7 +9,7 @@ import pytest
 from crash.chaos.blows import blows
 from crash.chaos.storm import storm
 from crash.chaos.weather import Weather
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 
 def test_a_seed_is_a_schedule():

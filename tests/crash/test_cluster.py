@@ -8,9 +8,9 @@ import time
 
 import pytest
 from crash.races import race
-from deadlines import DEADLINE
-from nats_servers import Cluster, deadlines_expire
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.nats_servers import Cluster, deadlines_expire
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook import open as open_book

@@ -14,8 +14,8 @@ import pytest
 from agents import fleet
 from crash.side_by_side import beginning, cell
 from crash.test_waits import count, events, start
-from deadlines import DEADLINE
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook.durable.journal.records import Claim
 from agentbook.jetstream.client.streams import HISTORY, TASKS, TIMERS

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from agents import planted_bugs
 from agents.planted_bugs import BUGS, clerk, payments, plain, transfer
-from tiers import EXHAUSTIVE
+from support.tiers import EXHAUSTIVE
 
 from agentbook import Failure, crashlab, happened, workflow
 from agentbook.base.errors import ConfigError, UsageError

@@ -8,8 +8,8 @@ from __future__ import annotations
 import pytest
 from agents import fleet, stormy
 from crash.side_by_side import beginning, cell
-from deadlines import DEADLINE
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import SagaAborted
 from agentbook.base import system

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from agents import billing, dying, held
 from agents.ledger import Ledger
-from deadlines import DEADLINE, NEVER
 from live.durable.calls.test_halt_messages import short_message
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 from agentbook import crashlab
 from agentbook.base import system

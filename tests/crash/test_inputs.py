@@ -7,8 +7,8 @@ import random
 
 import pytest
 from agents import fleet
-from deadlines import DEADLINE
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import InputPlaced

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from agents import billing
 from agents.ledger import Ledger
-from deadlines import NEVER
+from support.deadlines import NEVER
 
 from agentbook import crashlab
 from agentbook.base import failpoints

@@ -6,9 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from nats_servers import Cluster
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.nats_servers import Cluster
+from support.processes import wait_until
 
 import agentbook
 from agentbook import Settings, workflow

@@ -28,7 +28,7 @@ from crash.cells import (
     prove_inside,
 )
 from crash.side_by_side import Place, beginning, cell
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 from agentbook import RunHalted, crashlab
 from agentbook.base.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook

@@ -9,9 +9,9 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from live.journal_steps import Proxy, Step, outcome, through_proxy
-from nats_servers import deadlines_expire
+from support.deadlines import DEADLINE, NEVER
+from support.journal_steps import Proxy, Step, outcome, through_proxy
+from support.nats_servers import deadlines_expire
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow

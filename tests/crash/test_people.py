@@ -6,8 +6,8 @@ from contextlib import ExitStack
 
 import pytest
 from agents import clerks
-from deadlines import DEADLINE
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import crashlab
 from agentbook.book.runtime.definitions import first_snapshot

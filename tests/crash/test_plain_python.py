@@ -9,8 +9,8 @@ from dataclasses import replace
 
 from agents.ledger import Ledger
 from agents.made_up import half, made_up
-from made_up_programs import a_program
-from tiers import EXHAUSTIVE
+from support.made_up_programs import a_program
+from support.tiers import EXHAUSTIVE
 
 from agentbook import AgentbookError, crashlab
 from agentbook import open as open_book

@@ -14,7 +14,7 @@ import subprocess
 from contextlib import ExitStack
 
 import pytest
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool

@@ -10,8 +10,8 @@ from agents import provided
 from agents.ledger import Ledger
 from agents.program import SLOW_TO_LOAD
 from crash import pydantic_ai_kills
-from deadlines import DEADLINE
 from providers.script import Answer, Call, Held, Refusal
+from support.deadlines import DEADLINE
 
 from agentbook import crashlab
 from agentbook.agents.worker import agent_loop

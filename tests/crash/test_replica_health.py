@@ -10,10 +10,10 @@ import threading
 from contextlib import suppress
 
 import pytest
-from commands import run_agentbook
-from deadlines import DEADLINE
-from nats_servers import Cluster
-from processes import suspend, wait_until
+from support.commands import run_agentbook
+from support.deadlines import DEADLINE
+from support.nats_servers import Cluster
+from support.processes import suspend, wait_until
 
 import agentbook
 from agentbook.base.errors import JournalUnavailable

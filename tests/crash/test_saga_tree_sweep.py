@@ -8,8 +8,8 @@ from contextlib import suppress
 
 import pytest
 from agents import sagas
-from deadlines import DEADLINE
-from tiers import EXHAUSTIVE
+from support.deadlines import DEADLINE
+from support.tiers import EXHAUSTIVE
 
 from agentbook import SagaAborted, crashlab
 from agentbook.base.errors import RunHalted, RunNotFound

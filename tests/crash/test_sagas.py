@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from agents import sagas
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 from agentbook import SagaAborted, crashlab
 from agentbook.base.errors import RunCancelledError, RunHalted

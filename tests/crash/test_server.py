@@ -5,8 +5,8 @@ import time
 
 import pytest
 from agents.ledger import Ledger
-from deadlines import DEADLINE, NEVER
-from processes import alive, wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.processes import alive, wait_until
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, crashlab, tool

@@ -1,7 +1,7 @@
 """A stop survives the death of the holder that it interrupts, and of the one that carries it out."""
 
 import pytest
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 from agentbook import Agent, ScriptedModel, ToolCall, crashlab, tool
 

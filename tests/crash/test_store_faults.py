@@ -7,8 +7,8 @@ import random
 from collections import Counter
 
 import pytest
-from faulty_network import FATES, faulty
-from live.journal_steps import Step, outcome
+from support.faulty_network import FATES, faulty
+from support.journal_steps import Step, outcome
 
 from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall
 from agentbook.durable.journal.records import Commit

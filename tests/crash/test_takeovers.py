@@ -14,8 +14,8 @@ from agents.ledger import Ledger
 from crash.test_engines import at_rest, standing
 from crash.test_holders import attacher
 from crash.test_waits import claims, events, start
-from deadlines import DEADLINE, NEVER
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 from agentbook import crashlab
 from agentbook.crashlab import Fault

@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 from agents import trees
 from agents.ledger import Ledger
-from deadlines import DEADLINE, NEVER
-from tiers import EXHAUSTIVE
+from support.deadlines import DEADLINE, NEVER
+from support.tiers import EXHAUSTIVE
 
 from agentbook import crashlab
 from agentbook.book.runtime.definitions import first_snapshot

@@ -9,9 +9,9 @@ from datetime import UTC, datetime
 
 import pytest
 from agents import fleet
-from deadlines import DEADLINE, NEVER
-from processes import wait_until
-from tiers import times
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
+from support.tiers import times
 
 from agentbook import Budget, LimitReached, crashlab, handler
 from agentbook import open as open_book

@@ -24,8 +24,8 @@ from pathlib import Path
 
 import httpx2
 import yaml
-from nats_servers import NatsServer, free_ports
-from processes import wait_until
+from support.nats_servers import NatsServer, free_ports
+from support.processes import wait_until
 
 import agentbook
 

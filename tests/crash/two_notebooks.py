@@ -15,7 +15,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from kernels import Kernel
+from support.kernels import Kernel
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded

@@ -13,8 +13,8 @@ from itertools import product
 from pathlib import Path
 
 import pytest
-from jupyter_lab import ROOT
 from playwright.sync_api import expect
+from support.jupyter_lab import ROOT
 
 pytestmark = [pytest.mark.timeout(900)]
 

@@ -9,9 +9,9 @@ import io
 from base64 import b64decode
 from itertools import pairwise
 
-from jupyter_lab import ROOT
 from PIL import Image
 from playwright.sync_api import expect
+from support.jupyter_lab import ROOT
 
 EXAMPLES = True
 """The lab's folder holds the example notebooks."""

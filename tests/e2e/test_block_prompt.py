@@ -2,15 +2,15 @@
 
 from pathlib import Path
 
-from jupyter_lab import choose
 from playwright.sync_api import expect
+from support.jupyter_lab import choose
 
 AGENTS = f"""
 import sys
 sys.path.append({str(Path(__file__).parents[1])!r})
 %load_ext agentbook
 from agentbook import journaled
-from refund_desk import ask, refunded
+from support.refund_desk import ask, refunded
 """
 
 

@@ -8,12 +8,12 @@ from io import BytesIO
 from pathlib import Path
 
 import pytest
-from deadlines import DEADLINE
-from jupyter_lab import choose
 from nbconvert import HTMLExporter
 from playwright.sync_api import expect
-from processes import wait_until
 from pypdf import PdfReader
+from support.deadlines import DEADLINE
+from support.jupyter_lab import choose
+from support.processes import wait_until
 
 HOSTILE = "<img src=x onerror=\"window.hacked='image'\"><script>window.hacked='script'</script>"
 

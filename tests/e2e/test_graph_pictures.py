@@ -8,12 +8,12 @@ import shutil
 import subprocess
 from functools import partial
 
-import graph_runs
 import pytest
-from deadlines import DEADLINE
-from jupyter_lab import ROOT
 from playwright.sync_api import expect
-from prerequisites import require_node
+from support import graph_runs
+from support.deadlines import DEADLINE
+from support.jupyter_lab import ROOT
+from support.prerequisites import require_node
 
 from agentbook.views import widget_sources
 from agentbook.views.graph.run_graph import of_batch

@@ -3,11 +3,11 @@
 import asyncio
 
 import pytest
-from deadlines import DEADLINE
 from fastapi import FastAPI
-from gateways import serve_command, serving
-from jupyter_lab import choose
 from playwright.sync_api import expect
+from support.deadlines import DEADLINE
+from support.gateways import serve_command, serving
+from support.jupyter_lab import choose
 
 from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, gateway, tool, verify, workflow
 from agentbook.gateway import tokens

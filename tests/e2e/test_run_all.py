@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 
 import nbformat
-from deadlines import DEADLINE
 from nbclient import NotebookClient
 from playwright.sync_api import expect
+from support.deadlines import DEADLINE
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded

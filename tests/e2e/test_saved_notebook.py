@@ -6,9 +6,9 @@ import subprocess
 import sys
 
 import pytest
-from deadlines import DEADLINE
-from jupyter_lab import ROOT
 from playwright.sync_api import expect
+from support.deadlines import DEADLINE
+from support.jupyter_lab import ROOT
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])

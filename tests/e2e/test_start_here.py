@@ -7,9 +7,9 @@ import shutil
 import subprocess
 import sys
 
-from deadlines import DEADLINE
-from jupyter_lab import KERNEL, ROOT
 from playwright.sync_api import expect
+from support.deadlines import DEADLINE
+from support.jupyter_lab import KERNEL, ROOT
 
 EXAMPLES = True
 """The lab's folder holds the example notebooks."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 
 from playwright.sync_api import expect
-from processes import wait_until
+from support.processes import wait_until
 
 OLDER = '''
 %load_ext agentbook

@@ -3,7 +3,7 @@
 import os
 
 import pytest
-from gateways import serving
+from support.gateways import serving
 
 import agentbook
 from agentbook.base.settings import Settings

@@ -7,9 +7,9 @@ import os
 import subprocess
 from pathlib import Path
 
-import api_agents
 import pytest
-from gateways import serve_command
+from support import api_agents
+from support.gateways import serve_command
 
 TOOLS = Path(os.environ["OPENAPI_TOOLS"]).absolute()
 AGENTS = [each.name for each in api_agents.ALL]

@@ -11,11 +11,11 @@ from types import SimpleNamespace
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
-from gateways import serve_command
-from prerequisites import require_node
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
-from shop_agents import AGENTS, refunded
+from support.deadlines import DEADLINE
+from support.gateways import serve_command
+from support.prerequisites import require_node
+from support.shop_agents import AGENTS, refunded
 
 from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, tool, workflow
 from agentbook.gateway import tokens

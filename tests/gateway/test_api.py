@@ -4,13 +4,13 @@ import asyncio
 import re
 from concurrent.futures import ThreadPoolExecutor
 
-import api_agents
 import jsonschema_rs
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
 from pydantic_ai.models.test import TestModel
-from reasons import raises_reason
+from support import api_agents
+from support.deadlines import DEADLINE
+from support.reasons import raises_reason
 
 import agentbook
 from agentbook.base.errors import OperationRejected
@@ -109,7 +109,7 @@ def test_every_endpoint_limits_the_number_of_json_values(http, gateway):
 
 
 def test_serialized_looking_value_stays_data(http, gateway):
-    given = [{"$type": "dataclass", "class": "api_agents:Order", "fields": {}}, {"$blob": {"sha256": "0"}}]
+    given = [{"$type": "dataclass", "class": "support.api_agents:Order", "fields": {}}, {"$blob": {"sha256": "0"}}]
     run = started(http, "tagged", "identity", given)
     assert run["input"] == run["output"] == gateway.book.get("tagged").wait() == given
 

@@ -10,10 +10,10 @@ from datetime import timedelta
 
 import httpx2
 import pytest
-from deadlines import DEADLINE, NEVER
-from gateways import serving
-from nats_servers import deadlines_expire
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.gateways import serving
+from support.nats_servers import deadlines_expire
+from support.processes import wait_until
 
 import agentbook
 from agentbook.base import codec

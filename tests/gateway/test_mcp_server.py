@@ -4,11 +4,11 @@ from contextlib import asynccontextmanager
 
 import httpx2
 import pytest
-from deadlines import DEADLINE
-from gateways import serving
 from mcp import Client
 from mcp.client.streamable_http import streamable_http_client
-from shop_agents import AGENTS, refunded
+from support.deadlines import DEADLINE
+from support.gateways import serving
+from support.shop_agents import AGENTS, refunded
 
 from agentbook import workflow
 

@@ -11,10 +11,10 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from deadlines import DEADLINE
-from gateways import environment_of, serving
-from processes import wait_until
 from prometheus_client.parser import text_string_to_metric_families
+from support.deadlines import DEADLINE
+from support.gateways import environment_of, serving
+from support.processes import wait_until
 from typer.testing import CliRunner
 
 import agentbook

@@ -6,13 +6,13 @@ import json
 import sys
 from contextlib import contextmanager
 
-import api_agents
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
-from gateways import serving
-from processes import wait_until
 from pydantic_ai.models.test import TestModel
+from support import api_agents
+from support.deadlines import DEADLINE
+from support.gateways import serving
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, sub_agent, workflow
 from agentbook.durable.runs import inputs

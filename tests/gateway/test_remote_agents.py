@@ -7,10 +7,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from gateways import serving
-from prerequisites import require_node
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.gateways import serving
+from support.prerequisites import require_node
+from support.processes import wait_until
 
 import agentbook
 from agentbook import Agent, ScriptedModel

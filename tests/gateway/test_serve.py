@@ -8,9 +8,9 @@ import subprocess
 
 import httpx2
 import pytest
-from deadlines import DEADLINE
-from gateways import environment_of, serve_command
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.gateways import environment_of, serve_command
+from support.processes import wait_until
 from typer.testing import CliRunner
 
 import agentbook

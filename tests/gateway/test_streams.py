@@ -10,9 +10,9 @@ from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from gateways import serve_command
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.gateways import serve_command
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, workflow
 from agentbook.book.live.followers import LiveChat, LiveRun

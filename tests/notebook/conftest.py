@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 from agents.ledger import Ledger
-from ipykernels import INSTALLED, path_of
-from kernels import Kernel
+from support.ipykernels import INSTALLED, path_of
+from support.kernels import Kernel
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
@@ -16,7 +16,7 @@ import asyncio, logging, os, threading
 from pathlib import Path
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agents.ledger import note
-from deadlines import DEADLINE, NEVER
+from support.deadlines import DEADLINE, NEVER
 
 book = %agentbook up
 gates = Path(os.environ["GATES"])

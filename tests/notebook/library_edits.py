@@ -10,10 +10,10 @@ import uuid
 from contextlib import closing
 
 import pytest
-from deadlines import DEADLINE
-from kernels import Kernel
 from providers.script import Answer, Call
 from providers.server import ModelServer
+from support.deadlines import DEADLINE
+from support.kernels import Kernel
 
 TOOLS = '''
 import json, os, signal, threading, time

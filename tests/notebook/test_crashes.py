@@ -6,7 +6,7 @@ import re
 import sys
 
 import pytest
-from processes import wait_until
+from support.processes import wait_until
 
 
 def output(cell):

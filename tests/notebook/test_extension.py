@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from kernels import Kernel
+from support.kernels import Kernel
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from ipykernels import INSTALLED, versions
+from support.ipykernels import INSTALLED, versions
 
 
 @pytest.fixture(scope="module", params=versions())

@@ -11,7 +11,9 @@ from notebook.test_dashboard import ask
 
 @pytest.fixture
 def run(kernel):
-    cell = kernel.execute("from agentbook import journaled\nfrom refund_desk import ask, refunded\nrefunded.clear()")
+    cell = kernel.execute(
+        "from agentbook import journaled\nfrom support.refund_desk import ask, refunded\nrefunded.clear()"
+    )
     assert not cell.errors, cell.errors[0]
     return f"r{uuid.uuid4().hex[:8]}"
 

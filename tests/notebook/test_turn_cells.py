@@ -5,7 +5,7 @@ from __future__ import annotations
 import nbformat
 import pytest
 from crash.two_notebooks import storm
-from kernels import Kernel
+from support.kernels import Kernel
 
 ECHO = """
 async def echo(request):

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from bs4 import BeautifulSoup, Tag
-from kernels import WIDGET, Cell, Kernel
+from support.kernels import WIDGET, Cell, Kernel
 
 import agentbook
 
@@ -28,7 +28,7 @@ ATTACKS = {
 SCENE = '''
 import contextlib, dataclasses, shlex
 import agentbook
-from commands import run_agentbook
+from support.commands import run_agentbook
 from IPython.display import SVG, display
 from pydantic_evals import Case, Dataset
 from agentbook import ModelReply, RunHalted, workflow

@@ -11,8 +11,8 @@ from importlib.metadata import Distribution, distribution
 from pathlib import Path
 
 import pytest
-from distributions import ROOT, build
 from packaging.requirements import Requirement
+from support.distributions import ROOT, build
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded

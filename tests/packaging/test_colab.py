@@ -9,8 +9,8 @@ from pathlib import Path
 
 import nbformat
 import pytest
-from distributions import ROOT, build
-from kernels import WIDGET, Kernel
+from support.distributions import ROOT, build
+from support.kernels import WIDGET, Kernel
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded

@@ -8,7 +8,7 @@ from email.parser import Parser
 from pathlib import Path
 
 import pytest
-from distributions import ROOT, build
+from support.distributions import ROOT, build
 
 
 def files_of(wheel: Path) -> set[str]:

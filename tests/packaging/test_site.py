@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 import pytest
-from distributions import ROOT
+from support.distributions import ROOT
 
 import agentbook
 

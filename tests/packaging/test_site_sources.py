@@ -3,7 +3,7 @@
 import re
 import runpy
 
-from distributions import ROOT
+from support.distributions import ROOT
 
 import agentbook
 

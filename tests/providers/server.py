@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 from providers.gemini import read
 from providers.script import Answer, Cut, Held, Item, Refusal

@@ -12,7 +12,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from processes import wait_until
+from support.processes import wait_until
 
 from agentbook import Agent, ProviderModel, RunHalted, crashlab, tool
 

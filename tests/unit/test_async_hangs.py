@@ -31,6 +31,6 @@ def test_follows():
 
 def test_a_hung_test_with_an_async_fixture_does_not_block_the_next(pytester: pytest.Pytester):
     pytester.makepyfile(TESTS)
-    result = pytester.runpytest("--disable-plugin-autoload", "-p", "anyio.pytest_plugin", "-p", "async_hangs")
+    result = pytester.runpytest("--disable-plugin-autoload", "-p", "anyio.pytest_plugin", "-p", "support.async_hangs")
     result.assert_outcomes(failed=1, passed=1)
     result.stdout.fnmatch_lines(["*stderr teardown*", "*await asyncio.Event().wait()"])

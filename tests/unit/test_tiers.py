@@ -3,7 +3,8 @@
 import pytest
 
 CONFTEST = """
-import pytest, tiers
+import pytest
+from support import tiers
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
@@ -14,7 +15,8 @@ def pytest_generate_tests(metafunc):
 """
 
 TEST = """
-import pytest, tiers
+import pytest
+from support import tiers
 
 pytestmark = [{markers}]
 

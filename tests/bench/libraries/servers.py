@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from nats_servers import free_ports
+from support.nats_servers import free_ports
 
 INSTALLED = Path(__file__).parents[3] / "build" / "peers"
 """Where `make bench-peers` installs the libraries and their servers."""

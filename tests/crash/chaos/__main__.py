@@ -11,11 +11,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-import clock_jumps
 from crash import outages
 from crash.chaos.blows import BAD_DAYS
 from crash.chaos.storm import storm
 from crash.chaos.weather import Weather
+from support import clock_jumps
 
 
 def main() -> int:

@@ -15,7 +15,7 @@ from agents import stormy
 from crash.chaos.blows import REMOTE, ROLES, Blow, bad_days, blows
 from crash.chaos.weather import Report, Times
 from crash.outages import OF_THE_DISK, Site, clocks_off, damage, kill, stopped
-from nats_servers import Cluster, NatsServer
+from support.nats_servers import Cluster, NatsServer
 
 from agentbook import crashlab
 from agentbook import open as open_book

@@ -12,7 +12,7 @@ from crash.chaos.adversary import Adversary, url_of
 from crash.chaos.people import People
 from crash.chaos.weather import Report, Times, Weather
 from crash.outages import Site
-from nats_servers import Cluster, NatsServer
+from support.nats_servers import Cluster, NatsServer
 
 from agentbook import open as open_book
 from agentbook.base.settings import Settings

@@ -15,7 +15,6 @@ from langchain.agents.structured_output import ToolStrategy
 from langchain.tools import ToolRuntime, tool
 from langchain_anthropic import ChatAnthropic
 from langchain_openai import ChatOpenAI
-from library_shop import calls
 from llama_index.core import PromptTemplate, SummaryIndex
 from llama_index.core.agent.workflow import AgentWorkflow, FunctionAgent
 from llama_index.core.schema import TextNode
@@ -25,6 +24,7 @@ from llama_index.llms.openai import OpenAI
 from providers.script import Answer
 from providers.server import ModelServer
 from pydantic import BaseModel
+from support.library_shop import calls
 
 from agentbook import AgentbookWarning, journaled, journaled_tools
 

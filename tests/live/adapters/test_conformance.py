@@ -1,4 +1,4 @@
-"""What every agent must do, whether it is our own `Agent` or runs through an adapter (`tests/agent_hosts.py`).
+"""What every agent must do, whether it is our own `Agent` or runs through an adapter (`tests/support/agent_hosts.py`).
 
 Effects are counted outside the journal: in a list, or in a file if the process is killed. Every journal is audited when
 its test ends.
@@ -12,13 +12,13 @@ from collections import Counter
 from contextlib import suppress
 
 import pytest
-from agent_hosts import AGENT_HOSTS, TOKENS, HostedTool
 from agents import checkout
 from crash.side_by_side import beginning, cell
-from deadlines import DEADLINE, NEVER
-from library_loops import LOOPS, SLOW_IMPORTS
-from processes import wait_until
-from tiers import EXHAUSTIVE
+from support.agent_hosts import AGENT_HOSTS, TOKENS, HostedTool
+from support.deadlines import DEADLINE, NEVER
+from support.library_loops import LOOPS, SLOW_IMPORTS
+from support.processes import wait_until
+from support.tiers import EXHAUSTIVE
 
 from agentbook import (
     Agent,

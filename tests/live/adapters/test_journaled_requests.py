@@ -14,11 +14,11 @@ import openai
 import pytest
 import requests
 from google import genai
-from library_loops import Setup
-from library_shop import FINAL, ONCE, Shop
 from providers.script import Answer, Call, Cut, Held, Refusal
 from providers.server import KEY, ModelServer
-from tiers import slow
+from support.library_loops import Setup
+from support.library_shop import FINAL, ONCE, Shop
+from support.tiers import slow
 
 from agentbook import AgentbookWarning, Budget, ConfigError, FunctionAgent, RunHalted, journaled, journaled_tools
 

@@ -9,7 +9,6 @@ from datetime import timedelta
 from typing import Annotated
 
 import pytest
-from deadlines import DEADLINE, NEVER
 from fastmcp import FastMCP
 from mcp.shared.exceptions import ConnectionClosedError, RequestTimeoutError
 from pydantic import BaseModel, Field
@@ -38,7 +37,8 @@ from pydantic_ai.messages import ModelResponse, PartStartEvent, TextPart, ToolCa
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.toolsets import AbstractToolset
-from reasons import raises_reason
+from support.deadlines import DEADLINE, NEVER
+from support.reasons import raises_reason
 
 from agentbook import (
     AgentbookWarning,

@@ -9,9 +9,7 @@ from dataclasses import dataclass, field
 
 import anyio
 import pytest
-from deadlines import DEADLINE, NEVER
 from fastmcp import FastMCP
-from processes import wait_until
 from providers import script
 from pydantic import BaseModel, Field
 from pydantic_ai import (
@@ -41,6 +39,8 @@ from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls
 from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.native_tools import MCPServerTool
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 import agentbook
 from agentbook import (

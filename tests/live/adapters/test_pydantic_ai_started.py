@@ -7,16 +7,16 @@ import pickle
 from pathlib import Path
 
 import pytest
-from agents import support
+from agents import helpdesk
+from agents.helpdesk import Answer, calling, careful, pay, payer
 from agents.ledger import Ledger
-from agents.support import Answer, calling, careful, pay, payer
-from deadlines import DEADLINE
 from openai import AsyncOpenAI
-from processes import environment, python
 from providers import script
 from pydantic_ai import Agent, BinaryContent
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
+from support.deadlines import DEADLINE
+from support.processes import environment, python
 
 import agentbook
 from agentbook import (
@@ -136,7 +136,7 @@ def test_what_it_lacks_is_said_before_a_run_begins(new_book):
 
     book = new_book()
     for agent, more, told in [
-        (support.personal, {}, "deps="),
+        (helpdesk.personal, {}, "deps="),
         (Agent(), {}, "model="),
         (Agent("test", output_type=Local), {}, "inside a function"),
         (payer, {"saga": True}, "run.saga"),
@@ -165,8 +165,8 @@ def test_its_code_is_its_model_tools_instructions_output_and_deps():
 
 
 def test_a_worker_serves_the_agents_of_a_module_that_can_run():
-    found = startables_in(vars(support))
-    assert (sorted(found), found["personal"]) == (["Careful-payer", "payer", "personal"], support.for_customers)
+    found = startables_in(vars(helpdesk))
+    assert (sorted(found), found["personal"]) == (["Careful-payer", "payer", "personal"], helpdesk.for_customers)
 
 
 def test_a_providers_model_goes_to_a_child_process(monkeypatch):
@@ -207,10 +207,10 @@ def test_a_saga_above_it_names_the_calls_that_it_cannot_undo(new_book):
 def test_a_worker_takes_over_after_a_kill_and_makes_the_deps_anew(new_book, ledger):
     book, given = new_book(ack_wait=1), {"customer": 7, "text": "go"}
     with crashlab.holder(
-        support.for_customers, engine=False, fault="after_result:pay", start="r", input=given
+        helpdesk.for_customers, engine=False, fault="after_result:pay", start="r", input=given
     ) as first:
         first.wait()
-    command = "import runpy; runpy.run_module('agentbook', run_name='__main__')", "worker", "agents.support"
+    command = "import runpy; runpy.run_module('agentbook', run_name='__main__')", "worker", "agents.helpdesk"
     with python(*command, env=environment(book.settings), cwd=Path(__file__).parents[2]):
         assert book.get("r").wait() == "go | paid | customer 7"
     assert (ledger.count("pay"), ledger.count("model")) == (1, 3)

@@ -5,12 +5,12 @@ from decimal import Decimal
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
-from processes import wait_until
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.usage import RequestUsage
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import Agent, Durable, ModelReply, OutcomeUnknown, ResumeHalt, ScriptedModel, tool
 from agentbook.book.live.chat_actions import act

@@ -4,8 +4,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from deadlines import DEADLINE
-from processes import environment
+from support.deadlines import DEADLINE
+from support.processes import environment
 
 pexpect = pytest.importorskip("pexpect")
 
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.posix]
 
 SCRIPT = """
 from agentbook import journaled
-from refund_desk import ask, refunded
+from support.refund_desk import ask, refunded
 
 with journaled("r"):
     ask("Refund 1, 2 and 3.", pool=True)

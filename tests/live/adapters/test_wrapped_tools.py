@@ -8,13 +8,13 @@ from dataclasses import dataclass
 
 import openai
 import pytest
-from deadlines import DEADLINE
-from library_loops import Setup, openai_loop
-from library_shop import calls
-from processes import wait_until
 from providers.script import Answer
 from providers.server import ModelServer
 from pydantic_evals import Case, Dataset
+from support.deadlines import DEADLINE
+from support.library_loops import Setup, openai_loop
+from support.library_shop import calls
+from support.processes import wait_until
 
 from agentbook import AgentbookWarning, ConfigError, FunctionAgent, journaled, journaled_tools
 

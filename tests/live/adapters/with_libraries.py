@@ -14,7 +14,6 @@ import httpx
 import httpx2
 import openai
 import pytest
-from deadlines import NEVER
 from langchain.agents import create_agent
 from langchain.agents.structured_output import ToolStrategy
 from langchain.tools import BaseTool, ToolRuntime
@@ -25,11 +24,12 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
-from library_loops import LOOPS, Setup, graph_of
-from library_shop import FINAL, MAIL, ONCE, REFUND, Crash, Shop, calls
 from providers.script import Answer
 from providers.server import ModelServer
 from pydantic import BaseModel
+from support.deadlines import NEVER
+from support.library_loops import LOOPS, Setup, graph_of
+from support.library_shop import FINAL, MAIL, ONCE, REFUND, Crash, Shop, calls
 
 from agentbook import (
     AgentbookWarning,

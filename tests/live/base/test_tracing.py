@@ -5,13 +5,13 @@ import threading
 from datetime import timedelta
 
 import pytest
-from deadlines import DEADLINE
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import StatusCode
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import (
     Agent,

@@ -9,9 +9,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from processes import environment, python, suspend, wait_until
-from reasons import raises_reason
+from support.deadlines import DEADLINE, NEVER
+from support.processes import environment, python, suspend, wait_until
+from support.reasons import raises_reason
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool

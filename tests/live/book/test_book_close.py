@@ -7,8 +7,8 @@ import sys
 import threading
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from processes import environment
+from support.deadlines import DEADLINE, NEVER
+from support.processes import environment
 
 from agentbook import Agent, ScriptedModel, Settings, ToolCall, handler, tool
 from agentbook.base.errors import UsageError

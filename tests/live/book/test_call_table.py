@@ -7,8 +7,8 @@ from datetime import timedelta
 
 import pandas as pd
 import pytest
-from commands import run_agentbook
-from processes import environment
+from support.commands import run_agentbook
+from support.processes import environment
 
 from agentbook import (
     Agent,

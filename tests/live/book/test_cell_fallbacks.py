@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from deadlines import NEVER
+from support.deadlines import NEVER
 
 from agentbook.base.errors import StepMismatch
 

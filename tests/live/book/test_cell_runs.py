@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import pytest
-from compose_runs import Work
-from deadlines import DEADLINE, NEVER
-from reasons import raises_reason
+from support.compose_runs import Work
+from support.deadlines import DEADLINE, NEVER
+from support.reasons import raises_reason
 
 import agentbook
 from agentbook import Agent, Fenced, ResumeHalt, SagaAborted, ScriptedModel, Task

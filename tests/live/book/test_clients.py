@@ -4,7 +4,7 @@ import asyncio
 import sys
 
 import pytest
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 import agentbook
 from agentbook import Agent, RunHalted, ScriptedModel, workflow

@@ -8,10 +8,10 @@ from datetime import date
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
-from processes import wait_until
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-import graph_runs
+from support import graph_runs
 
 
 def lines(run):

@@ -11,9 +11,9 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
-from deadlines import DEADLINE
-from gateways import environment_of
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.gateways import environment_of
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow
 from agentbook.agents.hooks import Webhook

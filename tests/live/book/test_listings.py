@@ -6,9 +6,9 @@ from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 
 import pytest
-import tiers
-from big_books import copy_runs, messages_read
-from processes import wait_until
+from support import tiers
+from support.big_books import copy_runs, messages_read
+from support.processes import wait_until
 from typer.testing import CliRunner
 
 import agentbook

@@ -5,7 +5,7 @@ import json
 import pytest
 from agents import held
 from agents.ledger import Ledger
-from processes import wait_until
+from support.processes import wait_until
 from typer.testing import CliRunner
 
 import agentbook

@@ -4,8 +4,8 @@ import asyncio
 import threading
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.base.errors import (

@@ -6,8 +6,8 @@ import os
 import signal
 
 import pytest
-from deadlines import DEADLINE
-from processes import suspend
+from support.deadlines import DEADLINE
+from support.processes import suspend
 
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.streams import RUNS

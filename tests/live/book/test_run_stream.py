@@ -5,8 +5,8 @@ import threading
 from dataclasses import replace
 
 import pytest
-from deadlines import DEADLINE
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import (
     Agent,

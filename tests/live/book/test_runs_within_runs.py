@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
-from code_timeouts import LIMIT, calling_executions, expire_timeouts
-from deadlines import DEADLINE
-from processes import wait_until
+from support.code_timeouts import LIMIT, calling_executions, expire_timeouts
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import Agent, Failure, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.base.errors import OutcomeUnknown, ResumeHalt, RunFailed, RunHalted

@@ -9,10 +9,10 @@ from functools import partial
 import pytest
 from agents import held
 from agents.ledger import Ledger
-from deadlines import NEVER
-from handler_runs import snapshot
 from live.book.test_resume_all import asks, calling, charge, look, send, start_with_bug
-from processes import environment, wait_until
+from support.deadlines import NEVER
+from support.handler_runs import snapshot
+from support.processes import environment, wait_until
 from typer.testing import CliRunner
 
 from agentbook import Budget, crashlab, handler

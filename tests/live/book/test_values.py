@@ -14,12 +14,12 @@ from typing import Annotated
 
 import pydantic
 import pytest
-from deadlines import DEADLINE, NEVER
-from processes import environment
 from pydantic import AfterValidator, BaseModel, SecretStr
 from pydantic_core import PydanticCustomError
-from reasons import raises_reason
-from tiers import slow
+from support.deadlines import DEADLINE, NEVER
+from support.processes import environment
+from support.reasons import raises_reason
+from support.tiers import slow
 from typer.testing import CliRunner
 
 import agentbook

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from agents import held
 from agents.ledger import Ledger
-from deadlines import DEADLINE, NEVER
-from processes import python, wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.processes import python, wait_until
 
 from agentbook import (
     Agent,

@@ -3,9 +3,9 @@
 import asyncio
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from engine_driver import a_run
-from live.journal_steps import through_proxy
+from support.deadlines import DEADLINE, NEVER
+from support.engine_driver import a_run
+from support.journal_steps import through_proxy
 
 from agentbook.book.reading import outcome
 from agentbook.book.reading.outcome import until

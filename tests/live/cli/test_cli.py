@@ -12,9 +12,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 import typer
-from commands import run_agentbook
-from deadlines import DEADLINE, NEVER
-from processes import environment, wait_until
+from support.commands import run_agentbook
+from support.deadlines import DEADLINE, NEVER
+from support.processes import environment, wait_until
 
 import agentbook
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, handler, tool, workflow

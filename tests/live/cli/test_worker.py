@@ -10,10 +10,10 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from deadlines import DEADLINE, NEVER
 from live.project.test_documented_code import blocks
-from processes import wait_until
-from tiers import slow
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
+from support.tiers import slow
 
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.book.runtime.code_loading import load_source

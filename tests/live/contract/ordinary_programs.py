@@ -12,10 +12,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from urllib.error import URLError
 
-from code_timeouts import LIMIT
-from compose_runs import until
-from deadlines import NEVER
-from processes import wait_until
+from support.code_timeouts import LIMIT
+from support.compose_runs import until
+from support.deadlines import NEVER
+from support.processes import wait_until
 
 from agentbook import Failure, OutcomeUnknown
 

@@ -4,8 +4,8 @@ import asyncio
 import os
 from pathlib import Path
 
-from code_timeouts import repeat_recorded_timeouts
 from live.contract.probes import PROBES, RUN
+from support.code_timeouts import repeat_recorded_timeouts
 
 import agentbook
 from agentbook import Agent, ResumeHalt, ScriptedModel, ToolCall, handler, tool, workflow

@@ -7,8 +7,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_cancellation, outlast_timeout
-from compose_runs import until
+from support.code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_cancellation, outlast_timeout
+from support.compose_runs import until
 
 import agentbook
 from agentbook import (

@@ -5,11 +5,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-import tiers
-from code_timeouts import outlast_timeout
 from live.contract.ordinary_programs import PROGRAMS, REJECTED, clean_up_on_cancel, search, world
 from live.contract.plain_python import run_as_plain_python
-from processes import wait_until
+from support import tiers
+from support.code_timeouts import outlast_timeout
+from support.processes import wait_until
 
 from agentbook import Agent, ModelError, RetryPolicy, RunCancelledError, RunHalted, Task, ToolCall, tool, workflow
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from live.contract.probes import PROBES, effects
-from processes import environment
+from support.processes import environment
 
 from agentbook.crashlab import fork_server
 from agentbook.testing import audit

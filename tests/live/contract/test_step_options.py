@@ -1,7 +1,7 @@
 """``repeat=`` and ``on_unknown=`` across the turns of a handler, in forks, and where they do not apply."""
 
 import pytest
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 from agentbook import ConfigError, OutcomeUnknown, handler, workflow
 

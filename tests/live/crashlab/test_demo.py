@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from deadlines import DEADLINE
-from processes import naming, wait_until
-from tiers import EXHAUSTIVE, slow
+from support.deadlines import DEADLINE
+from support.processes import naming, wait_until
+from support.tiers import EXHAUSTIVE, slow
 
 from agentbook.base.failpoints import TURN_FAILPOINTS
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
 from pydantic_ai.models.test import TestModel
+from support.deadlines import DEADLINE
 
 from agentbook import (
     Agent,

@@ -11,7 +11,7 @@ import pytest
 from providers.script import Answer, Call, Refusal
 from providers.server import KEY
 from pydantic_ai.capabilities import ProcessHistory
-from tiers import times
+from support.tiers import times
 
 import agentbook
 from agentbook import Agent, Image, ModelRequest, ProviderModel, ScriptedModel, ToolCall, handler, tool

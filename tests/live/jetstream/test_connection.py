@@ -6,9 +6,9 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from compose_runs import until
-from deadlines import DEADLINE
-from nats_servers import NatsServer, deadlines_expire
+from support.compose_runs import until
+from support.deadlines import DEADLINE
+from support.nats_servers import NatsServer, deadlines_expire
 
 from agentbook.base.errors import JournalUnavailable, ServerError
 from agentbook.base.settings import Settings

@@ -4,8 +4,8 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from nats_servers import NatsServer
-from processes import wait_until
+from support.nats_servers import NatsServer
+from support.processes import wait_until
 
 import agentbook
 from agentbook.base import system

@@ -13,9 +13,9 @@ import time
 
 import psutil
 import pytest
-from deadlines import DEADLINE, NEVER
-from processes import alive, naming, python, wait_until
-from reasons import raises_reason
+from support.deadlines import DEADLINE, NEVER
+from support.processes import alive, naming, python, wait_until
+from support.reasons import raises_reason
 
 from agentbook.base import system
 from agentbook.base.errors import ConfigError, ServerError, UsageError

@@ -5,7 +5,7 @@ import threading
 import time
 
 import pytest
-from deadlines import DEADLINE, NEVER
+from support.deadlines import DEADLINE, NEVER
 
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.refusals import ConsumerGone

@@ -5,8 +5,8 @@ from contextlib import aclosing
 from dataclasses import replace
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from engine_driver import eventually
+from support.deadlines import DEADLINE, NEVER
+from support.engine_driver import eventually
 
 from agentbook.base.errors import JournalUnavailable
 from agentbook.jetstream.client.connection import connect

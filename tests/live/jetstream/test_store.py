@@ -13,10 +13,10 @@ import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
-from deadlines import DEADLINE
-from nats_servers import NatsServer
-from processes import python, suspend, wait_until
-from reasons import raises_reason
+from support.deadlines import DEADLINE
+from support.nats_servers import NatsServer
+from support.processes import python, suspend, wait_until
+from support.reasons import raises_reason
 from typer.testing import CliRunner
 
 import agentbook

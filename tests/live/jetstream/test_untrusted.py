@@ -12,11 +12,11 @@ import subprocess
 from dataclasses import replace
 
 import pytest
-from deadlines import DEADLINE
-from nats_servers import NatsServer
-from prerequisites import require_bindfs, require_second_user
-from processes import alive, python, suspend, wait_until
-from reasons import raises_reason
+from support.deadlines import DEADLINE
+from support.nats_servers import NatsServer
+from support.prerequisites import require_bindfs, require_second_user
+from support.processes import alive, python, suspend, wait_until
+from support.reasons import raises_reason
 
 import agentbook
 from agentbook.base import system

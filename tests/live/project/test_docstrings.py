@@ -24,10 +24,10 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-import docstring_shop as shop
 import pytest
-from processes import environment
 from providers.script import Answer, Call
+from support import docstring_shop as shop
+from support.processes import environment
 
 import agentbook
 from agentbook import crashlab
@@ -157,7 +157,7 @@ def test_an_example_that_uses_a_book_or_files(example, project, book, agent, req
 def test_the_example_of_a_crash_kills_its_process(book, settings):
     [example] = [example for example in EXAMPLES if example.name == KILLS_ITS_PROCESS]
     setup = (
-        "import agentbook, docstring_shop\n"
+        "import agentbook\nfrom support import docstring_shop\n"
         "from agentbook import crashlab\n"
         "book = agentbook.open()\n"
         "agent = docstring_shop.billing()\n"

@@ -20,9 +20,9 @@ from types import ModuleType
 
 import pytest
 import typer
-from kernels import Kernel
-from processes import environment, naming, wait_until
 from providers.script import Answer, Call
+from support.kernels import Kernel
+from support.processes import environment, naming, wait_until
 
 import agentbook
 from agentbook import crashlab

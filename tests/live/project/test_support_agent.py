@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import environment
-from tiers import slow
+from support.processes import environment
+from support.tiers import slow
 
 ROOT = Path(__file__).parents[3]
 EXAMPLE = ROOT / "notebooks/support_agent"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import threading
 
-from deadlines import DEADLINE
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import Agent, Image, ScriptedModel, ToolCall, handler, sub_agent, tool
 from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline

@@ -5,9 +5,9 @@ import json
 import threading
 
 import pytest
-from code_timeouts import LIMIT, outlast_timeout
-from deadlines import DEADLINE
-from reasons import raises_reason
+from support.code_timeouts import LIMIT, outlast_timeout
+from support.deadlines import DEADLINE
+from support.reasons import raises_reason
 from typer.testing import CliRunner
 
 from agentbook import RunHalted, StepMismatch, workflow

@@ -13,9 +13,9 @@ import random
 import re
 
 import pytest
-from generated_agents import Design, GeneratedAgent
-from program_hosts import RUN, InCell, Process, World
-from tiers import EXHAUSTIVE
+from support.generated_agents import Design, GeneratedAgent
+from support.program_hosts import RUN, InCell, Process, World
+from support.tiers import EXHAUSTIVE
 
 from agentbook import Durable, workflow
 from agentbook.book.cells.run_blocks import InCells

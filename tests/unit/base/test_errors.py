@@ -7,7 +7,7 @@ import pickle
 import re
 
 import pytest
-from reasons import raises_reason
+from support.reasons import raises_reason
 
 from agentbook.base import errors
 from agentbook.durable.calls import mismatches

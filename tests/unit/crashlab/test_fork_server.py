@@ -7,7 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 from agentbook.base import system
 from agentbook.crashlab.fork_server import Forked

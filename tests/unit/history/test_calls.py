@@ -1,8 +1,8 @@
 """A journal is read as calls, whichever form it stores them in."""
 
 import pytest
-import views_stories as stories
-from views_stories import Story
+from support import views_stories as stories
+from support.views_stories import Story
 
 from agentbook import UsageError
 from agentbook.durable.journal.records import (

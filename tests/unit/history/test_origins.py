@@ -1,8 +1,8 @@
 """Positions, processes, origins and crash predictions of handwritten journals."""
 
 import pytest
-import views_stories as stories
-from views_stories import Story
+from support import views_stories as stories
+from support.views_stories import Story
 
 from agentbook.durable.journal.records import (
     EffectKey,

@@ -1,6 +1,6 @@
 """Pieces of previews: whose are shown, and whose came too late."""
 
-from views_stories import Story
+from support.views_stories import Story
 
 from agentbook.durable.journal.records import ErrorInfo, FailedRequest
 from agentbook.history.previews import Listener, Preview

@@ -1,7 +1,7 @@
 """Classification of publish errors (internals/journal.md, Append), and parsing of ack subjects."""
 
 import pytest
-from reasons import raises_reason
+from support.reasons import raises_reason
 
 from agentbook.base.errors import ServerError
 from agentbook.jetstream.client.connection import check_version

@@ -5,7 +5,7 @@ import inspect
 from functools import partial
 
 import pytest
-from deadlines import NEVER
+from support.deadlines import NEVER
 
 from agentbook.base.errors import ConfigError
 from agentbook.durable.calls.tool_call_types import ToolCall

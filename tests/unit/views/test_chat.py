@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from views_stories import (
+from support.views_stories import (
     Story,
     before_the_kill,
     given_up,

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-import views_stories as stories
-from views_stories import Story
+from support import views_stories as stories
+from support.views_stories import Story
 
 from agentbook.book.reading.export import frame
 from agentbook.durable.journal.fold import Fold

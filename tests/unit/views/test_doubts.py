@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-import views_stories as stories
-from views_stories import Story
+from support import views_stories as stories
+from support.views_stories import Story
 
 from agentbook.durable.journal.fold import fold
 from agentbook.durable.journal.records import Resolution, StepAttempt, StepValue, ToolIntent

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
-from views_stories import Story
+from support.views_stories import Story
 
 from agentbook.history.previews import Preview
 from agentbook.views.chat.display import drafted

@@ -1,6 +1,6 @@
 """The translation of records into stream events."""
 
-from views_stories import Story, before_the_kill, given_up, killed_in_the_unsafe_tool, two_attempts
+from support.views_stories import Story, before_the_kill, given_up, killed_in_the_unsafe_tool, two_attempts
 
 from agentbook.durable.journal.records import (
     Answer,

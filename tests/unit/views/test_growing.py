@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 
 import pytest
-import views_stories
-from tiers import times
-from views_stories import Story
+from support import views_stories
+from support.tiers import times
+from support.views_stories import Story
 
 from agentbook import RetryPolicy
 from agentbook.durable.journal.records import (

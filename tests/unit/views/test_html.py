@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from html.parser import HTMLParser
 
-import views_stories as stories
-from views_stories import Story
+from support import views_stories as stories
+from support.views_stories import Story
 
 from agentbook.views.html import SCOPE, css, stylesheet
 from agentbook.views.timeline.run_timeline import build

@@ -1,7 +1,7 @@
 """Waits, retries and handlers without a journal, as views show them."""
 
 import pytest
-import views_stories as stories
+from support import views_stories as stories
 
 from agentbook.durable.journal.records import Claim, Commit, ErrorInfo, Wait
 from agentbook.durable.runs.retries import RetryPolicy

@@ -8,9 +8,9 @@ from textwrap import dedent
 from xml.etree import ElementTree
 
 import pytest
-import views_stories as stories
 from rich.cells import cell_len
-from views_stories import Story
+from support import views_stories as stories
+from support.views_stories import Story
 
 from agentbook.durable.journal.records import (
     Answer,

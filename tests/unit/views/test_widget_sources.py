@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from prerequisites import require_node
+from support.prerequisites import require_node
 
 from agentbook.base.errors import ConfigError
 from agentbook.views.widget_sources import module

@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from deadlines import DEADLINE, NEVER
 from mcp_types import CallToolResult, TextContent
-from processes import alive, wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.processes import alive, wait_until
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, mcp_tools

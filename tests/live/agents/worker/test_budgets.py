@@ -1,7 +1,7 @@
 """A run with an exhausted budget halts before its next request, and resumes the same turn once it is raised."""
 
 import pytest
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.base.errors import LimitReached

@@ -7,10 +7,10 @@ import weakref
 from functools import partial
 
 import pytest
-from deadlines import DEADLINE
-from handler_runs import snapshot
 from live.durable.calls.test_halt_messages import short_message
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.handler_runs import snapshot
+from support.processes import wait_until
 
 import agentbook
 from agentbook import Agent, RunHalted, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow

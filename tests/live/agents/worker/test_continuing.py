@@ -8,8 +8,8 @@ import threading
 from contextlib import contextmanager
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 from agentbook import Agent, ToolCall, crashlab, handler, tool
 from agentbook.agents.worker import worker

@@ -10,15 +10,15 @@ from typing import Annotated
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
-from handler_runs import snapshot
-from library_loops import openai_loop
-from library_shop import FINAL, Shop
-from processes import environment, wait_until
 from pydantic import AfterValidator
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
-from tiers import times
+from support.deadlines import DEADLINE
+from support.handler_runs import snapshot
+from support.library_loops import openai_loop
+from support.library_shop import FINAL, Shop
+from support.processes import environment, wait_until
+from support.tiers import times
 
 from agentbook import (
     Agent,

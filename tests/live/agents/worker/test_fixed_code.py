@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from handler_runs import snapshot
-from processes import wait_until
+from support.handler_runs import snapshot
+from support.processes import wait_until
 
 from agentbook import (
     Agent,

@@ -6,9 +6,9 @@ import threading
 from datetime import timedelta
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from handler_runs import counting, snapshot, tasks
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.handler_runs import counting, snapshot, tasks
+from support.processes import wait_until
 
 import agentbook
 from agentbook import RetryPolicy, ToolCall, handler

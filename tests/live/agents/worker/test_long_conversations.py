@@ -5,9 +5,9 @@ import threading
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
 from live.durable.calls.test_plain_python import result_or_halt
 from pydantic_ai.models.function import FunctionModel
+from support.deadlines import DEADLINE
 
 from agentbook import Agent, Image, ModelError, RunHalted, ScriptedModel, ToolCall, tool
 from agentbook.base import codec

@@ -8,10 +8,10 @@ from datetime import timedelta
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
-from processes import wait_until
 from pydantic_ai.messages import ModelResponse, TextPart
 from pydantic_ai.models.function import FunctionModel
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, Settings, ToolCall, sub_agent, workflow
 from agentbook.base.errors import ConfigError, ModelError, RunHalted

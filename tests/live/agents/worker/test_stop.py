@@ -6,8 +6,8 @@ import threading
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE, NEVER
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+from support.deadlines import DEADLINE, NEVER
 
 from agentbook import (
     Agent,

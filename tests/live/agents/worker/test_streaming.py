@@ -5,7 +5,7 @@ import threading
 import time
 
 import pytest
-from deadlines import DEADLINE, NEVER
+from support.deadlines import DEADLINE, NEVER
 
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, UsageError, handler, tool
 from agentbook.history.previews import Preview

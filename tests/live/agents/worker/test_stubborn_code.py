@@ -8,7 +8,7 @@ import threading
 import time
 
 import pytest
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 from agentbook import Agent, RunCancelledError, RunHalted, ScriptedModel, ToolCall, ValueNotJournalable, tool
 from agentbook.durable.runs.liveness import Holder

@@ -5,9 +5,9 @@ import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from handler_runs import tasks
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.handler_runs import tasks
+from support.processes import wait_until
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, SettableClock, ToolCall, handler, tool, workflow
 from agentbook import open as open_book

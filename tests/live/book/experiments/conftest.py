@@ -1,5 +1,5 @@
-import forked_shop
 import pytest
+from support import forked_shop
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ import sys
 
 import pandas as pd
 import pytest
-from deadlines import DEADLINE
-from processes import environment
+from support.deadlines import DEADLINE
+from support.processes import environment
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, UsageError, sub_agent, tool, workflow

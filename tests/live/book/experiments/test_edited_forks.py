@@ -8,8 +8,8 @@ import pandas as pd
 import PIL.Image
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
 from pydantic_ai.models.test import TestModel
+from support.deadlines import DEADLINE
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.base.errors import UsageError

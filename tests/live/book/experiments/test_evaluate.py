@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pydantic_ai
 import pytest
-from processes import environment
 from pydantic_ai.models.test import TestModel
 from pydantic_evals import Case, Dataset
 from pydantic_evals.evaluators import EqualsExpected, HasMatchingSpan
-from tiers import EXHAUSTIVE
+from support.processes import environment
+from support.tiers import EXHAUSTIVE
 
 from agentbook import (
     Agent,

@@ -11,12 +11,12 @@ import contextlib
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
-from forked_shop import note
 from pydantic_ai import RunContext, Tool, capabilities
 from pydantic_ai.models.test import TestModel
 from pydantic_evals import Case, Dataset
-from tiers import EXHAUSTIVE
+from support.deadlines import DEADLINE
+from support.forked_shop import note
+from support.tiers import EXHAUSTIVE
 
 import agentbook
 from agentbook import (

@@ -7,9 +7,9 @@ import functools
 import random
 from collections import Counter
 
-import forked_shop as shop
 import pytest
-from tiers import EXHAUSTIVE
+from support import forked_shop as shop
+from support.tiers import EXHAUSTIVE
 
 import agentbook
 from agentbook import ToolCall, workflow

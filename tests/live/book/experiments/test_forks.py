@@ -7,12 +7,12 @@ import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import forked_shop as shop
 import pytest
-from deadlines import DEADLINE
-from forked_shop import note
-from processes import wait_until
-from tiers import EXHAUSTIVE
+from support import forked_shop as shop
+from support.deadlines import DEADLINE
+from support.forked_shop import note
+from support.processes import wait_until
+from support.tiers import EXHAUSTIVE
 
 import agentbook
 from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, crashlab, handler, tool, workflow

@@ -1,8 +1,8 @@
 """`book.start` refuses the id of a fork, so a halted fork or row names its own way to resume. Each way is followed."""
 
 import pytest
-from deadlines import DEADLINE
 from pydantic_evals import Case, Dataset
+from support.deadlines import DEADLINE
 
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.agents.worker.forks import ForkChange

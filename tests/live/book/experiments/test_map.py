@@ -15,9 +15,9 @@ from types import SimpleNamespace
 import pandas as pd
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
-from processes import environment, wait_until
 from pydantic_ai.models.test import TestModel
+from support.deadlines import DEADLINE
+from support.processes import environment, wait_until
 
 from agentbook import (
     Agent,

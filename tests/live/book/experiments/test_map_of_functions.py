@@ -3,11 +3,11 @@
 import uuid
 
 import pytest
-from library_loops import Setup, openai_loop
-from library_shop import calls
 from providers.script import Answer
 from providers.server import ModelServer
 from pydantic_evals import Case, Dataset
+from support.library_loops import Setup, openai_loop
+from support.library_shop import calls
 
 from agentbook import AgentbookWarning, FunctionAgent, OperationRejected, journaled_tools
 

@@ -5,9 +5,9 @@ from collections import Counter
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
+from support.deadlines import DEADLINE
 
 from agentbook import (
     Agent,

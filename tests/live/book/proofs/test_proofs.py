@@ -9,9 +9,9 @@ from functools import partial
 from itertools import product
 
 import pytest
-from commands import run_agentbook
-from deadlines import DEADLINE, NEVER
-from processes import environment, wait_until
+from support.commands import run_agentbook
+from support.deadlines import DEADLINE, NEVER
+from support.processes import environment, wait_until
 
 import agentbook
 from agentbook import (

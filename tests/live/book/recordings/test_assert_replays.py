@@ -6,8 +6,8 @@ import sys
 from contextlib import suppress
 
 import pytest
-from deadlines import DEADLINE
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.testing import assert_replays

@@ -9,10 +9,10 @@ from datetime import date
 import nbformat
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
 from providers.script import Answer, Call
 from providers.server import ModelServer
 from pydantic_ai import PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
+from support.deadlines import DEADLINE
 
 import agentbook
 from agentbook import Agent, ModelReply, RecordedModel, ScriptedModel, ToolCall, crashlab, tool

@@ -4,8 +4,8 @@ from contextlib import suppress
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
 from pydantic_ai.models.test import TestModel
+from support.deadlines import DEADLINE
 
 import agentbook
 from agentbook import Agent, RecordedModel, ScriptedModel, ToolCall, sub_agent, tool, workflow

@@ -1,6 +1,6 @@
 import pytest
-from code_timeouts import repeat_recorded_timeouts
-from deadlines import NEVER
+from support.code_timeouts import repeat_recorded_timeouts
+from support.deadlines import NEVER
 
 from agentbook.base.settings import Settings
 

@@ -6,9 +6,6 @@ from contextlib import suppress
 
 import anyio
 import pytest
-from code_timeouts import LIMIT, outlast_cancellation, outlast_timeout
-from compose_runs import until
-from deadlines import NEVER
 from live.durable.calls.test_plain_python import Bank
 from live.durable.calls.test_replay_guards import (
     charges,
@@ -19,7 +16,10 @@ from live.durable.calls.test_replay_guards import (
     outcome,
     reopened,
 )
-from processes import wait_until
+from support.code_timeouts import LIMIT, outlast_cancellation, outlast_timeout
+from support.compose_runs import until
+from support.deadlines import NEVER
+from support.processes import wait_until
 
 from agentbook import (
     Agent,

@@ -4,7 +4,7 @@ import html
 import re
 
 import pytest
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.base.errors import RunWaiting

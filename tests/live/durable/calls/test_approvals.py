@@ -1,9 +1,9 @@
 """Approvals: the user decides whether a call may run (internals/calls.md, Questions and approvals)."""
 
 import pytest
-from live.journal_steps import Step, outcome
-from processes import wait_until
-from reasons import raises_reason
+from support.journal_steps import Step, outcome
+from support.processes import wait_until
+from support.reasons import raises_reason
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, sub_agent, tool
 from agentbook.base import failpoints

@@ -4,8 +4,8 @@ import asyncio
 from datetime import timedelta
 
 import pytest
-from live.journal_steps import Step, outcome
-from processes import wait_until
+from support.journal_steps import Step, outcome
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, handler, tool
 from agentbook.base.errors import CancelSignal, Fenced, OutcomeUnknown, QuestionPending, ResumeHalt, Sleeping

@@ -5,14 +5,14 @@ import functools
 from contextlib import suppress
 
 import pytest
-from deadlines import DEADLINE
 from live.durable.calls.test_plain_python import Bank
 from live.durable.calls.test_replay_guards import (
     in_cell,
     outcome,
     reopened,
 )
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import (
     ToolCall,

@@ -6,11 +6,11 @@ import asyncio
 import os
 import random
 
-import composition_model as model
 import pytest
-from compose_runs import Dies, Runs, dies_at
-from deadlines import DEADLINE
-from tiers import times
+from support import composition_model as model
+from support.compose_runs import Dies, Runs, dies_at
+from support.deadlines import DEADLINE
+from support.tiers import times
 
 from agentbook import Agent, NotStarted, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.base.errors import OutcomeUnknown, ResumeHalt, RunHalted, SagaAborted, ToolError

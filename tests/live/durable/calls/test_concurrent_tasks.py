@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 from live.durable.calls.test_plain_python import Bank
 from live.durable.calls.test_replay_guards import in_cell, invoice, outcome
-from processes import wait_until
+from support.processes import wait_until
 
 from agentbook import RetryPolicy, workflow
 

@@ -12,9 +12,9 @@ from datetime import UTC, datetime, timedelta
 
 import pandas as pd
 import pytest
-from compose_runs import until
-from deadlines import DEADLINE, NEVER
-from processes import environment, wait_until
+from support.compose_runs import until
+from support.deadlines import DEADLINE, NEVER
+from support.processes import environment, wait_until
 
 import agentbook
 from agentbook import (

@@ -5,9 +5,9 @@ import contextlib
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
-from live.journal_steps import Step, outcome
 from pydantic_ai.models.test import TestModel
+from support.deadlines import DEADLINE
+from support.journal_steps import Step, outcome
 
 import agentbook
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow

@@ -14,10 +14,10 @@ from datetime import timedelta
 from functools import partial
 
 import pytest
-from deadlines import NEVER
 from live.durable.calls.test_plain_python import Bank, asked, halted
 from live.durable.calls.test_replay_guards import charges, checkout, gathered
-from processes import environment, wait_until
+from support.deadlines import NEVER
+from support.processes import environment, wait_until
 
 from agentbook import Agent, Budget, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.base.errors import ResumeHalt, RunHalted, SagaAborted, StepMismatch

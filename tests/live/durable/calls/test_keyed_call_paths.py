@@ -5,9 +5,9 @@ from datetime import timedelta
 from functools import partial
 
 import pytest
-from deadlines import DEADLINE
-from processes import wait_until
 from pydantic_evals import Case, Dataset
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import (
     Agent,

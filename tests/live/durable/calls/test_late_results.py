@@ -5,8 +5,8 @@ import threading
 import time
 
 import pytest
-from deadlines import DEADLINE
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow
 from agentbook.base.errors import ResumeHalt, RunHalted

@@ -8,11 +8,11 @@ import time
 from contextlib import suppress
 
 import pytest
-from code_timeouts import LIMIT, outlast_timeout
-from deadlines import DEADLINE, NEVER
 from live.durable.calls.test_plain_python import Bank, asked, halted, of, result_or_halt, value_recorded
 from live.durable.calls.test_replay_guards import charges, in_cell, run_twice
-from processes import wait_until
+from support.code_timeouts import LIMIT, outlast_timeout
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, journaled, tool, workflow
 from agentbook.adapters.api import AgentSession

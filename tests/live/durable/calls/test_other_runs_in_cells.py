@@ -6,11 +6,11 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from deadlines import DEADLINE, NEVER
 from live.durable.calls.test_other_runs_and_overrides import fallback
 from live.durable.calls.test_plain_python import Bank, halted
 from live.durable.calls.test_replay_guards import in_cell
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 from agentbook import workflow
 from agentbook.base.errors import AgentbookError, ResumeHalt, SagaAborted, StepMismatch

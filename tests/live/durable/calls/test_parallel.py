@@ -4,8 +4,8 @@ import asyncio
 import random
 
 import pytest
-from compose_runs import Dies, Runs, dies_at, outcome, same, until
-from deadlines import DEADLINE
+from support.compose_runs import Dies, Runs, dies_at, outcome, same, until
+from support.deadlines import DEADLINE
 
 from agentbook.base.errors import ConfigError, Fenced, ResumeHalt, ToolError
 from agentbook.durable.calls.named.parallel import Completed

@@ -13,10 +13,10 @@ from datetime import UTC, datetime, timedelta
 from typing import ClassVar
 
 import pytest
-from code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_cancellation, outlast_timeout
-from compose_runs import until
-from deadlines import DEADLINE, NEVER
-from processes import environment, python, wait_until
+from support.code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_cancellation, outlast_timeout
+from support.compose_runs import until
+from support.deadlines import DEADLINE, NEVER
+from support.processes import environment, python, wait_until
 
 from agentbook import Agent, RetryPolicy, RunWaiting, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.agents.worker import task_delivery

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 
 import pytest
-from code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_timeout
-from deadlines import DEADLINE, NEVER
 from live.durable.calls.test_plain_python import result_or_halt
-from processes import wait_until
+from support.code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_timeout
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.base.errors import AgentbookError

@@ -6,9 +6,9 @@ import warnings
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
-from processes import wait_until
 from pydantic_ai.models.test import TestModel
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import Agent, AgentbookWarning, Task, sub_agent, tool, workflow
 from agentbook.durable.calls.provenance import provenance_of

@@ -3,9 +3,9 @@
 import asyncio
 
 import pytest
-from deadlines import DEADLINE
-from live.journal_steps import Step, outcome
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.journal_steps import Step, outcome
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.base.errors import ConfigError, Fenced, NotStarted, OutcomeUnknown, ResumeHalt, RunHalted

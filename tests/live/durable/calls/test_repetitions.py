@@ -5,10 +5,10 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
-from deadlines import DEADLINE
 from live.durable.calls.test_plain_python import asked
-from processes import wait_until
-from reasons import raises_reason
+from support.deadlines import DEADLINE
+from support.processes import wait_until
+from support.reasons import raises_reason
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.base.errors import OperationRejected, OutcomeUnknown, ResumeHalt, RunHalted

@@ -9,10 +9,10 @@ from contextlib import suppress
 import numpy as np
 import pyarrow as pa
 import pytest
-from code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_cancellation, outlast_timeout
-from deadlines import DEADLINE, NEVER
 from live.durable.calls.test_plain_python import Bank, asked, halted, of
-from processes import wait_until
+from support.code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_cancellation, outlast_timeout
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, handler, tool, workflow
 from agentbook.base.errors import ConfigError, ResumeHalt, RunHalted, RunWaiting, StepMismatch

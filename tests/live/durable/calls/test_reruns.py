@@ -7,8 +7,8 @@ import warnings
 from contextlib import suppress
 
 import pytest
-from deadlines import NEVER
-from processes import wait_until
+from support.deadlines import NEVER
+from support.processes import wait_until
 
 from agentbook import (
     Agent,

@@ -4,8 +4,8 @@ import asyncio
 import dataclasses
 
 import pytest
-from compose_runs import Dies, Runs, dies_at, outcome
-from reasons import raises_reason
+from support.compose_runs import Dies, Runs, dies_at, outcome
+from support.reasons import raises_reason
 
 from agentbook.base.errors import (
     Committed,

@@ -5,9 +5,9 @@
 import asyncio
 
 import pytest
-from compose_runs import Dies, Runs, dies_at, outcome
-from deadlines import DEADLINE
-from engine_runs import AT, a_run
+from support.compose_runs import Dies, Runs, dies_at, outcome
+from support.deadlines import DEADLINE
+from support.engine_runs import AT, a_run
 
 from agentbook.base.errors import (
     ConfigError,

@@ -4,10 +4,10 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from deadlines import DEADLINE
 from live.durable.calls.test_plain_python import Bank
 from live.durable.calls.test_replay_guards import outcome
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.base.errors import (

@@ -3,10 +3,10 @@
 import threading
 
 import pytest
-from deadlines import DEADLINE
-from handler_runs import snapshot
-from processes import wait_until
-from reasons import raises_reason
+from support.deadlines import DEADLINE
+from support.handler_runs import snapshot
+from support.processes import wait_until
+from support.reasons import raises_reason
 
 import agentbook
 from agentbook import Agent, NotStarted, RetryPolicy, ScriptedModel, ToolCall, handler, tool, workflow

@@ -5,7 +5,7 @@ import threading
 from datetime import timedelta
 
 import pytest
-from deadlines import DEADLINE, NEVER
+from support.deadlines import DEADLINE, NEVER
 
 from agentbook import Agent, ModelReply, RetryPolicy, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.base.errors import OutcomeUnknown, RunCancelledError, RunHalted, SagaAborted

@@ -5,9 +5,9 @@ import threading
 from datetime import timedelta
 
 import pytest
-from deadlines import DEADLINE
-from handler_runs import snapshot
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.handler_runs import snapshot
+from support.processes import wait_until
 
 from agentbook import RetryPolicy, WorkflowContext, workflow
 from agentbook.base.errors import Failure, RunCancelledError, RunFailed, RunHalted, SagaAborted, ToolError

@@ -7,8 +7,8 @@ import httpx2
 import openai
 import pytest
 import requests
-from compose_runs import Runs, outcome
-from reasons import raises_reason
+from support.compose_runs import Runs, outcome
+from support.reasons import raises_reason
 
 import agentbook
 from agentbook import Agent, AgentbookWarning, ScriptedModel, ToolCall, tool

@@ -11,8 +11,8 @@ from decimal import Decimal
 
 import pydantic
 import pytest
-from compose_runs import Dies, Runs, cancelled, dies_at, outcome, same
-from deadlines import DEADLINE, NEVER
+from support.compose_runs import Dies, Runs, cancelled, dies_at, outcome, same
+from support.deadlines import DEADLINE, NEVER
 
 from agentbook.base.errors import (
     CancelSignal,

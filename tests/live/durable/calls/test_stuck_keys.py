@@ -6,9 +6,9 @@ import shlex
 from contextlib import contextmanager
 
 import pytest
-import tiers
-from keyed_shop import KINDS, Bank, execute
-from processes import environment, wait_until
+from support import tiers
+from support.keyed_shop import KINDS, Bank, execute
+from support.processes import environment, wait_until
 from typer.testing import CliRunner
 
 from agentbook import OperationRejected, UsageError

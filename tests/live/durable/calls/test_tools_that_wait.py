@@ -6,8 +6,8 @@ import time
 from datetime import timedelta
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.base.errors import Failure, NotStarted, RunHalted, UsageError

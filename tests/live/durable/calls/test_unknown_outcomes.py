@@ -8,14 +8,14 @@ import threading
 import pytest
 import zmq
 from aiohttp import WSMessageTypeError
-from compose_runs import until
 from live.durable.calls.test_plain_python import Bank
 from live.durable.calls.test_replay_guards import (
     in_cell,
     invoice,
     outcome,
 )
-from processes import wait_until
+from support.compose_runs import until
+from support.processes import wait_until
 
 from agentbook import (
     workflow,

@@ -8,10 +8,10 @@ from datetime import UTC, date, datetime, timedelta, timezone
 from typing import Literal
 
 import pytest
-from compose_runs import Dies, Runs, cancelled, dies_at, outcome, until
-from deadlines import DEADLINE
 from live.durable.calls.test_plain_python import Bank
-from processes import wait_until
+from support.compose_runs import Dies, Runs, cancelled, dies_at, outcome, until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import workflow
 from agentbook.base.clock import SettableClock

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from processes import wait_until
+from support.processes import wait_until
 
 from agentbook import AgentbookWarning, RunHalted, workflow
 

@@ -5,9 +5,9 @@ import threading
 from datetime import timedelta
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from processes import wait_until
-from reasons import raises_reason
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
+from support.reasons import raises_reason
 
 from agentbook import RetryPolicy, Task, WorkflowContext, workflow
 from agentbook.base.errors import ConfigError, Failure, OperationRejected, RunCancelledError, RunFailed, RunHalted

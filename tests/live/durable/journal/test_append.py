@@ -5,10 +5,10 @@ import os
 from dataclasses import replace
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from live.journal_steps import Step, outcome, through_proxy
-from nats_servers import NatsServer
 from pydantic import ValidationError
+from support.deadlines import DEADLINE, NEVER
+from support.journal_steps import Step, outcome, through_proxy
+from support.nats_servers import NatsServer
 
 from agentbook.base.errors import (
     CancelSignal,

@@ -6,8 +6,8 @@ import threading
 from contextlib import aclosing
 
 import pytest
-from deadlines import DEADLINE
-from live.journal_steps import Step, outcome
+from support.deadlines import DEADLINE
+from support.journal_steps import Step, outcome
 
 from agentbook import Agent, ScriptedModel, ToolCall, load, tool
 from agentbook.base.errors import Failure, FormatVersion, JournalError, RunFailed, RunHalted

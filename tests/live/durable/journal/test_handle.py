@@ -4,8 +4,8 @@ import asyncio
 import contextlib
 
 import pytest
-from live.journal_steps import Step, outcome, through_proxy
-from reasons import raises_reason
+from support.journal_steps import Step, outcome, through_proxy
+from support.reasons import raises_reason
 
 from agentbook.base.errors import CancelSignal, Fenced, JournalError, OutcomeUnknown, ReplayMismatch, ToolError
 from agentbook.durable.calls.positional.claiming import Limits

@@ -5,9 +5,9 @@ import dataclasses
 import secrets
 
 import pytest
-from deadlines import DEADLINE
-from live.journal_steps import Step
 from pydantic_core import to_json
+from support.deadlines import DEADLINE
+from support.journal_steps import Step
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.durable.journal import fenced_writer, fold_cache

@@ -5,7 +5,7 @@ import threading
 from dataclasses import replace
 
 import pytest
-from live.journal_steps import LIMITS, Step, outcome
+from support.journal_steps import LIMITS, Step, outcome
 
 from agentbook.base import failpoints
 from agentbook.base.errors import Committed, Fenced, JournalTruncated, RestartLimit, RunEnded, Stale

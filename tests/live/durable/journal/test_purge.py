@@ -5,11 +5,11 @@ import itertools
 import threading
 
 import pytest
-from deadlines import DEADLINE
-from engine_driver import ends, eventually
-from live.journal_steps import LIMITS, Step, outcome, through_proxy
-from processes import wait_until
-from reasons import raises_reason
+from support.deadlines import DEADLINE
+from support.engine_driver import ends, eventually
+from support.journal_steps import LIMITS, Step, outcome, through_proxy
+from support.processes import wait_until
+from support.reasons import raises_reason
 from typer.testing import CliRunner
 
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow

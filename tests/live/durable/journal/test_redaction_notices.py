@@ -4,7 +4,7 @@ import warnings
 from contextlib import suppress
 
 import pytest
-from processes import wait_until
+from support.processes import wait_until
 
 from agentbook import Agent, AgentbookWarning, OutcomeUnknown, ScriptedModel, ToolCall, tool, workflow
 

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 
 import pytest
-from live.journal_steps import Step, outcome, through_proxy
+from support.journal_steps import Step, outcome, through_proxy
 
 from agentbook.base.errors import Fenced, JournalFull, JournalTruncated, Stale
 from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall

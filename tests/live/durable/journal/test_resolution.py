@@ -6,9 +6,9 @@ import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from deadlines import DEADLINE
-from live.journal_steps import Step, outcome, through_proxy
-from reasons import raises_reason
+from support.deadlines import DEADLINE
+from support.journal_steps import Step, outcome, through_proxy
+from support.reasons import raises_reason
 from typer.testing import CliRunner
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, tool

@@ -3,9 +3,9 @@
 import asyncio
 
 import pytest
-from live.journal_steps import Step, outcome
-from processes import wait_until
 from pydantic_core import to_json
+from support.journal_steps import Step, outcome
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, handler, tool
 from agentbook.base.errors import JournalTruncated, PayloadTooLarge

@@ -5,10 +5,10 @@ from datetime import date
 from typing import Literal
 
 import pytest
-from deadlines import DEADLINE
-from processes import wait_until
 from pydantic import BaseModel
-from reasons import raises_reason
+from support.deadlines import DEADLINE
+from support.processes import wait_until
+from support.reasons import raises_reason
 from typer.testing import CliRunner
 
 from agentbook import OperationRejected, RunWaiting, UsageError, workflow

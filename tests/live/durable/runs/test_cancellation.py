@@ -4,9 +4,9 @@ import asyncio
 import threading
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from handler_runs import snapshot, timers
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.handler_runs import snapshot, timers
+from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, handler, tool
 from agentbook.base.errors import CancelSignal, OutcomeUnknown, RunCancelledError, RunEnded

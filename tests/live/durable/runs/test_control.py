@@ -3,9 +3,9 @@
 import asyncio
 
 import pytest
-from deadlines import DEADLINE
-from engine_driver import Holder, a_run, ends, eventually, newest_task, reached, serving, tasks_of
-from reasons import raises_reason
+from support.deadlines import DEADLINE
+from support.engine_driver import Holder, a_run, ends, eventually, newest_task, reached, serving, tasks_of
+from support.reasons import raises_reason
 
 from agentbook.base.errors import OperationRejected, RunEnded, RunNotFound
 from agentbook.durable.runs import liveness, storage

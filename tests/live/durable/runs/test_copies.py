@@ -11,9 +11,9 @@ from datetime import UTC, datetime
 from zipfile import ZipFile
 
 import pytest
-from deadlines import DEADLINE
-from nats_servers import Cluster
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.nats_servers import Cluster
+from support.processes import wait_until
 from typer.testing import CliRunner
 
 import agentbook

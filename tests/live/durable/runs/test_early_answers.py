@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import date
 
 import pytest
-from deadlines import DEADLINE, NEVER
+from support.deadlines import DEADLINE, NEVER
 
 from agentbook import workflow
 from agentbook.base.errors import ConfigError, NotFound, OperationRejected, RunEnded, UsageError

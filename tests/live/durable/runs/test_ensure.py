@@ -4,7 +4,17 @@ import asyncio
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from engine_driver import Holder, a_run, ends, eventually, newest_task, reached, serving, tasks_of, turn_without_engine
+from support.engine_driver import (
+    Holder,
+    a_run,
+    ends,
+    eventually,
+    newest_task,
+    reached,
+    serving,
+    tasks_of,
+    turn_without_engine,
+)
 
 from agentbook import LoopBounds
 from agentbook.base import failpoints

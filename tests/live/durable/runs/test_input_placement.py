@@ -3,9 +3,9 @@
 import asyncio
 
 import pytest
-from compose_runs import Dies, dies_at
-from deadlines import DEADLINE, NEVER
-from live.journal_steps import Step, outcome
+from support.compose_runs import Dies, dies_at
+from support.deadlines import DEADLINE, NEVER
+from support.journal_steps import Step, outcome
 
 from agentbook.base import failpoints
 from agentbook.base.errors import ConfigError, Fenced

@@ -10,9 +10,9 @@ import threading
 import time
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from processes import wait_until
-from reasons import raises_reason
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
+from support.reasons import raises_reason
 
 from agentbook import Agent, OutcomeUnknown, SagaAborted, ScriptedModel, ToolCall, handler, tool
 from agentbook.base.errors import (

@@ -3,7 +3,7 @@
 import asyncio
 import threading
 
-from deadlines import DEADLINE
+from support.deadlines import DEADLINE
 
 from agentbook import Agent, RetryPolicy, ToolCall, tool
 from agentbook.base import failpoints

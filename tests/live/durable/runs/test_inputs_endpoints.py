@@ -9,8 +9,8 @@ import textwrap
 import time
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from processes import wait_until
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 from agentbook import __version__, handler
 from agentbook.book.commands.nats_api import LONGEST_WAIT

@@ -5,9 +5,9 @@ import random
 import threading
 
 import pytest
-from deadlines import DEADLINE
-from engine_driver import AT, a_run, eventually, serving, tasks_of
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.engine_driver import AT, a_run, eventually, serving, tasks_of
+from support.processes import wait_until
 
 from agentbook import handler, workflow
 from agentbook.base.errors import (

@@ -7,9 +7,9 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
-from deadlines import NEVER
-from processes import wait_until
-from reasons import raises_reason
+from support.deadlines import NEVER
+from support.processes import wait_until
+from support.reasons import raises_reason
 from typer.testing import CliRunner
 
 import agentbook

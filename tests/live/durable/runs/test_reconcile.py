@@ -6,8 +6,8 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from engine_driver import Holder, a_run, ends, newest_task
-from processes import wait_until
+from support.engine_driver import Holder, a_run, ends, newest_task
+from support.processes import wait_until
 
 from agentbook import Agent, LoopBounds, ScriptedModel, ToolCall, handler, tool
 from agentbook.agents.worker.worker import ensure_queue

@@ -5,9 +5,9 @@ import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from deadlines import DEADLINE
-from handler_runs import counting, timers
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.handler_runs import counting, timers
+from support.processes import wait_until
 
 from agentbook import LoopBounds, MemoryWaker, RetryPolicy, SettableClock, handler
 from agentbook.base.errors import RunEnded, UsageError

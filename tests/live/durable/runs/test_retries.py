@@ -8,10 +8,10 @@ import time
 from datetime import timedelta
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from handler_runs import counting, timers
-from processes import wait_until
-from reasons import raises_reason
+from support.deadlines import DEADLINE, NEVER
+from support.handler_runs import counting, timers
+from support.processes import wait_until
+from support.reasons import raises_reason
 
 from agentbook import (
     Agent,

@@ -4,7 +4,7 @@ import random
 from collections import Counter
 
 import pytest
-from engine_driver import a_run
+from support.engine_driver import a_run
 
 from agentbook.book.live.dashboard_runs import DashboardRuns, has_row
 from agentbook.durable.runs import run_index, storage

@@ -11,9 +11,9 @@ import textwrap
 from contextlib import aclosing
 
 import pytest
-from deadlines import DEADLINE, NEVER
-from engine_driver import Holder, a_run, ends, eventually, newest_task, reached, serving, tasks_of
-from processes import suspend
+from support.deadlines import DEADLINE, NEVER
+from support.engine_driver import Holder, a_run, ends, eventually, newest_task, reached, serving, tasks_of
+from support.processes import suspend
 
 from agentbook.base import failpoints
 from agentbook.base.errors import JournalFull, UsageError

@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from engine_driver import Holder, a_run, ends, newest_task, reached, serving, tasks_of
-from reasons import raises_reason
+from support.engine_driver import Holder, a_run, ends, newest_task, reached, serving, tasks_of
+from support.reasons import raises_reason
 
 from agentbook.base import failpoints
 from agentbook.base.errors import ConfigError, OperationRejected, RunEnded

@@ -5,7 +5,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from engine_driver import Holder, a_run, eventually, reached, serving, tasks_of, turn_without_engine
+from support.engine_driver import Holder, a_run, eventually, reached, serving, tasks_of, turn_without_engine
 
 from agentbook import LoopBounds, RetryPolicy
 from agentbook.durable.journal.records import ErrorInfo, Wait

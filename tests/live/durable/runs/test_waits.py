@@ -5,9 +5,9 @@ import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from deadlines import NEVER
-from handler_runs import counting, snapshot, tasks, timers
-from processes import wait_until
+from support.deadlines import NEVER
+from support.handler_runs import counting, snapshot, tasks, timers
+from support.processes import wait_until
 
 from agentbook import LoopBounds, ToolCall, handler, workflow
 from agentbook.base.clock import SettableClock

@@ -4,8 +4,8 @@ import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from deadlines import DEADLINE
-from processes import wait_until
+from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import LoopBounds, MemoryWaker, RetryPolicy, SettableClock, handler, workflow
 from agentbook import open as open_book

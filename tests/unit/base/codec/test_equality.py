@@ -10,8 +10,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from pydantic_core import from_json, to_json
-from tiers import times
-from unit.codec_types import Color, Frozen, Pair, Point, spelled
+from support.codec_types import Color, Frozen, Pair, Point, spelled
+from support.tiers import times
 
 from agentbook.base.codec import canonical, decode, digest, encode, equal
 from agentbook.base.errors import ValueNotJournalable

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from dateutil import tz
-from unit.codec_types import Pair, Point, spelled, through_the_journal
+from support.codec_types import Pair, Point, spelled, through_the_journal
 
 from agentbook.base.codec import encode
 from agentbook.base.errors import ValueNotJournalable

@@ -30,7 +30,7 @@ from dateutil import tz
 from dateutil.relativedelta import relativedelta
 from pydantic import AwareDatetime, BaseModel, ByteSize, HttpUrl, JsonValue, PostgresDsn, SecretStr, TypeAdapter
 from pydantic_core import to_json
-from unit.codec_types import (
+from support.codec_types import (
     Basket,
     Box,
     Celsius,
@@ -359,25 +359,28 @@ def test_custom_serializer_handles_unsupported_fields():
     [
         ({"$type": "pydantic", "class": "not_imported_here:Item", "fields": {}}, "`import not_imported_here` first"),
         ({"$type": "enum", "class": "__main__:Hue", "name": "x"}, r"run the cell \(or script\) that defines Hue"),
-        ({"$type": "dataclass", "class": "unit.codec_types:Gone", "fields": {}}, "no longer defines Gone"),
+        ({"$type": "dataclass", "class": "support.codec_types:Gone", "fields": {}}, "no longer defines Gone"),
         (
-            {"$type": "dataclass", "class": "unit.codec_types:Item", "fields": {}},
+            {"$type": "dataclass", "class": "support.codec_types:Item", "fields": {}},
             "different kind of class",
         ),
         ({"$type": "pydantic", "class": "subprocess:Popen", "fields": {"args": "true"}}, "different kind of class"),
         ({"$type": "dataclass", "class": "os:system", "fields": {}}, "different kind of class"),
         (
-            {"$type": "enum", "class": "unit.codec_types:Color", "name": "GREEN"},
+            {"$type": "enum", "class": "support.codec_types:Color", "name": "GREEN"},
             "Color.GREEN",
         ),
         (
-            {"$type": "dataclass", "class": "unit.codec_types:Point", "fields": {"y": 1}},
+            {"$type": "dataclass", "class": "support.codec_types:Point", "fields": {"y": 1}},
             "new field x",
         ),
-        ({"$type": "dataclass", "class": "unit.codec_types:Point", "fields": {"x": 1, "z": 1}}, "field z was removed"),
-        ({"$type": "pydantic", "class": "unit.codec_types:Item", "fields": {}}, "new field name"),
         (
-            {"$type": "namedtuple", "class": "unit.codec_types:Pair", "fields": {"left": 1, "up": 2}},
+            {"$type": "dataclass", "class": "support.codec_types:Point", "fields": {"x": 1, "z": 1}},
+            "field z was removed",
+        ),
+        ({"$type": "pydantic", "class": "support.codec_types:Item", "fields": {}}, "new field name"),
+        (
+            {"$type": "namedtuple", "class": "support.codec_types:Pair", "fields": {"left": 1, "up": 2}},
             "field up was removed",
         ),
         ({"$type": "datetime", "value": "2024-01-01T00:00:00", "zone": "Mars/Olympus"}, "install tzdata"),

@@ -11,10 +11,10 @@ from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
-from perturbed_programs import ALREADY_DONE, CLOCK, LATE_VALUE, NEW_TRY, PERTURBED, UNKNOWN_OUTCOME
-from program_hosts import HOSTS, RUN, World
-from recovery_checks import disagreements
-from tiers import slow, times
+from support.perturbed_programs import ALREADY_DONE, CLOCK, LATE_VALUE, NEW_TRY, PERTURBED, UNKNOWN_OUTCOME
+from support.program_hosts import HOSTS, RUN, World
+from support.recovery_checks import disagreements
+from support.tiers import slow, times
 
 from agentbook.durable.journal.check import check
 

@@ -10,8 +10,8 @@ from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from made_up_programs import a_program, perform
-from tiers import times
+from support.made_up_programs import a_program, perform
+from support.tiers import times
 
 from agentbook.agents.worker.user_code import UserCode
 from agentbook.base.errors import AgentbookError, Paused, Signal

@@ -6,9 +6,9 @@ import random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tiers import times
+from support.journal_model import AT, RUN, STEP, Ask, Desk
+from support.tiers import times
 from unit.durable.journal.test_replay import ANY_LENGTH, asks, play, spelled, tales
-from unit.journal_model import AT, RUN, STEP, Ask, Desk
 
 from agentbook.durable.journal.check import check
 from agentbook.durable.journal.records import (

@@ -1,8 +1,8 @@
 """The audit of named records: valid orders, and how each violation is reported."""
 
 import pytest
+from support.journal_model import RUN, STEP
 from unit.durable.journal.test_check import FIRST, HEAD, claim, commit, journal, only
-from unit.journal_model import RUN, STEP
 
 from agentbook.durable.journal.check import check
 from agentbook.durable.journal.records import (

@@ -5,9 +5,9 @@ import json
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from tiers import times
+from support.journal_model import Paper
+from support.tiers import times
 from unit.durable.journal.test_replay import asks, play, tales
-from unit.journal_model import Paper
 
 from agentbook.base.usage import Spent
 from agentbook.durable.journal import fold_cache

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import ValidationError
-from tiers import times
+from support.tiers import times
 
 from agentbook.base.errors import FormatVersion, JournalError
 from agentbook.base.ids import FORMAT_VERSION

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tiers import times
+from support.tiers import times
 from unit.durable.journal.test_records import KINDS, seqs, stamp
 
 from agentbook.base import codec, notices

@@ -3,10 +3,10 @@
 import json
 
 import pytest
+from support.journal_model import Ask, Desk
 from unit.durable.journal.test_check import TURN, claim, commit, intent, journal, reported, result
 from unit.durable.journal.test_records import raw, stamp
 from unit.durable.journal.test_replay import ANY_LENGTH
-from unit.journal_model import Ask, Desk
 
 from agentbook.base.errors import JournalError, ValueNotJournalable
 from agentbook.durable.journal import replay_by_position

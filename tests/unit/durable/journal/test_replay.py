@@ -3,8 +3,8 @@
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from tiers import times
-from unit.journal_model import Ask, Desk
+from support.journal_model import Ask, Desk
+from support.tiers import times
 
 from agentbook.base import codec
 from agentbook.base.errors import ReplayMismatch

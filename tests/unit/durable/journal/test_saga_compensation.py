@@ -1,7 +1,7 @@
 """The rollback plan for each kind of call, on handwritten journals (internals/calls.md, Sagas)."""
 
 import pytest
-from unit.journal_model import RUN, STEP, Paper
+from support.journal_model import RUN, STEP, Paper
 
 from agentbook.durable.journal import fold_cache, saga_compensation
 from agentbook.durable.journal.check import check

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic_core import to_json
-from tiers import times
-from unit.journal_model import Paper
+from support.journal_model import Paper
+from support.tiers import times
 
 from agentbook.base.errors import JournalTruncated
 from agentbook.durable.journal.checkpoints import restore, store

@@ -8,10 +8,10 @@ messages.
 import random
 
 import pytest
-from engine_runs import a_run, after
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tiers import times
+from support.engine_runs import a_run, after
+from support.tiers import times
 
 from agentbook import LoopBounds, RetryPolicy
 from agentbook.durable.journal.records import TERMINAL, ErrorInfo, Wait

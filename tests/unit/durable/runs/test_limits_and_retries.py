@@ -3,10 +3,10 @@
 from datetime import datetime
 
 import pytest
-from engine_runs import AT, a_run, accept, after, event, failing, fired, ignored, refuse
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tiers import times
+from support.engine_runs import AT, a_run, accept, after, event, failing, fired, ignored, refuse
+from support.tiers import times
 
 from agentbook import LoopBounds, RetryPolicy
 from agentbook.durable.journal.records import TERMINAL, Wait

@@ -1,7 +1,7 @@
 """The transitions of a saga's rollback: its triggers, the limits that it ignores, and its end."""
 
 import pytest
-from engine_runs import AT, a_run, accept, after, event, failing, fired, ignored, refuse
+from support.engine_runs import AT, a_run, accept, after, event, failing, fired, ignored, refuse
 
 from agentbook import LoopBounds, RetryPolicy
 from agentbook.durable.journal.records import Wait

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tiers import times
+from support.tiers import times
 
 from agentbook.durable.journal.records import TERMINAL, ErrorInfo, Wait
 from agentbook.durable.runs.events import StepEvent

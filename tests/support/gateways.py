@@ -10,11 +10,11 @@ from pathlib import Path
 
 import httpx2
 import uvicorn
-from deadlines import DEADLINE, NEVER
 
 from agentbook import gateway
 from agentbook.gateway import tokens
 from agentbook.gateway.server import listen
+from support.deadlines import DEADLINE, NEVER
 
 
 class Gateway(ExitStack):

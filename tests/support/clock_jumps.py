@@ -14,7 +14,7 @@ import signal
 import struct
 from pathlib import Path
 
-from processes import wait_until
+from support.processes import wait_until
 
 WORKS = (platform.system(), platform.machine()) == ("Linux", "x86_64")
 

@@ -8,12 +8,11 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from deadlines import DEADLINE
-
 import agentbook
 from agentbook import Agent, AgentbookError, ResumeHalt, ScriptedModel, ToolCall, tool, workflow
 from agentbook.base.clock import SettableClock
 from agentbook.crashlab import faults, fork_server
+from support.deadlines import DEADLINE
 
 KINDS = ("workflow", "saga", "agent", "cell")
 

@@ -34,7 +34,7 @@ from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.transcript import build as chat
 from agentbook.views.run_facts import RunFacts
 
-FRONT_END = Path(__file__).parents[1] / "widgets" / "tests"
+FRONT_END = Path(__file__).parents[2] / "widgets" / "tests"
 
 E = TypeVar("E", bound=Envelope)
 

@@ -12,11 +12,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from unittest.mock import patch
 
-from deadlines import DEADLINE
-
 from agentbook.jetstream.client.messages import Target
 from agentbook.jetstream.client.requests import Tries
 from agentbook.jetstream.server.nats_server import find_server
+from support.deadlines import DEADLINE
 
 
 class NatsServer:

@@ -13,9 +13,6 @@ from functools import cache
 from types import SimpleNamespace
 from unittest.mock import patch
 
-import perturbed_programs as programs
-from agent_hosts import HostedTool, with_pydantic_ai
-from perturbed_programs import NEW_TRY, Bank, PaymentFailed, Plan, Script, charge, compiled, current
 from pydantic_ai import ToolFailed
 
 from agentbook import Agent, RetryPolicy, ToolCall, handler, sub_agent, tool, workflow
@@ -49,6 +46,9 @@ from agentbook.gateway.bridge.remote_turn import (
 )
 from agentbook.jetstream.client.refusals import Ack, Stored, WrongLastSequence
 from agentbook.jetstream.client.streams import HISTORY, Names
+from support import perturbed_programs as programs
+from support.agent_hosts import HostedTool, with_pydantic_ai
+from support.perturbed_programs import NEW_TRY, Bank, PaymentFailed, Plan, Script, charge, compiled, current
 
 RUN = "run"
 SETTINGS = Settings(restart_limit=99, ack_wait=3000, catch_up_timeout=1.0)

@@ -15,7 +15,6 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from itertools import count
 
-from perturbed_programs import current
 from pydantic import BaseModel
 from pydantic_ai import (
     Agent,
@@ -44,6 +43,8 @@ from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls
 from pydantic_ai.exceptions import SkipToolExecution
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from pydantic_ai.toolsets import DynamicToolset
+
+from support.perturbed_programs import current
 
 UNKNOWN = "Outcome unknown"
 """What a model reads about an interrupted unsafe call, without the cause and the advice."""

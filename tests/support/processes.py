@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
-from deadlines import DEADLINE
 
 from agentbook.base import system
+from support.deadlines import DEADLINE
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 
 
 def environment(settings):

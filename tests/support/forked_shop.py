@@ -7,9 +7,8 @@ import os
 from collections import Counter
 from pathlib import Path
 
-from deadlines import NEVER
-
 from agentbook import Agent, Task, ToolCall, sub_agent, tool, workflow
+from support.deadlines import NEVER
 
 LEDGER = "FORKED_SHOP_LEDGER"
 """The environment variable with the path of that file."""

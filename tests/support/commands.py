@@ -8,9 +8,8 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from deadlines import DEADLINE
-
 from agentbook.crashlab import fork_server
+from support.deadlines import DEADLINE
 
 _STREAMS = {1: "stdout", 2: "stderr"}
 

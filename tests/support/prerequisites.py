@@ -7,7 +7,7 @@ import pytest
 
 from agentbook.base import system
 
-WIDGETS = Path(__file__).parents[1] / "widgets"
+WIDGETS = Path(__file__).parents[2] / "widgets"
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 
 

@@ -9,9 +9,8 @@ import re
 from collections import Counter
 from dataclasses import replace
 
-from live.journal_steps import Proxy
-
 from agentbook.jetstream.client.connection import connect
+from support.journal_steps import Proxy
 
 FATES = ("refused", "dropped", "ack lost", "ack cut", "delayed", "sent twice", "answered twice", "overtaken")
 """What can become of a record on its way, beside being stored and acknowledged:

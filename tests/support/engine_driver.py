@@ -6,8 +6,6 @@ import asyncio
 import json
 from contextlib import aclosing, asynccontextmanager
 
-from deadlines import DEADLINE
-
 from agentbook.durable.journal.records import Claim, Commit, ModelResponse, Pause
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.dispatching import dispatch_of
@@ -15,6 +13,7 @@ from agentbook.durable.runs.engine import Engine
 from agentbook.durable.runs.events import Dispatch, event_of
 from agentbook.durable.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.jetstream.client.streams import HISTORY, JOURNAL, RUNS, TASKS
+from support.deadlines import DEADLINE
 
 AT = "2026-01-01T00:00:00.000Z"
 

@@ -5,13 +5,13 @@ import uuid
 from contextlib import contextmanager
 
 import pytest
-from library_loops import LOOPS, Setup
 from providers.script import Answer, Call
 
 from agentbook import (
     journaled,
     journaled_tools,
 )
+from support.library_loops import LOOPS, Setup
 
 FINAL = "Your order is refunded, and a mail is on its way."
 MAIL, REFUND = ("mail", {"to": "ada"}), ("refund", {"order": 42})

@@ -3,14 +3,13 @@
 import asyncio
 from contextlib import contextmanager
 
-from live.journal_steps import Step
-
 from agentbook.base import failpoints
 from agentbook.durable.calls.execution_context import ExecutionContext
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.replay.code_tasks import active_task, tracked_task
 from agentbook.durable.journal.records import StepAttempt, StepError, StepValue
+from support.journal_steps import Step
 
 
 class Dies(BaseException):

@@ -14,12 +14,13 @@ import urllib.request
 from pathlib import Path
 
 import nbformat
-from deadlines import DEADLINE
 from playwright.sync_api import Locator, Page
-from prerequisites import require_node
-from processes import wait_until
 
-ROOT = Path(__file__).parents[1]
+from support.deadlines import DEADLINE
+from support.prerequisites import require_node
+from support.processes import wait_until
+
+ROOT = Path(__file__).parents[2]
 ARGUMENTS = [
     "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
     "--disable-component-update", "--disable-sync",

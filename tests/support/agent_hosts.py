@@ -17,7 +17,6 @@ from functools import cache, partial
 from typing import Any, NamedTuple
 
 import pydantic_ai
-from library_loops import LOOPS, Setup
 from providers.script import Answer, Call, Refusal
 from providers.server import ModelServer
 from pydantic_ai.models.function import FunctionModel
@@ -37,6 +36,7 @@ from agentbook import (
 from agentbook.adapters import api
 from agentbook.adapters.any_library.formats import format_at
 from agentbook.adapters.any_library.wire import WireRequest
+from support.library_loops import LOOPS, Setup
 
 TOKENS = 10
 

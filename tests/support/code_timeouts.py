@@ -6,13 +6,12 @@ The code sets a timeout of `LIMIT` seconds in any way that asyncio offers. A ste
 import asyncio
 from contextvars import Context
 
-from compose_runs import until
-from deadlines import DEADLINE, NEVER
-
 from agentbook.durable.calls.named import questions_and_sleeps
 from agentbook.durable.calls.replay.code_execution import calling_code
 from agentbook.durable.calls.replay.code_tasks import enclosing_blocks
 from agentbook.durable.calls.replay.replay_order import yield_to_loop
+from support.compose_runs import until
+from support.deadlines import DEADLINE, NEVER
 
 LIMIT = NEVER / 2
 """Seconds of a timer that only this module fires. The duration distinguishes it from other timers."""

@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from views_stories import Story
-
 from agentbook import Agent, SagaAborted, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
 from agentbook.views.graph.run_graph import forms_of
 from agentbook.views.timeline.run_timeline import build
+from support.views_stories import Story
 
 VERBS = ["search", "summarize", "validate", "download", "reconcile"]
 NOUNS = ["orders", "invoices", "customers", "shipments", "returns", "vendors", "stock", "prices", "taxes", "contracts"]

@@ -15,12 +15,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import zmq
-from deadlines import DEADLINE
 from jupyter_client.session import Session
 
 from agentbook.base import system
+from support.deadlines import DEADLINE
 
-TESTS = Path(__file__).parent
+TESTS = Path(__file__).parents[1]
 WIDGET = "application/vnd.jupyter.widget-view+json"
 OUTPUTS = ("stream", "display_data", "update_display_data", "execute_result", "error", "clear_output")
 

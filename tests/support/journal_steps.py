@@ -5,8 +5,6 @@ import contextlib
 import dataclasses
 import itertools
 
-from deadlines import DEADLINE
-
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, open_journal
 from agentbook.durable.journal.check import check
 from agentbook.durable.journal.fenced_writer import Place, Writer
@@ -15,6 +13,7 @@ from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.streams import JOURNAL
+from support.deadlines import DEADLINE
 
 LIMITS = Limits(append_deadline=DEADLINE)
 _runs = itertools.count()
