@@ -219,7 +219,7 @@ class AgentSession:
         self._host = run
         self._run = run._cell.plain if isinstance(run, CellRun) else run
         self._journal = self._run._journal
-        self._prefix = self._scope = self._run._context.prefix
+        self._prefix = self._scope = self._run._services.prefix
         parent = _SessionScope.innermost()
         self._parent = parent if parent and parent.session._run is self._run else None
         self._loop = asyncio.get_running_loop()
@@ -269,7 +269,7 @@ class AgentSession:
         run = enclosing_run()
         if not isinstance(run, WorkflowContext):
             return None
-        return step_key(run.id, run._step_id, f"{run._context.prefix}{run.iteration}.{count_in(run, 'run_id')}")
+        return step_key(run.id, run._step_id, f"{run._services.prefix}{run.iteration}.{count_in(run, 'run_id')}")
 
     @classmethod
     @asynccontextmanager
@@ -366,7 +366,7 @@ class AgentSession:
     @property
     def is_batch_row(self) -> bool:
         """True if `Book.map` or `Book.evaluate` has started the run."""
-        turn = self._run._context.turn
+        turn = self._run._services.turn
         return isinstance(turn, Turn) and BATCH_LABEL in turn.root.labels
 
     def pretends(self, tool: str) -> bool:
@@ -719,7 +719,7 @@ class AgentSession:
             with CallScope():
                 yield
         except errors as error:
-            why = why_unknown(error, self._run._context.settings.unknown_errors)
+            why = why_unknown(error, self._run._services.settings.unknown_errors)
             if why is not None:
                 raise OutcomeUnknown(why) from error
             raise
@@ -949,15 +949,15 @@ class AgentSession:
         A turn whose reply is already recorded gets no new messages. A nested agent gets none at all.
         """
         name = f"{self._scope}model-{turn}"
-        context = self._run._context
+        services = self._run._services
         if self._parent is not None or self._prefix:
             return []
 
         async def place() -> None:
-            if context.turn is not None and not self._run._checks.ended and context.undoing is None:
+            if services.turn is not None and not self._run._checks.ended and services.undoing is None:
                 async with self._run._pausing.active_call():
                     for mode in modes:
-                        await context.turn.place_before(name, mode)
+                        await services.turn.place_before(name, mode)
 
         if turn > max(self._replies, default=0):
             await self._on_run_loop(place)

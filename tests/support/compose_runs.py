@@ -4,10 +4,10 @@ import asyncio
 from contextlib import contextmanager
 
 from agentbook.base import failpoints
-from agentbook.durable.calls.execution_context import ExecutionContext
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.replay.code_tasks import active_task, tracked_task
+from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.journal.records import StepAttempt, StepError, StepValue
 from support.journal_steps import Step
 
@@ -88,7 +88,7 @@ class Runs:
         self.journal = await self.step.open(
             iteration, attempt, dispatch=self.dispatch, worker=f"kernel {self.dispatch}"
         )
-        run = WorkflowContext(self.journal, ExecutionContext(waiting=waiting, **more))
+        run = WorkflowContext(self.journal, RunServices(waiting=waiting, **more))
         self.run = Cells(run) if waiting == "in_place" else run
         return self.run
 

@@ -21,11 +21,11 @@ from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, JournalUnavailable, RunEnded, Signal, Stale
 from agentbook.base.ids import CELL_CODE, new_claim_id
 from agentbook.base.settings import Settings
-from agentbook.durable.calls.execution_context import ExecutionContext
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.journal.fenced_writer import Place, Writer, fenced_by
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import FoldCache, read_fold
@@ -50,7 +50,7 @@ class EndedCell:
     def __init__(self, snapshot: RunSnapshot, journal: TurnJournal, status: str, connection: Connection) -> None:
         self.run = snapshot.run
         self.snapshot = snapshot
-        self.plain = WorkflowContext(journal, ExecutionContext(waiting="in_place", ended=status))
+        self.plain = WorkflowContext(journal, RunServices(waiting="in_place", ended=status))
         self._journal = journal
         self._connection = connection
         self._status = status
@@ -250,10 +250,10 @@ class HeldCell:
 class _CellTurn(Turn):
     """The only turn of a run that a notebook cell drives. Sleeps and questions block the cell instead of pausing."""
 
-    def _execution_context(self) -> ExecutionContext:
+    def _build_services(self) -> RunServices:
         answers = AwaitedAnswers(self.connection, self.run, self.step)
         return replace(
-            super()._execution_context(),
+            super()._build_services(),
             waiting="in_place",
             deliver_early=answers.deliver_early,
             answers=answers,

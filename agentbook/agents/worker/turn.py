@@ -41,7 +41,6 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.failpoints import failpoint
-from agentbook.durable.calls.execution_context import NO_SERVICES, AgentsPort, ExecutionContext
 from agentbook.durable.calls.gate import Interceptor, refuse_new_call
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.named.workflow_control import ToolContext, WorkflowControl
@@ -50,6 +49,7 @@ from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, 
 from agentbook.durable.calls.positional.model_concurrency import ModelSlots
 from agentbook.durable.calls.positional.turn_journal import SubAgentsPort, TurnJournal
 from agentbook.durable.calls.replay.code_tasks import library
+from agentbook.durable.calls.run_services import NO_SERVICES, AgentsPort, RunServices
 from agentbook.durable.calls.tool_call_types import CallProgress
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.reader import FoldCache
@@ -129,7 +129,6 @@ class Turn:
     """
 
     __slots__ = (
-        "_durable",
         "_ending",
         "_held_elsewhere",
         "_journal",
@@ -140,6 +139,7 @@ class Turn:
         "_placement",
         "_preview",
         "_searching",
+        "_services",
         "_signal",
         "_state",
         "_streamed",
@@ -207,7 +207,7 @@ class Turn:
         self._preview: PreviewSender | None = self._new_preview()
         self._state = task.snapshot.step.state
         self._signal: Signal | None = None
-        self._durable = NO_SERVICES
+        self._services = NO_SERVICES
         self._ending = asyncio.Lock()
         self._searching = asyncio.Lock()
         self._paused = 0, ""
@@ -329,7 +329,7 @@ class Turn:
         if self._journal is not None and self._workflow is None and self.code is not None and self.code.over:
             self._journal.unlink()
             self.code.on_early = lambda: None
-            self._durable = NO_SERVICES
+            self._services = NO_SERVICES
             self._observe = self._held_elsewhere = self.sub_agents = self.continue_here = None
 
     async def resume(self, task: TurnTask, observe: Callable[[CallProgress], None]) -> bool:
@@ -378,8 +378,8 @@ class Turn:
         return PreviewSender(self.connection, self.connection.names.tokens(self.run, self.step))
 
     def _equip(self, journal: TurnJournal) -> None:
-        self._durable = self._execution_context()
-        journal.answers = self._durable.answers
+        self._services = self._build_services()
+        journal.answers = self._services.answers
         journal.slots = self.slots
         journal.inside = self._within_tool
         journal.record_late = partial(record_late_result, self.connection, asyncio.get_running_loop())
@@ -403,15 +403,15 @@ class Turn:
 
     def _within_tool(self, key: str, name: str, declared: Replay) -> ToolContext:
         assert self._journal is not None, "a tool runs"
-        return ToolContext(self._journal, self._durable, key, name, declared)
+        return ToolContext(self._journal, self._services, key, name, declared)
 
-    def _execution_context(self) -> ExecutionContext:
+    def _build_services(self) -> RunServices:
         marked = self.task.snapshot.step.saga
         answers = AnswersFromInputs(self.connection, self.run, self.step)
         find_answer = answers
         if self.task.stop is not None:
             find_answer = partial(answer_for_stop, answers, self.task.stop.by)
-        return ExecutionContext(
+        return RunServices(
             settings=self.connection.settings,
             answers=find_answer,
             last_answer=answers.last,
@@ -740,7 +740,7 @@ class Turn:
         """Return the named steps, sleeps and questions of this turn's journal. Each call returns the same object."""
         journal = await self.journal()
         if self._workflow is None:
-            self._workflow = WorkflowControl(WorkflowContext(journal, self._durable))
+            self._workflow = WorkflowControl(WorkflowContext(journal, self._services))
         return self._workflow.run
 
     @library

@@ -15,13 +15,13 @@ from contextlib import asynccontextmanager, suppress
 from datetime import datetime
 
 from agentbook.base.errors import ConfigError, HaltSignal, Paused, ResumeHalt, RollingBack, RunEnded, Sleeping
-from agentbook.durable.calls.execution_context import ExecutionContext
 from agentbook.durable.calls.journal_port import JournalPort
 from agentbook.durable.calls.named.step_functions import running_steps
 from agentbook.durable.calls.positional.tool_calls import running_tool
 from agentbook.durable.calls.replay.code_tasks import CodeTask, active_task
 from agentbook.durable.calls.replay.code_timers import CodeTimers
 from agentbook.durable.calls.replay.replay_order import yield_to_loop
+from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.calls.tool_call_types import Blocked
 from agentbook.durable.journal.records import Commit, timestamp
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
@@ -387,17 +387,17 @@ def raise_overdue(caller: CodeTask) -> None:
 class UsageChecks:
     """The checks that reject a call before anything is written."""
 
-    __slots__ = ("_context", "_journal")
+    __slots__ = ("_journal", "_services")
 
-    def __init__(self, journal: JournalPort, context: ExecutionContext) -> None:
+    def __init__(self, journal: JournalPort, services: RunServices) -> None:
         self._journal = journal
-        self._context = context
+        self._services = services
 
     @property
     def ended(self) -> bool:
         """True once the run has ended. Recorded steps still return their values, but no new call starts."""
         closed = self._journal.writer.fold.closed_by
-        return bool(self._context.ended) or (isinstance(closed, Commit) and closed.advancing)
+        return bool(self._services.ended) or (isinstance(closed, Commit) and closed.advancing)
 
     def not_inside(self, what: str, name: str) -> None:
         """Raise ConfigError inside a step's function or an unsafe tool: a replay does not execute those again."""
@@ -412,8 +412,8 @@ class UsageChecks:
         steps = running_steps(self._journal)
         if steps:
             return f"step {steps[-1]!r}"
-        if self._context.unsafe_tool:
-            return f"unsafe tool {self._context.unsafe_tool!r}"
+        if self._services.unsafe_tool:
+            return f"unsafe tool {self._services.unsafe_tool!r}"
         tool = running_tool(self._journal.writer)
         if tool is not None and tool.replay == "unsafe":
             return f"unsafe tool {tool.name!r}"
@@ -423,11 +423,11 @@ class UsageChecks:
         if self.ended:
             run = self._journal.writer.place.run
             raise RunEnded(
-                f"Run {run} is {self._context.ended or 'completed'}. Its recorded steps still return their values, "
+                f"Run {run} is {self._services.ended or 'completed'}. Its recorded steps still return their values, "
                 "but no new call can start. Use another run id for new work."
             )
 
     def not_rolling_back(self, what: str, name: str) -> None:
-        if self._context.undoing is not None:
+        if self._services.undoing is not None:
             run = self._journal.writer.place.run
             raise RollingBack(f"Cannot wait for {what} {name!r}: run {run} is being rolled back.")

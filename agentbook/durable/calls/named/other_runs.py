@@ -142,7 +142,7 @@ def _wait_name(other: str) -> str:
 def _waits_for(other: str, execution: CodeExecution) -> list[str]:
     """Return the names of the recorded steps that have waited for a run."""
     run = _run_of(execution)
-    names = run._matcher.names_of(run._context.prefix + _wait_name(other))
+    names = run._matcher.names_of(run._services.prefix + _wait_name(other))
     return [name for name in names if name in run._named.facts.steps]
 
 
@@ -209,7 +209,7 @@ async def replaying_failure(
         step = run._identify(name, WithRole(fail, Role(kind="internal")), (), {}, StepOptions(read_only=True))
         await run._perform(step)
 
-    call = step_call(name, fail, (), {}, prefix=run._context.prefix, in_cell=run._in_cell)
+    call = step_call(name, fail, (), {}, prefix=run._services.prefix, in_cell=run._in_cell)
     facts = run._named.facts
     recorded_error = partial(facts.seen_error, call.name, execution.since)
 
@@ -270,7 +270,7 @@ def _is_certain_failure(error: BaseException) -> bool:
 
 def _cleans_up(execution: CodeExecution) -> bool:
     run = _run_of(execution)
-    return execution.over or run._journal.stopped or run._checks.ended or run._context.undoing is not None
+    return execution.over or run._journal.stopped or run._checks.ended or run._services.undoing is not None
 
 
 async def _admit_start(task: CodeTask, other: str) -> None:
@@ -296,7 +296,7 @@ async def _admit_start(task: CodeTask, other: str) -> None:
 
     if run._in_cell:
         await _on_loop(run, record)
-    elif (run._journal.execution is execution or run._context.prefix) and is_on_loop_of(execution):
+    elif (run._journal.execution is execution or run._services.prefix) and is_on_loop_of(execution):
         await record()
     elif execution.abandoned or execution.refusal or execution.withheld:
         await _on_loop(run, refuse_fallback)  # a thread cannot be suspended, and a replay need not repeat its start

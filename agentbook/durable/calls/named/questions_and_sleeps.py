@@ -25,7 +25,6 @@ from agentbook.base.codec.annotations import holds_secret
 from agentbook.base.codec.scalars import escape_surrogates
 from agentbook.base.codec.schemas import is_compatible_schema
 from agentbook.base.errors import ConfigError, JournalError, QuestionPending, Sleeping, UsageError
-from agentbook.durable.calls.execution_context import ExecutionContext, WaitMode
 from agentbook.durable.calls.gate import CallKind, NewCall, Use
 from agentbook.durable.calls.named.step_functions import StepCall, check_name
 from agentbook.durable.calls.named.step_matching import NameIndex, caller_fields
@@ -34,6 +33,7 @@ from agentbook.durable.calls.positional.tool_calls import running_tool
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.replay.code_execution import CancelledCall, CodeExecution, execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask, logical_time
+from agentbook.durable.calls.run_services import RunServices, WaitMode
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.records import Answer, Timer, timestamp
 from agentbook.durable.journal.workflow_records import Editable, NamedRecords
@@ -51,12 +51,12 @@ class QuestionsAndSleeps:
         "_askers",
         "_caller",
         "_checks",
-        "_context",
         "_journal",
         "_lazy_timers",
         "_named",
         "_pausing",
         "_questions",
+        "_services",
         "_writing",
     )
 
@@ -64,14 +64,14 @@ class QuestionsAndSleeps:
         self,
         journal: TurnJournal,
         named: NamedRecords,
-        context: ExecutionContext,
+        services: RunServices,
         pausing: PauseCoordinator,
         checks: UsageChecks,
         caller: Callable[[], CodeTask],
     ) -> None:
         self._journal = journal
         self._named = named
-        self._context = context
+        self._services = services
         self._pausing = pausing
         self._checks = checks
         self._caller = caller
@@ -112,7 +112,7 @@ class QuestionsAndSleeps:
         caller = step.caller if step and step.caller else self._caller()
         execution = execution_of(caller)
 
-        asked = name if raw else self._context.prefix + check_name("question", name)
+        asked = name if raw else self._services.prefix + check_name("question", name)
         # One answer must not release two tasks, unless both wait for the approval of one call.
         count = execution.current_task.count if raw else execution.count
         id_ = self._find(self._questions, asked, self._question_digest(asked, prompt, json_schema), execution, count)
@@ -206,7 +206,7 @@ class QuestionsAndSleeps:
         del facts
         await self._deliver_early(id_)
         while True:
-            submitted = await self._context.answers(id_)
+            submitted = await self._services.answers(id_)
             if submitted is not None:
                 break
             if self.mode != "pauses":
@@ -215,14 +215,14 @@ class QuestionsAndSleeps:
         return await self._write(id_, self._named.store_answer(id_, submitted.value, submitted.by, submitted.reason))
 
     async def _deliver_early(self, id_: str) -> None:
-        if self._context.deliver_early is not None and key_of_approval(id_) is None:
-            await self._context.deliver_early(self._named.facts.questions[id_])
+        if self._services.deliver_early is not None and key_of_approval(id_) is None:
+            await self._services.deliver_early(self._named.facts.questions[id_])
 
     def _from_original(self, kind: CallKind, name: str, prompt: str | None = None) -> Use | None:
         """In a fork, return the outcome of the original's matching question or sleep, if it has one."""
         if self._journal.fork is None:
             return None
-        decision = self._journal.fork(NewCall(kind, name, "safe", prompt, name, within=self._context.prefix))
+        decision = self._journal.fork(NewCall(kind, name, "safe", prompt, name, within=self._services.prefix))
         return decision if isinstance(decision, Use) else None
 
     async def _write(self, id_: str, writing: Coroutine[object, object, T]) -> T:
@@ -251,9 +251,9 @@ class QuestionsAndSleeps:
             return facts.answers.get(id_)
         await self._deliver_early(id_)  # the timeout may have fired before the first look
         if self.mode == "in_place":
-            submitted = await self._context.answer_so_far(id_)  # a cell closes it later, in `pin_cancelled_calls`
+            submitted = await self._services.answer_so_far(id_)  # a cell closes it later, in `pin_cancelled_calls`
         else:
-            submitted = await self._context.last_answer(id_)
+            submitted = await self._services.last_answer(id_)
             if submitted is None:
                 await self._named.close_question(id_)
         if submitted is None:
@@ -265,7 +265,7 @@ class QuestionsAndSleeps:
         self._checks.not_inside("sleep", name)
         caller = self._caller()
         execution = execution_of(caller)
-        asked = self._context.prefix + check_name("sleep", name)
+        asked = self._services.prefix + check_name("sleep", name)
         caller.waited = logical_time()
         # The duration does not identify a sleep: a replay may compute another one.
         timer_name = self._find(self._timers, asked, str(list(caller.path)), execution, execution.current_task.count)
@@ -292,7 +292,7 @@ class QuestionsAndSleeps:
                 except asyncio.CancelledError:
                     self.note_cancelled(caller, timer_name)
                     raise
-                if execution.alone or self._checks.ended or self._context.undoing is not None:
+                if execution.alone or self._checks.ended or self._services.undoing is not None:
                     execution.advance_time(wake_instant(timer))
                     return  # no other result could have come first, so no record is needed
                 fired = await self._named.store_fired(name=timer_name)
@@ -307,20 +307,20 @@ class QuestionsAndSleeps:
             deadlines = map(execution_of(caller).timers.due_for, caller.lineage())
             return self.mode == "pauses" and any(due is not None and due < instant for due in deadlines)
 
-        while self._context.clock.now() < instant or (self._context.undoing is None and is_overtaken()):
+        while self._services.clock.now() < instant or (self._services.undoing is None and is_overtaken()):
             self._checks.not_rolling_back("sleep", name)
             if self.mode == "raises":
                 raise Sleeping(self._journal.writer.place.run, timer.name, timer.wake_at)
             if self.mode == "pauses":
                 await self._pausing.wait(Sleeping(self._journal.writer.place.run, timer.name, timer.wake_at))
             else:
-                await self._context.clock.wait_until(instant)
+                await self._services.clock.wait_until(instant)
             self._journal.check()
 
     async def set_limit(self, caller: CodeTask, name: str, length: timedelta) -> float:
         """Record the deadline of a `run.timeout` block, once. Return the remaining seconds."""
         execution = execution_of(caller)
-        asked = self._context.prefix + check_name("timeout", name)
+        asked = self._services.prefix + check_name("timeout", name)
         path = list(caller.path)
         timer_name = self._find(self._timers, asked, str(path), execution, execution.current_task.count)
         wake_at = timestamp(execution.code_time() + length)
@@ -349,18 +349,18 @@ class QuestionsAndSleeps:
             position = count(counter)  # another task has seen this one time out, so use the next
         if position < len(names):
             return names[position]
-        self._journal.writer.redactor.refuse_in_name(asked.removeprefix(self._context.prefix))
+        self._journal.writer.redactor.refuse_in_name(asked.removeprefix(self._services.prefix))
         return index.add(asked, args)
 
     @property
     def mode(self) -> WaitMode:
         """How a blocked call waits here. Inside a tool it raises its signal, and the turn pauses for the tool."""
-        in_tool = not self._context.prefix and running_tool(self._journal.writer) is not None
-        return "raises" if in_tool and self._context.waiting == "pauses" else self._context.waiting
+        in_tool = not self._services.prefix and running_tool(self._journal.writer) is not None
+        return "raises" if in_tool and self._services.waiting == "pauses" else self._services.waiting
 
     def note_cancelled(self, caller: CodeTask, name: str, step: tuple[str, str] | None = None) -> None:
         """Remember that a cell's call was cancelled. A rerun waits for it again, unless `pin_cancelled_calls` ran."""
-        if self._context.waiting == "in_place":
+        if self._services.waiting == "in_place":
             execution_of(caller).cancelled_calls += (CancelledCall(name, caller, execution_of(caller).age, step),)
 
     async def pin_cancelled_calls(self, caller: CodeTask) -> None:
@@ -372,7 +372,7 @@ class QuestionsAndSleeps:
             if self._recorded_wait(name) is None and name not in self._named.facts.answers:
                 await self._named.store_fired(code=f"around {name}", waited=waited, step=step)
             if name in self._named.facts.questions and name not in self._named.facts.answers:
-                await self._context.last_answer(name)
+                await self._services.last_answer(name)
                 await self._named.close_question(name)
 
     def _recorded_wait(self, name: str) -> float | None:

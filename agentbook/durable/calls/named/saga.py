@@ -31,7 +31,6 @@ from agentbook.base.errors import (
 from agentbook.base.failpoints import failpoint, substituted
 from agentbook.base.halt_messages import handle_code
 from agentbook.durable.calls.effect_naming import Once
-from agentbook.durable.calls.execution_context import ExecutionContext
 from agentbook.durable.calls.named.step_functions import Reconcile, StepCall, StepOptions, refuse_keyed_compensation
 from agentbook.durable.calls.named.step_functions import call as call_function
 from agentbook.durable.calls.named.steps import Steps
@@ -41,6 +40,7 @@ from agentbook.durable.calls.replay.code_execution import execution_behind
 from agentbook.durable.calls.replay.code_tasks import is_cancelled, logical_time
 from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
 from agentbook.durable.calls.replay.replay_order import START_TICKS, yield_to_loop
+from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.calls.tool_call_types import function_name
 from agentbook.durable.journal import saga_compensation
@@ -89,7 +89,7 @@ class Saga:
     def __init__(self, sagas: Sagas, name: str) -> None:
         self.name = name
         self._sagas = sagas
-        self._full = sagas.context.prefix + name
+        self._full = sagas.services.prefix + name
         self._known = sagas.known.setdefault(self._full, SagaCode())
         self._inside = False
 
@@ -243,7 +243,7 @@ class Sagas:
     named: NamedRecords
     steps: Steps
     pausing: PauseCoordinator
-    context: ExecutionContext
+    services: RunServices
     checks: UsageChecks
     call: Callable[..., StepCall]
     perform: Callable[[StepCall], Awaitable[object]]
@@ -321,8 +321,8 @@ class Sagas:
             raise ConfigError(f"{saga!r} is the name of a recorded step. Give the saga another name.")
         known = self.known.setdefault(saga, SagaCode())
         known.over = saga_compensation.saga_has_ended(facts, saga)
-        if self.context.sagas and not known.over and self.context.undoing is None and not self.checks.ended:
-            await self.context.sagas.entered()
+        if self.services.sagas and not known.over and self.services.undoing is None and not self.checks.ended:
+            await self.services.sagas.entered()
 
     def check(self, call: StepCall, *, inside: bool) -> None:
         """Reject a step that could not be compensated with its saga. `inside` is whether the block is still open."""
@@ -334,7 +334,7 @@ class Sagas:
         step = facts.steps.get(call.name)
         may_have_effect = step is not None and (step.final_record is not None or step.outcome_unknown)
         if step is not None and may_have_effect and step.saga != saga:
-            if self.context.undoing is not None:
+            if self.services.undoing is not None:
                 raise RollingBack(f"Step {call.name!r} is recorded outside of saga {saga!r}.")
             where = f"in saga {step.saga!r}" if step.saga is not None else "outside of a saga"
             error = MisplacedStep(
@@ -373,7 +373,7 @@ class Sagas:
         facts = self.named.facts
         if self.known[saga].over:
             return
-        undoing = self.context.undoing
+        undoing = self.services.undoing
         rolls_back = undoing is not None or saga in facts.failed
         cancelled_by_code = isinstance(error, asyncio.CancelledError) and is_cancelled() and self.pausing.is_active
         if not cancelled_by_code and not _ends_saga(error, rolls_back=rolls_back):
@@ -458,7 +458,7 @@ class Sagas:
         async def undo(planned: CallToUndo) -> bool:
             if planned.child is not None:
                 agent = known.steps[planned.start.name].agent
-                agents = self.context.agents
+                agents = self.services.agents
                 assert agent is not None, "the step is a `run.agent`"
                 assert agents is not None, "the run has not ended"
                 await agents().roll_back(planned.child, agent, self.named.facts.failed[saga].cause)
@@ -466,7 +466,7 @@ class Sagas:
                 return any(summary.uncompensated or summary.unknown for summary in summaries)
             function, takes_value = known.undos[planned.start.name]
             step = known.steps[planned.start.name]
-            function = substituted(function, step, self.context.prefix, "undo")
+            function = substituted(function, step, self.services.prefix, "undo")
             value = codec.decode(planned.value, step.returns)
             arguments = (value,) if takes_value else ()
             await call_function(function, arguments, {})
@@ -490,7 +490,7 @@ class Sagas:
 
     async def _waited_for(self, result: RollbackResult) -> bool:
         """Pause the run for a blocked rollback. Return True if it may continue, and always False in a cell."""
-        if self.context.waiting == "in_place":
+        if self.services.waiting == "in_place":
             return False
         if result.halted:
             await self.halt(result.halted, None)
@@ -501,19 +501,19 @@ class Sagas:
         if result.error is None or result.failed is None:
             return False
         signal = compensation_halt(self.id, result.failed, result.error)
-        if self.context.waiting != "pauses":
+        if self.services.waiting != "pauses":
             raise signal from result.error
         await self.pausing.wait(signal)
         return True
 
     async def _over(self, saga: str) -> None:
         self.known[saga].over = True
-        if self.context.sagas and self.context.undoing is None and not self.open:
-            await self.context.sagas.left()
+        if self.services.sagas and self.services.undoing is None and not self.open:
+            await self.services.sagas.left()
 
     async def _aborted(self, saga: str, result: RollbackResult) -> SagaAborted:
         facts = self.named.facts
-        agents = self.context.agents
+        agents = self.services.agents
         failed = facts.failed[saga].cause
         done = [planned for planned in result.calls if planned.status == "done" and not (planned.child and agents)]
         compensated = [(facts.compensated[planned.start.seq].seq, planned.subject) for planned in done]

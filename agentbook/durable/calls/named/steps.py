@@ -40,7 +40,6 @@ from agentbook.durable.calls import effect_keys, gate, mismatches
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.call_path import DurableCall, FunctionResult, ms_since
 from agentbook.durable.calls.effect_naming import Effect
-from agentbook.durable.calls.execution_context import AgentsPort, ExecutionContext
 from agentbook.durable.calls.named.step_functions import (
     Function,
     OnLate,
@@ -59,6 +58,7 @@ from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.reconcilers import Verdict, fence_argument, resolve, verdict_of
 from agentbook.durable.calls.replay.code_execution import execution_behind
 from agentbook.durable.calls.replay.replay_order import yield_to_loop
+from agentbook.durable.calls.run_services import AgentsPort, RunServices
 from agentbook.durable.calls.step_roles import step_span
 from agentbook.durable.calls.tool_call_types import function_name
 from agentbook.durable.journal.approval_requests import changed_arguments, verdict
@@ -93,18 +93,18 @@ class Steps:
         decisions: the user's answers about held steps, by their names and digests.
     """
 
-    __slots__ = ("context", "decisions", "in_cell", "in_flight", "journal", "named", "on_end", "writer")
+    __slots__ = ("decisions", "in_cell", "in_flight", "journal", "named", "on_end", "services", "writer")
 
     on_end: Callable[[], None]
 
-    def __init__(self, journal: TurnJournal, named: NamedRecords, context: ExecutionContext) -> None:
+    def __init__(self, journal: TurnJournal, named: NamedRecords, services: RunServices) -> None:
         self.in_flight: dict[str, InFlightStep] = {}
         self.decisions: dict[tuple[str, str], Answer] = {}
         self.journal = journal
         self.writer = journal.writer
         self.named = named
-        self.context = context
-        self.in_cell = context.waiting == "in_place"
+        self.services = services
+        self.in_cell = services.waiting == "in_place"
 
     def run(self, call: StepCall) -> Awaitable[StepOutcome]:
         """Take an identified step through `DurableCall.perform`."""
@@ -165,17 +165,17 @@ class Steps:
     def for_gate(self, call: StepCall) -> gate.NewStep:
         """Describe a step, and its place in the run, to the gate."""
         place = self.writer.place
-        within = self.context.prefix.removesuffix("/")
+        within = self.services.prefix.removesuffix("/")
         enclosing = running_steps(self.journal)
         if enclosing:
             within = step_key(place.run, place.step, enclosing[-1])
         key = step_key(place.run, place.step, call.name)
-        return call.for_gate(self.context.prefix, key, within, halts_on_unknown=self._halts_on_unknown(call))
+        return call.for_gate(self.services.prefix, key, within, halts_on_unknown=self._halts_on_unknown(call))
 
     def _halts_on_unknown(self, call: StepCall) -> bool:
         if not self.has_tool_calls or call.options.replay == "safe" or call.agent is not None:
             return False
-        if self.context.prefix:
+        if self.services.prefix:
             return False  # a step inside a tool is covered by the check of that tool's call
         # For an adapter's call, `AgentSession` has asked the gate already, because it can wait for an approval.
         return call.described is None or not (call.described.role.form or call.described.role.agent)
@@ -270,9 +270,9 @@ class Steps:
 
     async def cancel_agent(self, call: StepCall) -> None:
         """Cancel the agent of an abandoned call, after its unsafe calls in flight have finished."""
-        if self.context.agents is None:
+        if self.services.agents is None:
             return
-        agents = self.context.agents()
+        agents = self.services.agents()
         child = self.child_id(call)
         running = self.in_flight.get(call.name)
         if running is not None:
@@ -304,7 +304,7 @@ class DurableStep(DurableCall[StepOutcome]):
         self._steps = steps
         self._journal = steps.journal
         self._named = steps.named
-        self._context = steps.context
+        self._services = steps.services
         self._running = InFlightStep(steps.journal, call)
 
     @property
@@ -323,7 +323,7 @@ class DurableStep(DurableCall[StepOutcome]):
         if call.name not in facts.steps:
             return None
         recorded = self._read_outcome()
-        if facts.rulings and not self._context.ended:
+        if facts.rulings and not self._services.ended:
             self._limit_overrides(is_replayed=recorded is not None)
         if recorded is not None:
             self._journal.replayed += 1
@@ -349,7 +349,7 @@ class DurableStep(DurableCall[StepOutcome]):
     async def admit(self) -> StepOutcome | None:
         call = self.call
         facts = self._facts
-        if self._context.undoing is not None or (facts.failed and facts.is_rolling_back(call.sagas)):
+        if self._services.undoing is not None or (facts.failed and facts.is_rolling_back(call.sagas)):
             raise RollingBack(f"Cannot start step {call.name!r}: no new step starts during a rollback")
         if self._gate_has_facts():
             refusal = await self._pass_gate()
@@ -483,7 +483,7 @@ class DurableStep(DurableCall[StepOutcome]):
     async def _within_budget(self, run: Callable[[], Awaitable[StepOutcome]]) -> StepOutcome:
         """Execute a model request if the budgets cover it. Where the run cannot pause, only count the request."""
         tally = self._journal.tally
-        can_wait = not (self._context.unsafe_tool or running_steps(self._journal))
+        can_wait = not (self._services.unsafe_tool or running_steps(self._journal))
         described = self.call.described
         is_model_call = described is None or not is_auxiliary(described.role.usage)
         try:
@@ -613,7 +613,7 @@ class DurableStep(DurableCall[StepOutcome]):
             request = call.described.request_parts(call.args, call.kwargs)
         with step_span(call.name, call.described, call.options.replay, redact) as span:
             started = perf_counter()
-            function = substituted(function_to_call(call), call, self._context.prefix)
+            function = substituted(function_to_call(call), call, self._services.prefix)
             result = await self._running.call(function, call.args, call.kwargs, call.options.timeout, self._on_late)
             if call.described is not None and call.role != "tool":
                 role = call.described.with_request(request).ended(result.value, result.error, ms_since(started))
@@ -687,7 +687,7 @@ class DurableStep(DurableCall[StepOutcome]):
     def _warn_of_mutation(self) -> None:
         call = self.call
         execution_behind(call).warn(
-            f"step {call.asked.removeprefix(self._context.prefix)!r}: {function_name(call.function)} has changed one "
+            f"step {call.asked.removeprefix(self._services.prefix)!r}: {function_name(call.function)} has changed one "
             "of its arguments or its `self`. Only the return value is recorded, so the change will be missing in a "
             "replay after a crash. Return the data from the function instead: `data = await run.step(…)`"
         )
@@ -729,7 +729,7 @@ class DurableStep(DurableCall[StepOutcome]):
             return "failed"
         if not result.started:
             return "not_started"
-        unknown_errors = self._context.settings.unknown_errors
+        unknown_errors = self._services.settings.unknown_errors
         outcome = classify(
             error, unknown_errors=unknown_errors, unknown_on=options.unknown_on, failed_on=options.failed_on
         )
@@ -752,7 +752,7 @@ class DurableStep(DurableCall[StepOutcome]):
 
     async def _ask_reconciler(self, reconcile: Function) -> Verdict | str:
         call = self.call
-        reconcile = substituted(reconcile, call, self._context.prefix, "reconcile")
+        reconcile = substituted(reconcile, call, self._services.prefix, "reconcile")
         key = self._steps.started_key(call.name)
         fence = fence_argument(reconcile, self.writer.claimed_at)
         result = await self._running.call(reconcile, (call.input, key), fence)
@@ -781,8 +781,8 @@ class AgentStep(DurableStep):
     """The step of `run.agent`. It starts or resumes a child run, and executes it until it ends or pauses."""
 
     def _agents(self) -> AgentsPort:
-        assert self._context.agents is not None, "every active run can start agents"
-        return self._context.agents()
+        assert self._services.agents is not None, "every active run can start agents"
+        return self._services.agents()
 
     def was_interrupted(self) -> bool:
         return False  # the child's journal says what has happened

@@ -31,7 +31,6 @@ from agentbook.base.ids import step_key
 from agentbook.base.wrappers import ForeignAgent
 from agentbook.durable.calls.effect_keys import Busy
 from agentbook.durable.calls.effect_naming import Once
-from agentbook.durable.calls.execution_context import NO_SERVICES, ExecutionContext
 from agentbook.durable.calls.gate import ForkDiverged
 from agentbook.durable.calls.named import agent_calls, parallel, reruns
 from agentbook.durable.calls.named.parallel import Completed
@@ -71,6 +70,7 @@ from agentbook.durable.calls.replay.code_execution import (
 )
 from agentbook.durable.calls.replay.code_tasks import CodeTask, active_task, logical_time
 from agentbook.durable.calls.replay.code_timers import CodeTimer
+from agentbook.durable.calls.run_services import NO_SERVICES, RunServices
 from agentbook.durable.calls.tool_call_types import halt_for_other_run
 from agentbook.durable.journal.approval_requests import approval_id, approval_prompt
 from agentbook.durable.journal.error_locations import remember_user_line
@@ -109,7 +109,7 @@ class WorkflowContext:
         ...     return await run.step("pay", lambda: f"Paid {cents} cents.")
     """
 
-    def __init__(self, journal: TurnJournal, context: ExecutionContext | None = None) -> None:
+    def __init__(self, journal: TurnJournal, services: RunServices | None = None) -> None:
         place = journal.writer.place
         self.id = place.run
         self._step_id = place.step
@@ -117,26 +117,28 @@ class WorkflowContext:
         self.attempt = place.attempt
         self._journal = journal
         self._loop = asyncio.get_running_loop()
-        self._context = context or NO_SERVICES
-        self._checks = UsageChecks(journal, self._context)
+        self._services = services or NO_SERVICES
+        self._checks = UsageChecks(journal, self._services)
         self._named = NamedRecords(journal.writer)
-        self._steps = Steps(journal, self._named, self._context)
+        self._steps = Steps(journal, self._named, self._services)
         self._changes = ChangeWarnings()
         self._firing: dict[str, asyncio.Task[None]] = {}
-        self._in_cell = self._context.waiting == "in_place"
-        self._matcher = StepMatcher(self._named, self._context.prefix, in_cell=self._in_cell)
+        self._in_cell = self._services.waiting == "in_place"
+        self._matcher = StepMatcher(self._named, self._services.prefix, in_cell=self._in_cell)
         self._refused: CodeTask | None = None
         self._blocks: list[CodeExecution] = []
-        self._main = CodeExecution(journal.writer, self._context)
+        self._main = CodeExecution(journal.writer, self._services)
         self._main.run = self
         self._main.timers.expired = self._expired
-        outer = journal.shared if self._context.prefix else None
+        outer = journal.shared if self._services.prefix else None
         self._pausing = PauseCoordinator(journal, self._steps.in_flight, self._main.timers, outer)
         self._steps.on_end = self._main.timers.changed = self._pausing.changed
-        if self._context.waiting == "pauses" and not self._context.prefix:
+        if self._services.waiting == "pauses" and not self._services.prefix:
             journal.shared = self._pausing
             journal.execution = self._main
-        self._waits = QuestionsAndSleeps(journal, self._named, self._context, self._pausing, self._checks, self._caller)
+        self._waits = QuestionsAndSleeps(
+            journal, self._named, self._services, self._pausing, self._checks, self._caller
+        )
         self._lazy_sagas: Sagas | None = None
 
     @property
@@ -148,13 +150,13 @@ class WorkflowContext:
                 self._named,
                 self._steps,
                 self._pausing,
-                self._context,
+                self._services,
                 self._checks,
                 self._identify,
                 self._perform,
                 self._halt,
             )
-            if not self._context.prefix:
+            if not self._services.prefix:
                 self._journal.check_unsafe_tool = self._lazy_sagas.check_outside
         return self._lazy_sagas
 
@@ -199,7 +201,7 @@ class WorkflowContext:
             after = execution.unpinned_errors(self._named.facts)
             if after:
                 self._loop.call_soon_threadsafe(self._pin, after, context=Context())
-        asked = self._context.prefix + name
+        asked = self._services.prefix + name
         facts = self._named.facts
         renamings = [override for override in facts.rulings if override.ruling == "renamed"]
         renamed = [override.was for override in renamings if override.was and override.name == asked]
@@ -225,10 +227,10 @@ class WorkflowContext:
         Raises:
             UsageError: `text` is not a string.
         """
-        if self._context.turn is not None:
+        if self._services.turn is not None:
             inside = running_steps(self._journal)
             step = inside[-1] if inside else ""
-            self._context.turn.preview(text, step)
+            self._services.turn.preview(text, step)
 
     @property
     def fencing_token(self) -> int:
@@ -407,7 +409,7 @@ class WorkflowContext:
         async with self._pausing.active_call():
             ends = await self._outcomes(caller, calls, lambda: parallel.run_all(self._steps, calls, limit))
             if not return_exceptions or not all(isinstance(end.error, Exception | None) for end in ends):
-                parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
+                parallel.raise_failures(self._steps, calls, ends, self._services.prefix)
             results: list[object] = []
             for call, end in zip(calls, ends, strict=True):
                 if end.error is None:
@@ -430,7 +432,7 @@ class WorkflowContext:
         """
         calls = self._calls(tasks, name)
         caller = self._caller()
-        asked = self._context.prefix + check_name("race", name)
+        asked = self._services.prefix + check_name("race", name)
         group = self._matcher.match_group(asked, calls, caller)
         race, metadata = group
         async with self._pausing.active_call():
@@ -439,18 +441,18 @@ class WorkflowContext:
             )
             winner = parallel.winner_of(self._steps, race)
             if winner is None:
-                parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
+                parallel.raise_failures(self._steps, calls, ends, self._services.prefix)
             call = next((call for call in calls if call.name == winner), None)
             known = self._named.facts.steps.get(str(winner))
             if known is None or known.final_record is None:
                 raise ConfigError(f"{name!r} is the name of a recorded step. Give the race another name.")
             if call is None:  # the code no longer has the task that won
                 value = codec.decode(known.final_record.value)
-                return Completed(str(winner).removeprefix(self._context.prefix), value)
+                return Completed(str(winner).removeprefix(self._services.prefix), value)
             if call.options.replay == "safe":
                 execution_of(caller).abandoned.abandon(loser.name for loser in calls if loser.replay == "unsafe")
             value = codec.decode(known.final_record.value, call.returns)
-            return Completed(call.asked.removeprefix(self._context.prefix), value)
+            return Completed(call.asked.removeprefix(self._services.prefix), value)
 
     def as_completed(self, name: str, *tasks: Task) -> AsyncIterator[Completed]:
         """Run steps concurrently, and yield the `name` and `value` of each as it finishes.
@@ -467,7 +469,7 @@ class WorkflowContext:
         """
         calls = self._calls(tasks, name)
         caller = self._caller()
-        order, metadata = self._matcher.match_group(self._context.prefix + check_name("order", name), calls, caller)
+        order, metadata = self._matcher.match_group(self._services.prefix + check_name("order", name), calls, caller)
         return self._in_order(order, calls, metadata, caller)
 
     async def sleep(self, name: str, seconds: float | timedelta) -> None:
@@ -478,12 +480,12 @@ class WorkflowContext:
         Raises:
             ConfigError: `seconds` is not a duration of at most ten years. Nothing was written.
         """
-        now = self._context.clock.now()
+        now = self._services.clock.now()
         await self._waits.sleep(name, instant_after(name, seconds, now), now)
 
     async def sleep_until(self, name: str, when: datetime) -> None:
         """Sleep durably until a timezone-aware time. See `sleep`."""
-        now = self._context.clock.now()
+        now = self._services.clock.now()
         await self._waits.sleep(name, checked_instant(name, when, now), now)
 
     @overload
@@ -552,7 +554,7 @@ class WorkflowContext:
 
         async def run() -> list[StepOutcome]:
             if call.agent is not None:
-                self._context.on_agent(call.name, call.agent)
+                self._services.on_agent(call.name, call.agent)
                 return [await agent_calls.outcome(self._steps, self._pausing, call, caller, self._waits.mode)]
             return [await self._steps.run(call)]
 
@@ -691,7 +693,7 @@ class WorkflowContext:
                 raise why
             await self._pausing.wait(HaltSignal(self.id, str(why)))
             return
-        name = call.for_gate(self._context.prefix).name
+        name = call.for_gate(self._services.prefix).name
         self._checks.not_inside("a step that needs an approval, such as", name)
         prompt = approval_prompt(name, named_arguments(call, self._journal.writer.redactor), why.reason)
         id_ = approval_id(step_key(self.id, self._step_id, call.name))
@@ -716,7 +718,7 @@ class WorkflowContext:
         elif busy.halt is not None:
             raise RunHalted(self.id, busy.halt.cause, None)
         else:
-            await self._context.clock.wait_until(datetime.fromisoformat(busy.sleep.until))
+            await self._services.clock.wait_until(datetime.fromisoformat(busy.sleep.until))
 
     async def _refuse(self, mismatch: StepMismatch, caller: CodeTask) -> None:
         """Halt the run for a call that the gate has refused. Raise `mismatch` if the code cannot be suspended."""
@@ -770,7 +772,7 @@ class WorkflowContext:
             return
         if is_first and step.final_record.iteration == self.iteration:
             return  # otherwise an earlier turn of a handler has made the call
-        name = call.asked.removeprefix(self._context.prefix)
+        name = call.asked.removeprefix(self._services.prefix)
         try:
             reruns.note_equal_call(self._journal, call, name, has_ended=self._checks.ended)
         except Warning as error:  # a filter may raise warnings
@@ -786,7 +788,7 @@ class WorkflowContext:
             execution.raised[id(end.error)] = RaisedError(end.error, end.seq, call)
             is_final = isinstance(end.error, AlreadyDone) or (call.waits_for_run and isinstance(end.error, RUN_ENDINGS))
             is_users = call.described is None or call.waits_for_run
-            if is_users and not is_final and self._context.undoing is None:
+            if is_users and not is_final and self._services.undoing is None:
                 reruns.warn_of_old_error(self._journal, call, end.seq, has_ended=self._checks.ended)
 
     def _identify(
@@ -802,7 +804,7 @@ class WorkflowContext:
         may_rerun: bool = True,
     ) -> StepCall:
         """Validate a step, and find its name in the journal."""
-        call = step_call(name, fn, args, kwargs, options, prefix=self._context.prefix, in_cell=self._in_cell)
+        call = step_call(name, fn, args, kwargs, options, prefix=self._services.prefix, in_cell=self._in_cell)
         if saga is not None or is_event:
             call = call._replace(saga=saga, is_event=is_event)
         if call.options.replay == "unsafe":
@@ -814,7 +816,7 @@ class WorkflowContext:
         remember_user_line()
         caller = self._caller()
         facts = self._named.facts
-        name = call.asked.removeprefix(self._context.prefix)
+        name = call.asked.removeprefix(self._services.prefix)
         try:
             call = self._matcher.match(call, caller)
             step = facts.steps.get(call.name)
@@ -844,13 +846,13 @@ class WorkflowContext:
         """Return whether a step without records is skipped. In a rollback, a safe one may have started before."""
         if call.described is not None:
             return False
-        if self._context.undoing is not None:
+        if self._services.undoing is not None:
             return call.options.replay == "unsafe" and not call.sagas
         return self._journal.cancelled
 
     def _check_for_edits(self, call: StepCall, step: NamedStep, name: str, *, may_rerun: bool) -> StepCall:
         """Let a cell's safe step run again if its function was edited. Warn if a value of other code must stay."""
-        is_open = not self._checks.ended and self._context.undoing is None
+        is_open = not self._checks.ended and self._services.undoing is None
         value = None
         if self._in_cell and is_open and may_rerun:
             value = reruns.replaceable_value(call, step)
@@ -892,7 +894,7 @@ class WorkflowContext:
                     if done is None:
                         await self._deliver(caller, calls, ends)
                         execution_of(caller).abandoned.abandon(self._already_done(calls))
-                        parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
+                        parallel.raise_failures(self._steps, calls, ends, self._services.prefix)
                         return
                     if done.name in yielded:
                         continue
@@ -900,7 +902,7 @@ class WorkflowContext:
                     record = self._named.facts.steps[done.name].final_record
                     assert record is not None, "it has a value"
                     await execution_of(caller).receive(record.seq, record.at)
-                yield Completed(done.asked.removeprefix(self._context.prefix), self._steps.value(done))
+                yield Completed(done.asked.removeprefix(self._services.prefix), self._steps.value(done))
         except asyncio.CancelledError:
             execution_of(caller).abandoned.abandon(call.name for call in calls if call.name not in yielded)
             raise
@@ -925,7 +927,7 @@ class WorkflowContext:
         if not (self._journal.stopped or self._main.over):  # else the code only cleans up
             try:
                 async with self._pausing.active_call():
-                    fired = await self._named.store_fired(code=self._context.prefix + timer.name)
+                    fired = await self._named.store_fired(code=self._services.prefix + timer.name)
                     await self._main.fire(timer, fired.seq, fired.at)
             except (Signal, JournalError):
                 pass  # the run has ended here, and the code's next call raises the reason

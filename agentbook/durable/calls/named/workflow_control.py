@@ -13,7 +13,6 @@ from functools import cached_property
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import step_key, subject_of
 from agentbook.durable.calls import gate, mismatches
-from agentbook.durable.calls.execution_context import ExecutionContext
 from agentbook.durable.calls.named.step_functions import StepOptions, effect_of_event
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.pausing import PauseCoordinator
@@ -22,6 +21,7 @@ from agentbook.durable.calls.replay import escaped_errors
 from agentbook.durable.calls.replay.code_execution import CodeExecution, execution_of
 from agentbook.durable.calls.replay.code_tasks import active_task, code_of
 from agentbook.durable.calls.replay.replay_order import yield_to_loop
+from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.journal.fold import NamedStep
 from agentbook.durable.journal.records import Observed, Replay, Role, StepRuling
 from agentbook.durable.journal.repeated_calls import UNSEEN
@@ -58,7 +58,7 @@ class WorkflowControl:
             since = min(errors) - 1
         else:
             since = writer.fold.upto
-        execution = CodeExecution(writer, self.run._context, since=since)
+        execution = CodeExecution(writer, self.run._services, since=since)
         running.append(execution)
         execution.run = self.run
         return execution
@@ -103,7 +103,7 @@ class WorkflowControl:
         name = next(
             (name for name, step in self.run._named.facts.steps.items() if step.marker and step.key == subject), ""
         )
-        name = name or self.run._context.prefix + subject
+        name = name or self.run._services.prefix + subject
         key = step_key(self.run.id, self.run._step_id, name)
         in_flight = name in self.run._steps.in_flight
         await resolve_as_holder(self.run._journal.writer, key, outcome, in_flight=in_flight, min_age=min_age)
@@ -154,7 +154,7 @@ class WorkflowControl:
             await self.run._pausing.ended()
         root = self.run._main.root
         abandoned = self.run._main.abandoned
-        if self.run._context.prefix:
+        if self.run._services.prefix:
             for start in self.run._main.matched.runs.values():
                 abandoned.forget(start)  # a tool may start a job, and only report its status to the model
         while then:
@@ -200,10 +200,10 @@ class WorkflowControl:
 class ToolContext:
     """The durable operations of one execution of a tool. `slot` is its concurrency slot, released while it waits."""
 
-    def __init__(self, journal: TurnJournal, context: ExecutionContext, key: str, name: str, declared: Replay) -> None:
+    def __init__(self, journal: TurnJournal, services: RunServices, key: str, name: str, declared: Replay) -> None:
         self.slot: asyncio.Semaphore | None = None
         self._journal = journal
-        self._context = context
+        self._services = services
         self._key = key
         self._name = name
         self._declared = declared
@@ -214,8 +214,8 @@ class ToolContext:
     def _control(self) -> WorkflowControl:
         # Created lazily: most tools make no durable call.
         unsafe_tool = "" if self._declared == "safe" else self._name
-        context = replace(self._context, prefix=f"{self._key}/", unsafe_tool=unsafe_tool)
-        control = WorkflowControl(WorkflowContext(self._journal, context))
+        services = replace(self._services, prefix=f"{self._key}/", unsafe_tool=unsafe_tool)
+        control = WorkflowControl(WorkflowContext(self._journal, services))
         control.pausing.slot = self.slot
         return control
 

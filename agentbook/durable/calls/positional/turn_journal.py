@@ -37,7 +37,6 @@ from agentbook.base.usage import Spent
 from agentbook.durable.calls import gate
 from agentbook.durable.calls.call_path import ms_since
 from agentbook.durable.calls.effect_naming import effect_of_input
-from agentbook.durable.calls.execution_context import AgentsPort
 from agentbook.durable.calls.journal_port import MakeToolContext
 from agentbook.durable.calls.pausing import PauseCoordinator
 from agentbook.durable.calls.positional.approvals import Settled
@@ -45,6 +44,7 @@ from agentbook.durable.calls.positional.model_concurrency import ModelSlots
 from agentbook.durable.calls.positional.tool_calls import ToolRunner
 from agentbook.durable.calls.replay.code_execution import CodeExecution
 from agentbook.durable.calls.replay.code_tasks import library
+from agentbook.durable.calls.run_services import AgentsPort
 from agentbook.durable.calls.step_roles import TallyPort
 from agentbook.durable.calls.tool_call_types import (
     Answers,

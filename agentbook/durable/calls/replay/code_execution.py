@@ -17,7 +17,6 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NamedTuple, TypeVar, cast
 
 from agentbook.base.errors import ConfigError, StepMismatch
-from agentbook.durable.calls.execution_context import ExecutionContext
 from agentbook.durable.calls.gate import CAUGHT_UP, ReplayState
 from agentbook.durable.calls.journal_port import JournalPort
 from agentbook.durable.calls.named.step_functions import StepCall, StepScope
@@ -33,6 +32,7 @@ from agentbook.durable.calls.replay.code_tasks import (
 from agentbook.durable.calls.replay.code_timers import CodeTimer, CodeTimers
 from agentbook.durable.calls.replay.replay_catch_up import UnmatchedCalls, may_have_effect
 from agentbook.durable.calls.replay.replay_order import ReplayOrder
+from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.calls.scopes import CallScope
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.fenced_writer import Writer
@@ -127,11 +127,11 @@ class CodeExecution:
         "withheld",
     )
 
-    def __init__(self, writer: Writer, context: ExecutionContext, *, since: int = 0) -> None:
-        recorded = _OwnRecords(writer, context.prefix, since)
+    def __init__(self, writer: Writer, services: RunServices, *, since: int = 0) -> None:
+        recorded = _OwnRecords(writer, services.prefix, since)
         turn = writer.place.iteration
         facts = writer.fold.facts
-        in_cell = context.waiting == "in_place"
+        in_cell = services.waiting == "in_place"
         self.run: object = None
         self.root = CodeTask(self)
         self.tasks = {self.root}
@@ -144,7 +144,7 @@ class CodeExecution:
         self.raised: dict[int, RaisedError] = {}
         self.last_effect: StepAttempt | Question | Literal[False] | None = None
         self.retriable: set[str] | None = None
-        self.timers = CodeTimers(context.clock)
+        self.timers = CodeTimers(services.clock)
         self.matched = MatchedSteps()
         self.unmatched = UnmatchedCalls(facts, recorded.steps, turn, in_cell=in_cell)
         self.abandoned = AbandonedCalls()
@@ -153,17 +153,17 @@ class CodeExecution:
         self.cancelled_calls: tuple[CancelledCall, ...] = ()
         self.refusal: StepMismatch | None = None
         self.withheld: ConfigError | None = None
-        self._catch_up_timeout = context.settings.catch_up_timeout
-        patience = self._catch_up_timeout / 3 if context.undoing is None else 0
+        self._catch_up_timeout = services.settings.catch_up_timeout
+        patience = self._catch_up_timeout / 3 if services.undoing is None else 0
         self.order = ReplayOrder((record.seq for record in recorded.results), self._unmatched_before, patience)
-        self._clock = context.clock
-        self._started = context.clock.now()
+        self._clock = services.clock
+        self._started = services.clock.now()
         self._started_monotonic = time.monotonic()
         self._marks = tuple(sorted(recorded.marks(turn)))
         tried = datetime.fromisoformat(facts.tried_at) if facts.tried_at else self.now
         first_mark = self._marks[0].at if self._marks else self.now
         self._tried = max(tried, first_mark)
-        self._fired = {name.removeprefix(context.prefix): record.seq for name, record in recorded.fired.items()}
+        self._fired = {name.removeprefix(services.prefix): record.seq for name, record in recorded.fired.items()}
         self._cell: CellTasks | None = None
         self._within: dict[str, CodeTask] = {}
         self._errors: dict[int, None] = {}  # smaller than a set while empty, as in most suspended runs

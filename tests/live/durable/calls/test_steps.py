@@ -746,7 +746,7 @@ async def test_a_step_may_have_any_name_and_be_resolved_by_it(runs, name):
 async def test_tool_calls_with_different_keys_never_share_a_step(runs):
     run = await runs.holder("raises", prefix="k1/")
     await run.step("x", runs.does("x", 1))
-    other = type(run)(runs.journal, dataclasses.replace(run._context, prefix="k2/"))
+    other = type(run)(runs.journal, dataclasses.replace(run._services, prefix="k2/"))
     assert await other.step("x", runs.does("x", 2)) == 2
 
 

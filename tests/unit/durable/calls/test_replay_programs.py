@@ -17,12 +17,12 @@ from agentbook.agents.worker.user_code import UserCode
 from agentbook.base.errors import AgentbookError, Paused, Signal
 from agentbook.base.settings import Settings
 from agentbook.book.runtime.loop_thread import LoopThread
-from agentbook.durable.calls.execution_context import ExecutionContext
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, open_journal, reopen_journal
 from agentbook.durable.calls.reconcilers import did_not_happen, happened
 from agentbook.durable.calls.replay.code_tasks import UserLoop
+from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
 from agentbook.durable.journal.check import check
 from agentbook.durable.journal.fenced_writer import Place
@@ -195,7 +195,7 @@ class Process:
     async def _work(self):
         world = self.world
         how = {"clock": world, "answers": world.answer, "last_answer": world.last_answer}
-        self.run = run = WorkflowContext(self.journal, ExecutionContext(waiting="pauses", **how))
+        self.run = run = WorkflowContext(self.journal, RunServices(waiting="pauses", **how))
 
         async def do(name, safe, *more):
             how = {"replay": "safe"} if safe else {"reconcile": world.tells}

@@ -1,4 +1,4 @@
-"""`ExecutionContext`: the services that the worker provides to the steps and waits of a run's code."""
+"""`RunServices`: the services that the worker provides to the steps and waits of a run's code."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ WaitMode = Literal["in_place", "pauses", "raises"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ExecutionContext:
+class RunServices:
     """The services and options that the holder of a run passes to its `WorkflowContext`.
 
     Attributes:
@@ -103,5 +103,5 @@ class ExecutionContext:
     ended: str = ""
 
 
-NO_SERVICES = ExecutionContext()
-"""The default context. It is shared, because every turn starts with it and validating its settings takes time."""
+NO_SERVICES = RunServices()
+"""The default. It is shared, because every turn starts with it and validating its settings takes time."""
