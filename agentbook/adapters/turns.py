@@ -111,45 +111,45 @@ class SessionAgent(WrappedAgent):
             return "tool call"
         return None
 
-    async def turn(self, ctx: Turn) -> None:
-        ctx.redactor.learn(self.secrets)
-        run = await ctx.durable_run()
-        await ctx.tally(self.budget)
-        state = await self._load_state(ctx)
+    async def turn(self, turn: Turn) -> None:
+        turn.redactor.learn(self.secrets)
+        run = await turn.durable_run()
+        await turn.tally(self.budget)
+        state = await self._load_state(turn)
         history = None
         messages: list[object] = []
         if state is not None:
             history = state["history"]
-            messages = [message.content for message in await ctx.opening_inputs()]
+            messages = [message.content for message in await turn.opening_inputs()]
             if not messages:  # they were withdrawn
-                await _end_turn(ctx, codec.decode(state["answer"], self.returns))
+                await _end_turn(turn, codec.decode(state["answer"], self.returns))
                 return
-        limit = (ctx.task.snapshot.step.loop or LoopBounds()).max_iterations  # an operator may have raised it
+        limit = (turn.task.snapshot.step.loop or LoopBounds()).max_iterations  # an operator may have raised it
         try:
             with WorkflowControl(run).code():
-                turn = ConversationTurn(ctx.input, history, messages, limit)
-                if ctx.task.stop or original_stop(await ctx.journal()):
-                    turn = turn._replace(stopped=await record_stop(ctx))
-                answer, history = await self.answer(turn)
+                request = ConversationTurn(turn.input, history, messages, limit)
+                if turn.task.stop or original_stop(await turn.journal()):
+                    request = request._replace(stopped=await record_stop(turn))
+                answer, history = await self.answer(request)
         except RequestLimitReached:
-            over = Overrun(run=ctx.run, bound="max_iterations", limit=limit or 0, reached=limit or 0)
-            cause = f"Run {ctx.run} has reached max_iterations={limit} without a final answer"
-            journal = await ctx.journal()
-            raise await journal.block([HaltSignal(ctx.run, cause, over=over)]) from None
+            over = Overrun(run=turn.run, bound="max_iterations", limit=limit or 0, reached=limit or 0)
+            cause = f"Run {turn.run} has reached max_iterations={limit} without a final answer"
+            journal = await turn.journal()
+            raise await journal.block([HaltSignal(turn.run, cause, over=over)]) from None
         if isinstance(answer, AnswerStopped):
-            ctx.checkpoint({"history": history, "answer": None})
-            await end_stopped(ctx)
+            turn.checkpoint({"history": history, "answer": None})
+            await end_stopped(turn)
             return
         if not is_serializable(answer):
             answer = as_json(answer)
-        ctx.checkpoint({"history": history, "answer": codec.encode(answer, "answer")})
-        await _end_turn(ctx, answer)
+        turn.checkpoint({"history": history, "answer": codec.encode(answer, "answer")})
+        await _end_turn(turn, answer)
 
-    async def _load_state(self, ctx: Turn) -> dict[str, Any] | None:
-        checkpoint = await ctx.load_checkpoint()
+    async def _load_state(self, turn: Turn) -> dict[str, Any] | None:
+        checkpoint = await turn.load_checkpoint()
         if checkpoint is not None and not (isinstance(checkpoint, dict) and checkpoint.keys() == {"history", "answer"}):
             raise ConfigError(
-                f"Run {ctx.run} was started by another kind of agent, whose history {self!r} cannot read. Restore the "
+                f"Run {turn.run} was started by another kind of agent, whose history {self!r} cannot read. Restore the "
                 "old agent and resume the run. Use the new one for new runs."
             )
         return cast("dict[str, Any] | None", checkpoint)
@@ -170,14 +170,14 @@ def _variable_holding(agent: object) -> str:
     return ""
 
 
-async def _end_turn(ctx: Turn, answer: object) -> None:
+async def _end_turn(turn: Turn, answer: object) -> None:
     """Start another turn for queued messages. Without any, complete the run, or wait if it is a conversation."""
-    queued = await ctx.has_inputs()
-    ctx.answered = queued or ctx.conversation
-    if not ctx.answered:
-        await ctx.complete(answer)
+    queued = await turn.has_inputs()
+    turn.answered = queued or turn.conversation
+    if not turn.answered:
+        await turn.complete(answer)
         return
     try:
-        await ctx.continue_(until_input=not queued, answer=answer)
+        await turn.continue_(until_input=not queued, answer=answer)
     except InputsQueued:
-        await ctx.continue_(answer=answer)
+        await turn.continue_(answer=answer)

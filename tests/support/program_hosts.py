@@ -17,7 +17,7 @@ from pydantic_ai import ToolFailed
 
 from agentbook import Agent, RetryPolicy, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.agents.worker.event_loops import Loops
-from agentbook.agents.worker.task_delivery import Execution
+from agentbook.agents.worker.task_delivery import TaskDelivery
 from agentbook.agents.worker.who_executes_a_run import KnownCode
 from agentbook.base.errors import AgentbookError, OperationRejected, ResumeHalt, RunHalted, Signal
 from agentbook.base.ids import root_of
@@ -225,8 +225,8 @@ async def _always(*_):
     return True
 
 
-class _Execution(Execution):
-    """An execution that always runs the code of its process."""
+class _Delivery(TaskDelivery):
+    """A delivery that always runs the code of its process."""
 
     async def _code_for(self, *_):
         return current.get().declared if self.run == RUN else _CHILD
@@ -310,8 +310,8 @@ class Process:
         return end, left
 
     async def _clean_up(self):
-        for context in self.loops.waiting.values():
-            asyncio.ensure_future(context.cancel_waiting(Signal("the test is over")))  # noqa: RUF006 - awaited below
+        for turn in self.loops.waiting.values():
+            asyncio.ensure_future(turn.cancel_waiting(Signal("the test is over")))  # noqa: RUF006 - awaited below
         await asyncio.sleep(0)
         for _ in range(20):
             if tasks := asyncio.all_tasks() - {asyncio.current_task()}:
@@ -365,7 +365,7 @@ class Process:
         delivery = SimpleNamespace(
             data=dispatch.encode(), delivered=self.world.deliveries + 1, ack=nothing, nak=nothing, in_progress=nothing
         )
-        await _Execution(self.loops, SETTINGS, "worker", KnownCode("book"), delivery, _always).execute(_TIME_LIMIT)
+        await _Delivery(self.loops, SETTINGS, "worker", KnownCode("book"), delivery, _always).execute(_TIME_LIMIT)
         await asyncio.sleep(0.01)
 
     async def _advance(self, run_id, happened):

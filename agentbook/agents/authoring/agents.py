@@ -155,7 +155,7 @@ class WrappedAgent(BaseAgent):
         """A message that says what the agent needs before it can start and how to add it, or None if it is ready."""
         raise NotImplementedError
 
-    async def turn(self, ctx: Any) -> None:
+    async def turn(self, turn: Any) -> None:
         """Execute one turn, like a handler."""
         raise NotImplementedError
 

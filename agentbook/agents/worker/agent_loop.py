@@ -75,86 +75,86 @@ _INVALID = "Invalid final answer: "
 _EMPTY = "Your reply was empty. Answer the last message, or call a tool."
 
 
-async def agent_turn(ctx: Turn, agent: Agent, sub_agents: SubAgents) -> None:
+async def agent_turn(turn: Turn, agent: Agent, sub_agents: SubAgents) -> None:
     """Execute one turn of an agent. The checkpoint is the conversation: ``{"messages": [...]}``."""
-    ctx.redactor.learn(agent.secrets)
-    may_have_inputs = await ctx.claim_and_check_inputs()
-    journal = await ctx.journal()
+    turn.redactor.learn(agent.secrets)
+    may_have_inputs = await turn.claim_and_check_inputs()
+    journal = await turn.journal()
     journal.tool_names = agent.toolbox
-    if ctx.saga and None in journal.writer.fold.facts.failed:
-        await _fail_saga(ctx, journal.writer.fold.facts.failed[None].cause)
+    if turn.saga and None in journal.writer.fold.facts.failed:
+        await _fail_saga(turn, journal.writer.fold.facts.failed[None].cause)
         return
 
-    messages, removed = _conversation(journal.writer.fold, ctx.input)
+    messages, removed = _conversation(journal.writer.fold, turn.input)
     answered = is_answer(agent, messages[-1])
     # After a final answer, only a follow-up can have started this turn.
     modes = MODES if answered else ("steer",)
     if may_have_inputs:
-        messages += _as_messages(await ctx.place_inputs(*modes))
+        messages += _as_messages(await turn.place_inputs(*modes))
     last = messages[-1]
     if answered and is_answer(agent, last):  # the message was withdrawn
         answer = last.text if isinstance(last, AssistantMessage) else None
-        await _end_with_answer(ctx, messages, removed, answer)
+        await _end_with_answer(turn, messages, removed, answer)
         return
 
-    live = journal.position not in journal.writer.fold.attempt(ctx.attempt).calls
+    live = journal.position not in journal.writer.fold.attempt(turn.attempt).calls
     stop = original_stop(journal)
-    stopping = ctx.task.stop is not None or stop is not None
+    stopping = turn.task.stop is not None or stop is not None
     if live:
-        if ctx.task.stop is not None or (stop is not None and not stop.replied):
-            await _end_with_stop(ctx, messages, removed, interrupted=True)
+        if turn.task.stop is not None or (stop is not None and not stop.replied):
+            await _end_with_stop(turn, messages, removed, interrupted=True)
             return
-        cause = _too_many_empty_replies(ctx.run, agent, messages, journal.writer.fold)
+        cause = _too_many_empty_replies(turn.run, agent, messages, journal.writer.fold)
         if cause is not None:
-            raise await journal.block([HaltSignal(ctx.run, cause)])
+            raise await journal.block([HaltSignal(turn.run, cause)])
 
     edited = await edited_history(agent, journal, messages, live=live)
     if edited is not messages:
         removed += _count_replies(messages) - _count_replies(edited)
         messages = edited
-    request = _request(ctx, agent, messages, removed)
-    reply = await _ask_within_budget(ctx, agent, journal, request, live=live)
+    request = _request(turn, agent, messages, removed)
+    reply = await _ask_within_budget(turn, agent, journal, request, live=live)
     if not (calls_of(agent, reply) or (reply.text or "").strip()):
         # The empty reply itself is left out, because some providers reject a message without content.
-        await _continue(ctx, [*messages, UserMessage(content=_EMPTY, source="note")], removed + 1, stopping=stopping)
+        await _continue(turn, [*messages, UserMessage(content=_EMPTY, source="note")], removed + 1, stopping=stopping)
         return
 
     messages.append(reply.message())
     calls = calls_of(agent, reply)
     if not calls:
-        await _end_with_answer(ctx, messages, removed, reply.text)
+        await _end_with_answer(turn, messages, removed, reply.text)
         return
 
-    await _halt_for_missing_tools(ctx, agent, journal, request, calls)
-    prepared = _prepared_calls(ctx, agent, sub_agents, request, calls)
-    await _run_tools_and_end(ctx, agent, journal, reply, calls, prepared, messages, removed, stopping=stopping)
+    await _halt_for_missing_tools(turn, agent, journal, request, calls)
+    prepared = _prepared_calls(turn, agent, sub_agents, request, calls)
+    await _run_tools_and_end(turn, agent, journal, reply, calls, prepared, messages, removed, stopping=stopping)
 
 
 def _count_replies(messages: Sequence[Message]) -> int:
     return sum(message.role == "assistant" for message in messages)
 
 
-def _request(ctx: Turn, agent: Agent, messages: list[Message], removed: int) -> ModelRequest:
+def _request(turn: Turn, agent: Agent, messages: list[Message], removed: int) -> ModelRequest:
     output = None if agent.output is None else agent.output.spec.name
-    instructions = instructions_in(ctx.task.snapshot.fork, ctx.run, agent.instructions)
+    instructions = instructions_in(turn.task.snapshot.fork, turn.run, agent.instructions)
     return ModelRequest.model_construct(  # validating the whole conversation again would slow down every turn
         system=instructions, messages=[*messages], tools=agent.specs(), output=output, removed_replies=removed
     )
 
 
 def _prepared_calls(
-    ctx: Turn, agent: Agent, sub_agents: SubAgents, request: ModelRequest, calls: Sequence[ToolRequest]
+    turn: Turn, agent: Agent, sub_agents: SubAgents, request: ModelRequest, calls: Sequence[ToolRequest]
 ) -> list[PreparedCall]:
     prepared: list[PreparedCall] = []
     for index, tool_call in enumerate(calls):
-        call = _prepared(ctx, agent, sub_agents, tool_call, alone=len(calls) == 1)
-        origin = ToolOrigin(ctx.run, ctx.redactor, lambda: request, index)
+        call = _prepared(turn, agent, sub_agents, tool_call, alone=len(calls) == 1)
+        origin = ToolOrigin(turn.run, turn.redactor, lambda: request, index)
         prepared.append(replace(call, origin=origin))
     return prepared
 
 
 async def _run_tools_and_end(
-    ctx: Turn,
+    turn: Turn,
     agent: Agent,
     journal: TurnJournal,
     reply: ModelReply,
@@ -166,21 +166,21 @@ async def _run_tools_and_end(
     stopping: bool,
 ) -> None:
     def has_saga_failed() -> bool:
-        return _failure_of_saga(agent, journal.writer.fold, ctx.attempt) is not None
+        return _failure_of_saga(agent, journal.writer.fold, turn.attempt) is not None
 
-    failed = has_saga_failed if ctx.saga else None
+    failed = has_saga_failed if turn.saga else None
     first_position = journal.position
     outcomes = await journal.tools(prepared, limit=agent.max_concurrency, failed=failed)
-    if ctx.saga:
-        cause = _failure_of_saga(agent, journal.writer.fold, ctx.attempt)
+    if turn.saga:
+        cause = _failure_of_saga(agent, journal.writer.fold, turn.attempt)
         if cause is not None:
             await NamedRecords(journal.writer).fail_saga(cause)
-            await _fail_saga(ctx, cause)
+            await _fail_saga(turn, cause)
             return
 
     if agent.output is not None and _is_valid_answer(calls, outcomes):
         messages += [ToolMessage(call_id=call.id, name=call.name, output="accepted") for call in reply.tool_calls]
-        await _end_with_answer(ctx, messages, removed, outcomes[0].output, typed=True)
+        await _end_with_answer(turn, messages, removed, outcomes[0].output, typed=True)
         return
 
     if reply.final:
@@ -190,41 +190,41 @@ async def _run_tools_and_end(
             noted = _with_reviewer_note(journal, position, outcome)
             messages.append(_tool_message(agent, tool_call.id, noted))
     if agent.output is not None and not stopping:
-        refusals = _retries_exhausted(ctx, agent, messages)
+        refusals = _retries_exhausted(turn, agent, messages)
         if refusals:
-            raise await journal.block([HaltSignal(ctx.run, refusals)])
-    await _continue(ctx, messages, removed, stopping=stopping)
+            raise await journal.block([HaltSignal(turn.run, refusals)])
+    await _continue(turn, messages, removed, stopping=stopping)
 
 
-async def _continue(ctx: Turn, messages: list[Message], removed: int, *, stopping: bool) -> None:
+async def _continue(turn: Turn, messages: list[Message], removed: int, *, stopping: bool) -> None:
     """End a turn that has no final answer."""
     if stopping:
-        await _end_with_stop(ctx, messages, removed, interrupted=False)
+        await _end_with_stop(turn, messages, removed, interrupted=False)
         return
     # A failed attempt may have reached a final answer and already placed the inputs that followed.
-    _checkpoint(ctx, [*messages, *_as_messages(await ctx.left_inputs())], removed)
-    await ctx.continue_()
+    _checkpoint(turn, [*messages, *_as_messages(await turn.left_inputs())], removed)
+    await turn.continue_()
 
 
-async def _end_with_stop(ctx: Turn, messages: list[Message], removed: int, *, interrupted: bool) -> None:
+async def _end_with_stop(turn: Turn, messages: list[Message], removed: int, *, interrupted: bool) -> None:
     """End a stopped answer. If the model's reply was `interrupted`, the conversation keeps its streamed text."""
-    text = (await record_stop(ctx)).text
-    steers = _as_messages([*await ctx.place_inputs("steer"), *await ctx.left_inputs()])
+    text = (await record_stop(turn)).text
+    steers = _as_messages([*await turn.place_inputs("steer"), *await turn.left_inputs()])
     kept = [*messages, *steers]
     if interrupted and text.strip():
         kept.append(AssistantMessage(text=text))
     kept.append(UserMessage(content=AnswerStopped.note, source="stop"))
-    _checkpoint(ctx, kept, removed)
-    await end_stopped(ctx)
+    _checkpoint(turn, kept, removed)
+    await end_stopped(turn)
 
 
 async def _ask_within_budget(
-    ctx: Turn, agent: Agent, journal: TurnJournal, request: ModelRequest, *, live: bool
+    turn: Turn, agent: Agent, journal: TurnJournal, request: ModelRequest, *, live: bool
 ) -> ModelReply:
     """Return the model's reply. A new request must fit the budgets of the run and its parents."""
-    if ctx.task.log is not None and not live:
-        ctx.task.log.requests[ctx.run] = request
-    tally = await ctx.tally(agent.budget)
+    if turn.task.log is not None and not live:
+        turn.task.log.requests[turn.run] = request
+    tally = await turn.tally(agent.budget)
     before = journal.writer.fold.spent.model_calls
     with ExitStack() as in_flight:
         if live:
@@ -232,14 +232,14 @@ async def _ask_within_budget(
                 in_flight.enter_context(tally.request())
             except HaltSignal as exhausted:
                 raise await journal.block([exhausted]) from None
-        reply = await reply_to(journal, agent.model, request, ctx.stream, tally)
+        reply = await reply_to(journal, agent.model, request, turn.stream, tally)
     if live and journal.writer.fold.spent.model_calls != before:  # a fork's original answers for free
         tally.add(reply.usage)
     return reply
 
 
 async def _halt_for_missing_tools(
-    ctx: Turn, agent: Agent, journal: TurnJournal, request: ModelRequest, calls: Sequence[ToolRequest]
+    turn: Turn, agent: Agent, journal: TurnJournal, request: ModelRequest, calls: Sequence[ToolRequest]
 ) -> None:
     """Halt the run if the model called a tool that has since been removed. An invented tool is only a tool error."""
     fold = journal.writer.fold
@@ -247,54 +247,54 @@ async def _halt_for_missing_tools(
     missing = {place: call.name for place, call in enumerate(calls, journal.position) if call.name not in known}
     if not missing or not journal.replayed:
         return
-    ended = {call.position for call in fold.attempt(ctx.attempt).tool_calls() if call.result is not None}
+    ended = {call.position for call in fold.attempt(turn.attempt).tool_calls() if call.result is not None}
     needed = {name for place, name in missing.items() if place not in ended}
     if not needed:
         return
-    removed = needed & await _offered_tools(ctx)
+    removed = needed & await _offered_tools(turn)
     if not removed:
         return
     cause = (
         f"The model called the tool {', '.join(map(repr, sorted(removed)))}, which was removed from agent "
-        f"{agent.name!r}.\nAdd it to tools=[…] again, and {how_to_restart(ctx.root)}."
+        f"{agent.name!r}.\nAdd it to tools=[…] again, and {how_to_restart(turn.root)}."
     )
-    if ctx.run == root_of(ctx.run):
-        cause += f"\nTo repeat the model request without that tool, use `agentbook retry {ctx.run}`."
-    raise await journal.block([HaltSignal(ctx.run, cause)])
+    if turn.run == root_of(turn.run):
+        cause += f"\nTo repeat the model request without that tool, use `agentbook retry {turn.run}`."
+    raise await journal.block([HaltSignal(turn.run, cause)])
 
 
-async def _offered_tools(ctx: Turn) -> set[str]:
-    records = await read_journal(ctx.connection, ctx.run, ctx.step)
-    history = History([await filled(ctx.connection, record) for record in records])
+async def _offered_tools(turn: Turn) -> set[str]:
+    records = await read_journal(turn.connection, turn.run, turn.step)
+    history = History([await filled(turn.connection, record) for record in records])
     request = next(call.request for call in reversed(history.calls) if call.kind == "model" and call.step is None)
     return set() if request is None else {tool.name for tool in request.tools}
 
 
-async def _fail_saga(ctx: Turn, cause: ErrorInfo) -> None:
+async def _fail_saga(turn: Turn, cause: ErrorInfo) -> None:
     """Fail a saga run. The engine then rolls it back under a new claim."""
-    await ctx.fail(ToolError(cause.type, cause.message), retriable=False)
+    await turn.fail(ToolError(cause.type, cause.message), retriable=False)
 
 
 async def _end_with_answer(
-    ctx: Turn, messages: list[Message], removed: int, answer: object, *, typed: bool = False
+    turn: Turn, messages: list[Message], removed: int, answer: object, *, typed: bool = False
 ) -> None:
     """End a turn that produced a final answer. Queued inputs start another turn; otherwise the run completes or waits.
 
     `typed` is True if the answer is structured output, which the conversation's text does not contain.
     """
-    queued = _as_messages(await ctx.place_inputs(*MODES))
-    _checkpoint(ctx, [*messages, *queued], removed)
-    ctx.answered = bool(queued) or ctx.conversation
+    queued = _as_messages(await turn.place_inputs(*MODES))
+    _checkpoint(turn, [*messages, *queued], removed)
+    turn.answered = bool(queued) or turn.conversation
     if queued:
-        await ctx.continue_()
-    elif not ctx.conversation:
-        await ctx.complete(answer)
+        await turn.continue_()
+    elif not turn.conversation:
+        await turn.complete(answer)
     else:
-        stored_answer = answer if typed or ctx.finishes else None
+        stored_answer = answer if typed or turn.finishes else None
         try:
-            await ctx.continue_(until_input=True, answer=stored_answer)
+            await turn.continue_(until_input=True, answer=stored_answer)
         except InputsQueued:
-            await ctx.continue_()  # the next turn places what was queued meanwhile
+            await turn.continue_()  # the next turn places what was queued meanwhile
 
 
 def _as_messages(placed: Sequence[Placed]) -> list[UserMessage]:
@@ -309,11 +309,11 @@ def _conversation(fold: Fold, run_input: object) -> tuple[list[Message], int]:
     return from_state(fields["messages"], fold.decoded), fields.get("removed", 0)
 
 
-def _checkpoint(ctx: Turn, messages: list[Message], removed: int) -> None:
+def _checkpoint(turn: Turn, messages: list[Message], removed: int) -> None:
     state: dict[str, JsonValue] = {"messages": to_state(messages)}
     if removed:
         state["removed"] = removed
-    ctx.checkpoint_serialized(state)
+    turn.checkpoint_serialized(state)
 
 
 def _within_limit(agent: Agent, value: JsonValue) -> JsonValue:
@@ -359,10 +359,10 @@ def _tool_message(agent: Agent, call_id: str, outcome: ToolOutcome) -> ToolMessa
     return ToolMessage.model_validate(fields)
 
 
-def _prepared(ctx: Turn, agent: Agent, sub_agents: SubAgents, request: ToolRequest, *, alone: bool) -> PreparedCall:
+def _prepared(turn: Turn, agent: Agent, sub_agents: SubAgents, request: ToolRequest, *, alone: bool) -> PreparedCall:
     call = ToolCall(request.name, request.input, request.id or None)
     if agent.output is not None and request.name == agent.output.spec.name:
-        return _validating_call(ctx, agent.output, call, alone=alone)
+        return _validating_call(turn, agent.output, call, alone=alone)
     tool = agent.toolbox.get(request.name)
     if isinstance(tool, SubAgent):
         return PreparedCall(call, "safe", sub_agents.runs(tool), child=True, durable=False)
@@ -370,9 +370,9 @@ def _prepared(ctx: Turn, agent: Agent, sub_agents: SubAgents, request: ToolReque
         # Nothing runs for an unknown name, so the call is safe; the model reads the error.
         return PreparedCall(call, "safe", _unknown(agent), durable=False, read_only=True)
     reconcile = tool.reconciled if tool.reconcile is not None else None
-    in_saga = ctx.saga and tool.transactional
+    in_saga = turn.saga and tool.transactional
     on_unknown = "halt" if in_saga else tool.on_unknown
-    effect = None if tool.once is None else partial(_effect, ctx, tool)
+    effect = None if tool.once is None else partial(_effect, turn, tool)
     return PreparedCall(
         call,
         tool.replay,
@@ -389,13 +389,13 @@ def _prepared(ctx: Turn, agent: Agent, sub_agents: SubAgents, request: ToolReque
     )
 
 
-def _effect(ctx: Turn, tool: Tool[..., object], tool_input: JsonValue) -> Effect:
+def _effect(turn: Turn, tool: Tool[..., object], tool_input: JsonValue) -> Effect:
     """Return the effect of a call with a key, and the saga that may still compensate it."""
     effect = tool.effect(tool_input)
     if tool.compensation is None:
         return effect
-    agent_step = ctx.step_in_saga()
-    return effect._replace(in_saga=ctx.saga or agent_step is not None, agent_step=agent_step)
+    agent_step = turn.step_in_saga()
+    return effect._replace(in_saga=turn.saga or agent_step is not None, agent_step=agent_step)
 
 
 def _contained(tool: Tool[..., object]) -> ToolFunction:
@@ -509,7 +509,7 @@ def calls_of(agent: Agent, reply: ModelReply) -> list[ToolRequest]:
     return [ToolRequest(id="", name=FINAL_ANSWER, input=agent.output.of_text(reply.text or ""))]
 
 
-def _validating_call(ctx: Turn, output: Output, call: ToolCall, *, alone: bool) -> PreparedCall:
+def _validating_call(turn: Turn, output: Output, call: ToolCall, *, alone: bool) -> PreparedCall:
     async def check(call: ToolCall) -> object:
         if not alone:
             raise UsageError("Do not call final_answer together with other tools. Read their results first.")
@@ -518,8 +518,8 @@ def _validating_call(ctx: Turn, output: Output, call: ToolCall, *, alone: bool) 
             codec.encode(answer, "the model's answer")
         except ValueNotJournalable as error:
             # Not the model's fault, so there is no new request. The reply is validated again once the type is fixed.
-            cause = f"{error}\nFix the agent's output= type or its validators.\nThen {how_to_restart(ctx.root)}."
-            raise HaltSignal(ctx.run, cause) from error
+            cause = f"{error}\nFix the agent's output= type or its validators.\nThen {how_to_restart(turn.root)}."
+            raise HaltSignal(turn.run, cause) from error
         return answer
 
     return PreparedCall(call, "safe", check, durable=False, read_only=True)
@@ -535,7 +535,7 @@ def _retry_prompt(outcome: ToolOutcome) -> UserMessage:
     return UserMessage(content=prompt, source="note")
 
 
-def _retries_exhausted(ctx: Turn, agent: Agent, messages: Sequence[Message]) -> str | None:
+def _retries_exhausted(turn: Turn, agent: Agent, messages: Sequence[Message]) -> str | None:
     """Return the halt reason if the model has used all its `output_retries` since the last user message."""
     reasons: list[str] = []
     for message in reversed(messages):
@@ -551,7 +551,7 @@ def _retries_exhausted(ctx: Turn, agent: Agent, messages: Sequence[Message]) -> 
         return None
     return (
         f"Model {agent.model.name} gave no valid final answer in {len(reasons)} tries{DETAIL}{reasons[0]}\nRaise "
-        f"output_retries of agent {agent.name} (now {agent.output_retries}).\nThen {how_to_restart(ctx.root)}."
+        f"output_retries of agent {agent.name} (now {agent.output_retries}).\nThen {how_to_restart(turn.root)}."
     )
 
 

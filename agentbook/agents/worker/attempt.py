@@ -36,108 +36,108 @@ from agentbook.durable.runs.snapshots import BATCH_LABEL, CODE_LABEL, RunSnapsho
 log = logging.getLogger(__name__)
 
 
-async def attempt(context: Turn, handler: Callable[[Turn], Awaitable[None]]) -> None:
+async def attempt(turn: Turn, handler: Callable[[Turn], Awaitable[None]]) -> None:
     """Call a handler for one attempt of a turn. An exception from the handler fails the attempt or halts the run.
 
     Raises:
         Signal: The turn has paused, was ended from outside, or belongs to another holder.
         JournalError: The journal cannot be written. The task is redelivered later.
     """
-    with context.redactor.activated():
-        await in_time(context, partial(_attempt, context, handler))
+    with turn.redactor.activated():
+        await in_time(turn, partial(_attempt, turn, handler))
 
 
-async def _attempt(context: Turn, handler: Callable[[Turn], Awaitable[None]]) -> None:
+async def _attempt(turn: Turn, handler: Callable[[Turn], Awaitable[None]]) -> None:
     try:
-        await _call(context, handler)
+        await _call(turn, handler)
     except (JournalUnavailable, JournalFull):
         raise
     except JournalError as error:
         # A code change or an operator can resolve this, so no attempt is used up.
-        if context.claim is None:
+        if turn.claim is None:
             raise
-        if not await _is_late(context, error):
-            await context.halt(error, _explain_journal_error(context, error))
+        if not await _is_late(turn, error):
+            await turn.halt(error, _explain_journal_error(turn, error))
     except RunEnded as error:
         # The run that ended may be this one, or another that the handler uses.
-        await context.heartbeat()
-        await end_raised(context, error)
+        await turn.heartbeat()
+        await end_raised(turn, error)
     except asyncio.CancelledError as error:
         if is_cancelled():
             raise
-        await end_raised(context, error)
+        await end_raised(turn, error)
     except Signal as signal:
-        halt = halt_for_other_run(signal, context.run)
+        halt = halt_for_other_run(signal, turn.run)
         if halt is None:
             raise
-        if not await _is_late(context, signal):
-            await context.halt(signal, halt.cause, error_info(signal))
+        if not await _is_late(turn, signal):
+            await turn.halt(signal, halt.cause, error_info(signal))
     except BaseException as error:  # noqa: BLE001 - whatever user code raises is recorded
         # SystemExit and KeyboardInterrupt too: they would end the loop that every other run uses.
-        await end_raised(context, error)
+        await end_raised(turn, error)
     else:
-        if not await context.conclude():
-            await _end(context, UsageError("The handler returned without calling complete(), fail() or continue_()."))
+        if not await turn.conclude():
+            await _end(turn, UsageError("The handler returned without calling complete(), fail() or continue_()."))
 
 
-async def _call(context: Turn, handler: Callable[[Turn], Awaitable[None]]) -> None:
+async def _call(turn: Turn, handler: Callable[[Turn], Awaitable[None]]) -> None:
     try:
-        await context.run_code(handler)
+        await turn.run_code(handler)
     except BaseException as error:
-        if context.code is not None and context.code.suspended and isinstance(error, Paused):
+        if turn.code is not None and turn.code.suspended and isinstance(error, Paused):
             raise  # nothing is in flight, and the code will resume from here
         try:
-            if not is_cancelled() and _needs_outcomes(context, error):
+            if not is_cancelled() and _needs_outcomes(turn, error):
                 # Cancelling an unsafe step would leave an unknown outcome for an operator to resolve.
-                await context.drain()
+                await turn.drain()
         finally:
-            await context.cancel_steps()
+            await turn.cancel_steps()
         raise
 
 
-async def end_raised(context: Turn, error: BaseException) -> None:
-    if not await _is_late(context, error):
-        await _end(context, error)
+async def end_raised(turn: Turn, error: BaseException) -> None:
+    if not await _is_late(turn, error):
+        await _end(turn, error)
 
 
-async def _end(context: Turn, error: BaseException) -> None:
-    may_go_on = context.retry is None or context.attempt < context.retry.max_attempts
+async def _end(turn: Turn, error: BaseException) -> None:
+    may_go_on = turn.retry is None or turn.attempt < turn.retry.max_attempts
     advice = ""
-    if may_go_on and not (_is_declared(error) or context.undoes):
-        advice = await context.note_escaped(error)
-    if not (advice or _halts_run(context, error)):
+    if may_go_on and not (_is_declared(error) or turn.undoes):
+        advice = await turn.note_escaped(error)
+    if not (advice or _halts_run(turn, error)):
         retriable = _is_retriable(error)
         pause = error.retry_after if retriable and isinstance(error, ModelError) else None
-        await context.fail(error, retriable=retriable, retry_after=pause)
+        await turn.fail(error, retriable=retriable, retry_after=pause)
         return
-    log.info("Run %s is halted because its code raised an exception", context.run, exc_info=error)
+    log.info("Run %s is halted because its code raised an exception", turn.run, exc_info=error)
     info = error_info(error)
     where = place_in_user_code(info)
     cause = f"{info.type}: {info.message}".removesuffix(": ")
     if where:
         cause += f"{DETAIL}raised at {where}"
-    advice = advice or await _how_to_fix(context, where or "")
-    await context.halt(error, f"{cause}\n{advice}", info)
+    advice = advice or await _how_to_fix(turn, where or "")
+    await turn.halt(error, f"{cause}\n{advice}", info)
 
 
-def _explain_journal_error(context: Turn, error: JournalError) -> str:
+def _explain_journal_error(turn: Turn, error: JournalError) -> str:
     cause = f"{type(error).__name__}: {as_written(error)}"
     if error.reason in ("replay_mismatch", "journal_truncated"):  # these have another way on, and name it
         return cause
-    return f"{cause}\nOnce that is fixed, {how_to_restart(context.root)}."
+    return f"{cause}\nOnce that is fixed, {how_to_restart(turn.root)}."
 
 
-async def _how_to_fix(context: Turn, where: str) -> str:
+async def _how_to_fix(turn: Turn, where: str) -> str:
     # An agent keeps the functions that it was created with, so rerunning the fixed cell alone has no effect.
-    is_agent_in_cell = context.task.snapshot.what == "agent" and where.startswith("cell [")
+    is_agent_in_cell = turn.task.snapshot.what == "agent" and where.startswith("cell [")
     again = " (also rerun the cell with `Agent(…)`)" if is_agent_in_cell else ""
     note = "Completed calls are not repeated."
-    if context.claim is not None:
-        journal = await context.journal()
+    if turn.claim is not None:
+        journal = await turn.journal()
         unread = journal.writer.fold.unread_inputs()
         if unread:
-            note = f"If the message is the cause: {handle_code(context.run)}.withdraw({unread[-1]!r})"
-    return f"Fix the error{again}. {note}\nThen {how_to_restart(context.root)}."
+            note = f"If the message is the cause: {handle_code(turn.run)}.withdraw({unread[-1]!r})"
+    return f"Fix the error{again}. {note}\nThen {how_to_restart(turn.root)}."
 
 
 def how_to_restart(root: RunSnapshot, ordinary: str = "") -> str:
@@ -161,22 +161,22 @@ def how_to_restart(root: RunSnapshot, ordinary: str = "") -> str:
     return f"fork run {root.fork.of} again with the id {root.run}, the same change and the new code"
 
 
-def _halts_run(context: Turn, error: BaseException) -> bool:
+def _halts_run(turn: Turn, error: BaseException) -> bool:
     """Return True if the error halts the run, so that fixed code can resume the same attempt.
 
     In a saga every error fails the run instead, because users rely on the compensations running.
     """
-    if isinstance(error, Signal | JournalError) or _is_declared(error) or context.undoes:
+    if isinstance(error, Signal | JournalError) or _is_declared(error) or turn.undoes:
         return False
-    retry = context.retry
-    return retry is None or (not _is_retriable(error) and context.attempt < retry.max_attempts)
+    retry = turn.retry
+    return retry is None or (not _is_retriable(error) and turn.attempt < retry.max_attempts)
 
 
-def _needs_outcomes(context: Turn, error: BaseException) -> bool:
+def _needs_outcomes(turn: Turn, error: BaseException) -> bool:
     """Return True if a later resume, retry or rollback needs the results of the steps in flight at this error."""
-    if halt_for_other_run(error, context.run) is not None:
+    if halt_for_other_run(error, turn.run) is not None:
         return True
-    return not isinstance(error, Signal | JournalError) and (context.undoes or not _is_declared(error))
+    return not isinstance(error, Signal | JournalError) and (turn.undoes or not _is_declared(error))
 
 
 def _is_retriable(error: BaseException) -> bool:
@@ -192,11 +192,11 @@ def _is_declared(error: BaseException) -> bool:
     return isinstance(error, Failure)
 
 
-async def _is_late(context: Turn, error: BaseException) -> bool:
+async def _is_late(turn: Turn, error: BaseException) -> bool:
     """Return True if the turn ended before its code raised. The recorded ending is kept, and the error is logged."""
-    late = await context.conclude()
+    late = await turn.conclude()
     if late:
         log.warning(
-            "Run %s: ignored an exception that the handler raised after its turn had ended: %r", context.run, error
+            "Run %s: ignored an exception that the handler raised after its turn had ended: %r", turn.run, error
         )
     return late

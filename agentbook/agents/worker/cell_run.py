@@ -1,6 +1,6 @@
 """A run that notebook cells drive. The book claims the run directly and holds it while the cells execute.
 
-There is no task message and no `Execution`. Sleeps and questions wait in place, blocking the cell.
+There is no task message and no `TaskDelivery`. Sleeps and questions wait in place, blocking the cell.
 """
 
 from __future__ import annotations

@@ -56,7 +56,9 @@ def registration_of(what: Runnable) -> Registration:
             )
         case Handler():
             undo = partial(handler_undone, handler=what)
-            return Registration(what.name, lambda ctx: what.function(TaskContext(ctx)), what.code, task=what, undo=undo)
+            return Registration(
+                what.name, lambda turn: what.function(TaskContext(turn)), what.code, task=what, undo=undo
+            )
         case WorkflowFunction():
             turn = partial(workflow_turn, flow=what)
             undo = partial(workflow_undone, flow=what)
@@ -76,45 +78,45 @@ def startables_in(namespace: Mapping[str, object]) -> dict[str, Runnable]:
     return foreign | found
 
 
-def _forward(ctx: Turn, agent: BaseAgent, sub_agents: SubAgents) -> Awaitable[None]:
+def _forward(turn: Turn, agent: BaseAgent, sub_agents: SubAgents) -> Awaitable[None]:
     if isinstance(agent, WrappedAgent):
-        return agent.turn(ctx)
-    return agent_turn(ctx, cast("Agent", agent), sub_agents)
+        return agent.turn(turn)
+    return agent_turn(turn, cast("Agent", agent), sub_agents)
 
 
 _TURNS = AgentTurns(_forward, agent_undone)
 
 
-def sub_agents_of(ctx: Turn, agent: BaseAgent | None = None) -> SubAgents:
-    ctx.sub_agents = sub_agents = SubAgents(ctx, agent, _TURNS)
+def sub_agents_of(turn: Turn, agent: BaseAgent | None = None) -> SubAgents:
+    turn.sub_agents = sub_agents = SubAgents(turn, agent, _TURNS)
     return sub_agents
 
 
-def _handler_of(agent: BaseAgent, turn: AgentTurn) -> HandlerFunction:
-    return lambda ctx: turn(ctx, agent, sub_agents_of(ctx, agent))
+def _handler_of(agent: BaseAgent, run_turn: AgentTurn) -> HandlerFunction:
+    return lambda turn: run_turn(turn, agent, sub_agents_of(turn, agent))
 
 
-async def workflow_turn(ctx: Turn, flow: WorkflowFunction) -> None:
-    run = await ctx.durable_run()
+async def workflow_turn(turn: Turn, flow: WorkflowFunction) -> None:
+    run = await turn.durable_run()
     try:
         with WorkflowControl(run).code():
-            output = await flow.function(run, ctx.input)
+            output = await flow.function(run, turn.input)
     except SagaAborted as aborted:
-        await ctx.cancel_steps()
-        if aborted.run != ctx.run or WorkflowControl(run).within_saga:
+        await turn.cancel_steps()
+        if aborted.run != turn.run or WorkflowControl(run).within_saga:
             raise  # the remaining compensations need a separate rollback
-        await ctx.abort(error_info(aborted.__cause__ or aborted))
+        await turn.abort(error_info(aborted.__cause__ or aborted))
         return
     # `complete` waits for steps that the workflow started but did not await.
-    await ctx.complete(output)
+    await turn.complete(output)
 
 
-async def workflow_undone(ctx: Turn, flow: WorkflowFunction) -> None:
+async def workflow_undone(turn: Turn, flow: WorkflowFunction) -> None:
     """Roll back a workflow by replaying it, so that its sagas compensate as they unwind."""
-    run = await ctx.durable_run()
+    run = await turn.durable_run()
 
     async def again() -> object:
         with WorkflowControl(run).code():
-            return await flow.function(run, ctx.input)
+            return await flow.function(run, turn.input)
 
-    await undone(ctx, again)
+    await undone(turn, again)

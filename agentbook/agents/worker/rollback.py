@@ -29,14 +29,14 @@ from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.durable.journal.workflow_records import NamedRecords
 
 
-async def undone(ctx: Turn, replay: Callable[[], Awaitable[object]]) -> None:
+async def undone(turn: Turn, replay: Callable[[], Awaitable[object]]) -> None:
     """Roll back code that has its own sagas.
 
     `replay` executes the code from the top. It stops at the first unrecorded call, and the sagas compensate as they
     unwind.
     """
-    run = await ctx.durable_run()
-    journal = await ctx.journal()
+    run = await turn.durable_run()
+    journal = await turn.journal()
     try:
         with journal.replay_only():
             await replay()
@@ -47,44 +47,44 @@ async def undone(ctx: Turn, replay: Callable[[], Awaitable[object]]) -> None:
         if isinstance(ended, BaseExceptionGroup) and ended.subgroup(asyncio.CancelledError) is not None:  # pyright: ignore[reportUnknownMemberType] - of whatever else
             raise
     await WorkflowControl(run).compensate_remaining()
-    await ctx.abort()
+    await turn.abort()
 
 
-async def handler_undone(ctx: Turn, handler: Handler[TaskContext]) -> None:
-    if ctx.journaled:
-        await undone(ctx, lambda: handler.function(TaskContext(ctx)))
+async def handler_undone(turn: Turn, handler: Handler[TaskContext]) -> None:
+    if turn.journaled:
+        await undone(turn, lambda: handler.function(TaskContext(turn)))
     else:
-        await ctx.abort()
+        await turn.abort()
 
 
-async def agent_undone(ctx: Turn, agent: BaseAgent, sub_agents: SubAgents) -> None:
+async def agent_undone(turn: Turn, agent: BaseAgent, sub_agents: SubAgents) -> None:
     """Roll back an agent's run by compensating its calls, latest first.
 
     Raises `Paused` if an operator must resolve an unknown outcome or a failed compensation.
     """
-    if not ctx.saga or ctx.undoing is None:
-        await ctx.abort()  # the sagas belong to other steps of the run
+    if not turn.saga or turn.undoing is None:
+        await turn.abort()  # the sagas belong to other steps of the run
         return
-    journal = await ctx.journal()
+    journal = await turn.journal()
     named = NamedRecords(journal.writer)
-    await named.fail_saga(ctx.undoing)
-    records = await read_journal(ctx.connection, ctx.run, ctx.step)
+    await named.fail_saga(turn.undoing)
+    records = await read_journal(turn.connection, turn.run, turn.step)
 
     def plan(written: Sequence[Record]) -> list[CallToUndo]:
         return saga_compensation.plan_run([*records, *written], lambda name: _undoable(agent, name))
 
     async def undo(made: CallToUndo) -> None:
-        intent = await filled(ctx.connection, made.start)
+        intent = await filled(turn.connection, made.start)
         assert isinstance(intent, ToolIntent), "only a tool's call has an undo"
         if intent.child is not None:
-            assert ctx.undoing is not None, "it is rolled back"
-            await sub_agents.undo(intent, ctx.undoing)
+            assert turn.undoing is not None, "it is rolled back"
+            await sub_agents.undo(intent, turn.undoing)
             return
         call = ToolCall(intent.name, intent.input, intent.call_id, binding=_binding(intent, journal.writer))
-        await agent.toolbox[intent.name].undo(intent.input, await _value(ctx, made), call)
+        await agent.toolbox[intent.name].undo(intent.input, await _value(turn, made), call)
 
     async def reconcile(made: CallToUndo) -> Record | None:
-        intent = await filled(ctx.connection, made.start)
+        intent = await filled(turn.connection, made.start)
         if not isinstance(intent, ToolIntent) or not isinstance(made.call, PastCall):
             return None  # a step inside a tool, which only that tool could reconcile
         resolution = await reconciled(journal.writer, made.call, agent.reconcilers.get(intent.name), intent.input)
@@ -98,8 +98,8 @@ async def agent_undone(ctx: Turn, agent: BaseAgent, sub_agents: SubAgents) -> No
     if undone.halted:
         raise await journal.block([unpaused_halt(halt) for halt in undone.halted])
     if undone.error is not None and undone.failed is not None:
-        raise await journal.block([compensation_halt(ctx.run, undone.failed, undone.error)])
-    await ctx.abort()
+        raise await journal.block([compensation_halt(turn.run, undone.failed, undone.error)])
+    await turn.abort()
 
 
 def _undoable(agent: BaseAgent, name: str) -> bool:
@@ -118,14 +118,14 @@ def _halted(made: CallToUndo) -> Halted:
     return Halted(made.call, DIED)
 
 
-async def _value(ctx: Turn, made: CallToUndo) -> JsonValue:
+async def _value(turn: Turn, made: CallToUndo) -> JsonValue:
     call = made.call
     assert isinstance(call, PastCall), "a tool's call"
     if call.resolution is not None:
-        resolution = await filled(ctx.connection, call.resolution)
+        resolution = await filled(turn.connection, call.resolution)
         return replace(made, call=replace(call, resolution=resolution)).value
     assert call.result is not None, "a call that is undone has returned"
-    result = await filled(ctx.connection, call.result)
+    result = await filled(turn.connection, call.result)
     return replace(made, call=replace(call, result=result)).value
 
 

@@ -22,41 +22,41 @@ def original_stop(journal: TurnJournal) -> OriginalStop | None:
     return journal.fork.stop if isinstance(journal.fork, ForkInterceptor) else None
 
 
-async def record_stop(ctx: Turn, stop: StopRequest | None = None) -> Stopped:
+async def record_stop(turn: Turn, stop: StopRequest | None = None) -> Stopped:
     """Record the stop, once per turn, unless the turn has ended. Return the record."""
-    writer = ctx.writers()[0]
+    writer = turn.writers()[0]
     await writer.decide_pending()
     record = writer.fold.facts.stopped
-    if record is not None and record.iteration == ctx.iteration:
+    if record is not None and record.iteration == turn.iteration:
         return record
     if writer.fold.closed_by is not None:
         return Stopped()
-    stop = stop or ctx.task.stop
+    stop = stop or turn.task.stop
     if stop is None:
-        before = original_stop(await ctx.journal())
+        before = original_stop(await turn.journal())
         if before is None:
             return Stopped()
         return await writer.append(Stopped(by=before.by, text=before.text))
-    text = ctx.unrecorded_text()
-    await ctx.record_known(by_stop=True)
+    text = turn.unrecorded_text()
+    await turn.record_known(by_stop=True)
     return await writer.append(Stopped(by=stop.by, text=text))
 
 
-async def end_stopped(ctx: Turn) -> None:
+async def end_stopped(turn: Turn) -> None:
     """End a stopped turn: the conversation waits for its next message, and a sub-agent fails."""
-    journal = await ctx.journal()
-    await record_stop(ctx)
-    if ctx.task.snapshot.parent is not None:
+    journal = await turn.journal()
+    await record_stop(turn)
+    if turn.task.snapshot.parent is not None:
         unknown = ", ".join(may_have_happened_in(journal.writer.fold))
         message = "the user stopped the answer."
         if unknown:
             message += f" Tell the user that the outcome of {unknown} is unknown and must be checked."
-        await ctx.fail(ToolError("Stopped", message), retriable=False)
+        await turn.fail(ToolError("Stopped", message), retriable=False)
         return
-    unknown_calls = [start_of(earlier.call) for earlier in await ctx.earlier_calls() if earlier.status == "unknown"]
-    journal.unknown_below = [start.name for start in unknown_calls if start.run != ctx.run]
-    ctx.answered = True
+    unknown_calls = [start_of(earlier.call) for earlier in await turn.earlier_calls() if earlier.status == "unknown"]
+    journal.unknown_below = [start.name for start in unknown_calls if start.run != turn.run]
+    turn.answered = True
     try:
-        await ctx.continue_(until_input=True)
+        await turn.continue_(until_input=True)
     except InputsQueued:
-        await ctx.continue_()
+        await turn.continue_()

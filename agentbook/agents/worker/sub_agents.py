@@ -152,17 +152,17 @@ class SubAgents:
                 continue
             tool = self._toolbox.get(intent.name)
             agent = tool.agent if isinstance(tool, SubAgent) else None
-            context = await self._context(journal, child, agent)
+            turn = await self._new_turn(journal, child, agent)
             try:
-                await context.journal()
+                await turn.journal()
             except Paused as signal:
                 self._paused[intent.child] = signal
             except (Committed, RestartLimit):
-                halt = _at_limit(context)
+                halt = _at_limit(turn)
                 if halt is not None:
                     self._paused[intent.child] = halt
                 continue  # the snapshot has advanced, which the next call will see
-            self._open[intent.child] = context
+            self._open[intent.child] = turn
 
     def runs(self, tool: SubAgent) -> ToolFunction:
         return partial(self._run, tool)
@@ -178,35 +178,35 @@ class SubAgents:
             await self._runs.resume(run, cancelled=True)
 
     async def drain(self, run: str) -> None:
-        context = self._open.get(run)
-        if context is not None:
-            context.stop(CancelSignal(f"Run {run} was cancelled."))
-            while context.in_unsafe_call:  # noqa: ASYNC110 - rare, and spread over the journals of a tree
+        turn = self._open.get(run)
+        if turn is not None:
+            turn.stop(CancelSignal(f"Run {run} was cancelled."))
+            while turn.in_unsafe_call:  # noqa: ASYNC110 - rare, and spread over the journals of a tree
                 await asyncio.sleep(_DRAIN_INTERVAL)
 
     async def cancel(self, run: str, reason: str) -> None:
-        context = self._open.pop(run, None)
-        if context is not None:
-            await context.close_interrupted_calls()
+        turn = self._open.pop(run, None)
+        if turn is not None:
+            await turn.close_interrupted_calls()
         await self._runs.cancel(run, reason)
 
     def stop(self, signal: Signal | None) -> None:
-        for context in self._open.values():
-            context.stop(signal)
+        for turn in self._open.values():
+            turn.stop(signal)
 
     def writers(self) -> list[Writer]:
         writers: list[Writer] = []
-        for context in list(self._open.values()):
-            writers += context.writers()
+        for turn in list(self._open.values()):
+            writers += turn.writers()
         return writers
 
     async def close_interrupted_calls(self) -> None:
-        for context in self._open.values():
-            await context.close_interrupted_calls()
+        for turn in self._open.values():
+            await turn.close_interrupted_calls()
 
     async def record_known(self, *, by_stop: bool = False) -> None:
-        for context in list(self._open.values()):
-            await context.record_known(by_stop=by_stop)
+        for turn in list(self._open.values()):
+            await turn.record_known(by_stop=by_stop)
 
     async def end_left(self, journal: TurnJournal) -> None:
         place = journal.writer.place
@@ -302,29 +302,29 @@ class SubAgents:
             return (await end(self._parent.connection, child.run, "the answer was stopped")).snapshot
         if child.status == "halted":
             raise _halt_signal(child)
-        context = self._open.get(child.run)
-        if context is None or context.ended or context.claim is None:  # unclaimed: it halted while it was claiming
-            fresh = await self._context(journal, child, agent)
-            if context is None or not await context.resume(fresh.task, lambda _: None):
-                context = self._open[child.run] = fresh
-        turn = self._turns.back if child.rolling_back else self._turns.forward
-        sub_agents = cast("SubAgents", context.sub_agents)
+        turn = self._open.get(child.run)
+        if turn is None or turn.ended or turn.claim is None:  # unclaimed: it halted while it was claiming
+            fresh = await self._new_turn(journal, child, agent)
+            if turn is None or not await turn.resume(fresh.task, lambda _: None):
+                turn = self._open[child.run] = fresh
+        run_turn = self._turns.back if child.rolling_back else self._turns.forward
+        sub_agents = cast("SubAgents", turn.sub_agents)
         try:
-            await attempt(context, lambda own: turn(own, agent, sub_agents))
+            await attempt(turn, lambda own: run_turn(own, agent, sub_agents))
         except Paused as signal:
-            await context.publish_pause(rest=context.code is not None and context.code.suspended)
+            await turn.publish_pause(rest=turn.code is not None and turn.code.suspended)
             self._waits[child.run] = signal
             raise _for_parent(signal) from None
         except (Committed, RestartLimit):
             pass  # the ending was already recorded, and its event has advanced the child
-        if context.halted_by is not None:
-            raise context.halted_by
-        halt = _at_limit(context)
+        if turn.halted_by is not None:
+            raise turn.halted_by
+        halt = _at_limit(turn)
         if halt is not None:
             raise halt
-        return context.moved or await self._runs.begin(child)
+        return turn.moved or await self._runs.begin(child)
 
-    async def _context(self, journal: TurnJournal, child: RunSnapshot, agent: BaseAgent | None) -> SubAgentTurn:
+    async def _new_turn(self, journal: TurnJournal, child: RunSnapshot, agent: BaseAgent | None) -> SubAgentTurn:
         step = child.step
         above = self._parent.task
         halting = frozenset[str]()
@@ -350,9 +350,9 @@ class SubAgents:
         )
         run_input = await storage.input_of(self._parent.connection, child)
         task = replace(above, request=request, snapshot=child, input=run_input, woken=None)
-        context = SubAgentTurn(self._parent, journal, task)
-        context.sub_agents = SubAgents(context, agent, self._turns)
-        return context
+        turn = SubAgentTurn(self._parent, journal, task)
+        turn.sub_agents = SubAgents(turn, agent, self._turns)
+        return turn
 
     def _first(self, run: str, agent: BaseAgent, run_input: object) -> RunSnapshot:
         step = StepSnapshot(retry=agent.retry, timeout=agent.timeout, loop=agent.loop, self_timed=True)
@@ -404,9 +404,9 @@ def _failed_before(child: RunSnapshot, call: ToolCall) -> bool:
     return (child.final.journal_seq or 0) < call.binding.intent
 
 
-def _at_limit(context: SubAgentTurn) -> HaltSignal | None:
-    child = context.moved
-    if child is not None and child.status == "halted" and context.outcome == "step.failed":
+def _at_limit(turn: SubAgentTurn) -> HaltSignal | None:
+    child = turn.moved
+    if child is not None and child.status == "halted" and turn.outcome == "step.failed":
         return _halt_signal(child)
     return None
 

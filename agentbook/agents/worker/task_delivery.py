@@ -1,7 +1,7 @@
 """One delivery of a task message, from receipt to settlement, and its heartbeats.
 
-When heartbeats stop, the server redelivers the task to another worker. An `Execution` sends them from the service loop,
-while the turn runs on the user loop. User code that blocks its loop therefore delays no heartbeat.
+When heartbeats stop, the server redelivers the task to another worker. A `TaskDelivery` sends them from the service
+loop, while the turn runs on the user loop. User code that blocks its loop therefore delays no heartbeat.
 
 One delivery executes turn after turn, until the run needs an engine (internals/runs.md, The holder continues).
 """
@@ -115,7 +115,7 @@ class Settlement(Enum):
     """The task belongs to another process, which cannot take it now."""
 
 
-class Execution:
+class TaskDelivery:
     """One delivery of a task message. `Worker` creates one for each message that it takes."""
 
     remote = False
@@ -128,16 +128,16 @@ class Execution:
         settings: Settings,
         worker: str,
         known: KnownCode,
-        delivery: Delivery,
-        may_continue: Callable[[Execution, Runnable, RunSnapshot], Awaitable[bool]] | None = None,
+        message: Delivery,
+        may_continue: Callable[[TaskDelivery, Runnable, RunSnapshot], Awaitable[bool]] | None = None,
     ) -> None:
         """Prepare a delivery. After each turn, `may_continue` says whether the worker can keep the run."""
-        self.dispatch = Dispatch.decode(delivery.data)
+        self.dispatch = Dispatch.decode(message.data)
         self._loops = loops
         self._settings = settings
         self._worker = worker
         self._known = known
-        self._delivery = delivery
+        self._message = message
         self._may_continue = may_continue
         self._next_turn: Versioned | None = None
         self._publishing: asyncio.Task[None] | None = None
@@ -145,7 +145,7 @@ class Execution:
         self._stopwatch = Stopwatch(loops.service)
         self._position = 0
         self._changed = ""
-        self._context: Turn | None = None
+        self._turn: Turn | None = None
         self._work: asyncio.Task[None] | None = None
         self._graceful: asyncio.Task[None] | None = None
         self._signal: Signal | None = None
@@ -160,7 +160,7 @@ class Execution:
         return self.dispatch.run
 
     def writers(self) -> list[Writer]:
-        return [] if self._context is None else self._context.writers()
+        return [] if self._turn is None else self._turn.writers()
 
     async def execute(self, heartbeat: float, *, handed: bool = False) -> Settlement:
         be_patient()
@@ -196,7 +196,7 @@ class Execution:
             self.stop(self._settings.grace_period)
 
     async def _outcome(self, heartbeat: float, handed: bool) -> Settlement:
-        is_redelivery = self._delivery.delivered > 1
+        is_redelivery = self._message.delivered > 1
         if not is_redelivery:
             if not handed and await self._host_takes_it():
                 return Settlement.LEAVE
@@ -246,7 +246,7 @@ class Execution:
 
     async def _has_later_turn(self) -> bool:
         """Return True if this dispatch has or may get a turn after this holder's, so that its task is still needed."""
-        turn = self._context
+        turn = self._turn
         if turn is None or self.remote:
             return False
         # Only the writer of a commit continues from it. This one has not, unless a save that it tried was stored.
@@ -270,7 +270,7 @@ class Execution:
             with contextlib.suppress(asyncio.CancelledError):
                 await beating
             # Without a journal, the engine may drop that event: an earlier one can have ended the turn.
-            if self._context is not None and self._context.journaled and self._context.outcome == "step.completed":
+            if self._turn is not None and self._turn.journaled and self._turn.outcome == "step.completed":
                 self._known.runs.pop(self.run, None)
 
     async def _note_code(self, current: Versioned, task: Runnable, *, is_edited: bool) -> Versioned:
@@ -335,7 +335,7 @@ class Execution:
         if task is not None:
             # A worker with the run's own code comes first, or a rolling deploy would move the run back and forth.
             taker = await find_worker(service, run.type, run.digest)
-            may_reply = taker == "" and self._delivery.delivered < _DELIVERIES_BEFORE_HALT
+            may_reply = taker == "" and self._message.delivered < _DELIVERIES_BEFORE_HALT
             if taker or may_reply:
                 return None, taker
             return task, None
@@ -359,7 +359,7 @@ class Execution:
         service = self._loops.service
         if run.by_name and run.pin is None:
             return True  # a remote worker may poll at any time
-        may_be_connecting = self._delivery.delivered < _DELIVERIES_BEFORE_HALT or service.outages.recent
+        may_be_connecting = self._message.delivered < _DELIVERIES_BEFORE_HALT or service.outages.recent
         return may_be_connecting or await self._held_elsewhere(service)
 
     async def _waits_for_its_process(self, run: RunSnapshot) -> bool:
@@ -374,7 +374,7 @@ class Execution:
     async def _hand_over(self, book: str) -> bool:
         """Offer the task to another book. Raises `TimeoutError` if that book does not reply."""
         service = self._loops.service
-        return await service.request(service.names.book(book), self._delivery.encode(), _HANDOVER_TIMEOUT) == TAKEN
+        return await service.request(service.names.book(book), self._message.encode(), _HANDOVER_TIMEOUT) == TAKEN
 
     async def _host_takes_it(self) -> bool:
         """Offer the task to the process that hosts the run's suspended code, which can resume without a replay."""
@@ -406,7 +406,7 @@ class Execution:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._settings.grace_period):
                 while isinstance(await ask_holder(self._loops.service, self.run, self.dispatch.step), Holder):
-                    await self._delivery.in_progress()
+                    await self._message.in_progress()
                     await asyncio.sleep(_UNWIND)
         await self._answer_probes(wait=True)
 
@@ -432,7 +432,7 @@ class Execution:
                 log.info(
                     "Run %s: skipped delivery %d because %s holds the run",
                     self.run,
-                    self._delivery.delivered,
+                    self._message.delivered,
                     answer.worker,
                 )
                 return True
@@ -444,7 +444,7 @@ class Execution:
             if not doubted:
                 return False
             waited = True
-            await self._delivery.in_progress()  # or several workers would wait, and then claim all at once
+            await self._message.in_progress()  # or several workers would wait, and then claim all at once
             await asyncio.sleep(min(ASK_AGAIN, self._settings.heartbeat_every))
         return True
 
@@ -548,9 +548,9 @@ class Execution:
 
     async def _execute_turn(self, current: Versioned) -> None:
         task = await self._task(current.snapshot)
-        context = self._loops.waiting.pop(self.run, None)
-        if context is None or not await context.resume(task, self._observe):
-            context = Turn(
+        turn = self._loops.waiting.pop(self.run, None)
+        if turn is None or not await turn.resume(task, self._observe):
+            turn = Turn(
                 self._loops.user,
                 task,
                 cache=self._loops.cache,
@@ -559,55 +559,55 @@ class Execution:
                 observe=self._observe,
                 make_sub_agents=sub_agents_of,
             )
-        context.continue_here = partial(self._continue_here, current)
-        stopwatch = Stopwatch(self._loops.user, context)
-        self._context = context
+        turn.continue_here = partial(self._continue_here, current)
+        stopwatch = Stopwatch(self._loops.user, turn)
+        self._turn = turn
         self._stopwatch = stopwatch
         self._work = asyncio.current_task()
         if self._signal is not None:
-            context.stop(self._signal)
+            turn.stop(self._signal)
         elif self._stopping:
             raise asyncio.CancelledError
-        with traced(self._registration, self.dispatch, self._delivery.delivered, self._worker, context, self._loops):
-            await self._attempt(context)
-        if context.outcome in ("step.continue", "step.completed"):
-            context.unlink()
-        elif context.halted_by is not None:
-            _log_halt(context.halted_by)
+        with traced(self._registration, self.dispatch, self._message.delivered, self._worker, turn, self._loops):
+            await self._attempt(turn)
+        if turn.outcome in ("step.continue", "step.completed"):
+            turn.unlink()
+        elif turn.halted_by is not None:
+            _log_halt(turn.halted_by)
 
-    async def _attempt(self, context: Turn) -> None:
+    async def _attempt(self, turn: Turn) -> None:
         try:
-            handler = self._registration.handler if context.undoing is None else self._registration.undo
-            await attempt(context, handler)
+            handler = self._registration.handler if turn.undoing is None else self._registration.undo
+            await attempt(turn, handler)
         except (asyncio.CancelledError, CancelSignal) as error:
             if self._signal is None and not self._stopping and isinstance(error, asyncio.CancelledError):
-                await self._cancelled_itself(context, error)
+                await self._cancelled_itself(turn, error)
                 return
             self._work = None  # every heartbeat cancels it again, which must not interrupt the writes below
             # A handler that swallowed the cancellation ends by the signal of its next call.
             if self._signal is None:
-                await context.record_known()
-                if self._stop is not None and context.claim is not None:
-                    await record_stop(context, self._stop)
+                await turn.record_known()
+                if self._stop is not None and turn.claim is not None:
+                    await record_stop(turn, self._stop)
                 raise
             if isinstance(self._signal, CancelSignal):
-                await context.close_interrupted_calls()
+                await turn.close_interrupted_calls()
             elif isinstance(self._signal, Stale):
                 with contextlib.suppress(Signal):  # the next attempt has claimed first
-                    await context.record_known()
+                    await turn.record_known()
             raise self._signal from None
         except Paused:
-            suspended = context.code is not None and context.code.suspended
+            suspended = turn.code is not None and turn.code.suspended
             if suspended:
-                self._loops.waiting[self.run] = context
-            await context.publish_pause(rest=suspended)
+                self._loops.waiting[self.run] = turn
+            await turn.publish_pause(rest=suspended)
             raise
 
-    async def _cancelled_itself(self, context: Turn, error: asyncio.CancelledError) -> None:
+    async def _cancelled_itself(self, turn: Turn, error: asyncio.CancelledError) -> None:
         task = asyncio.current_task()
         while task is not None and task.cancelling():
             task.uncancel()
-        await end_raised(context, error)
+        await end_raised(turn, error)
 
     async def _task(self, snapshot: RunSnapshot) -> TurnTask:
         settings = self._settings
@@ -629,7 +629,7 @@ class Execution:
         return JournalRequest(
             Place(dispatch.run, dispatch.step, dispatch.iteration, dispatch.attempt),
             dispatch=dispatch.dispatch,
-            delivery=self._delivery.delivered,
+            delivery=self._message.delivered,
             worker=self._worker,
             code=self._registration.code,
             changed=self._changed,
@@ -660,26 +660,26 @@ class Execution:
         check is also how a holder reliably learns that it was fenced or that its run has ended.
         """
         versioned = await storage.load(self._loops.service, self.run)
-        journaled = self._context is None or self._context.journaled
+        journaled = self._turn is None or self._turn.journaled
         if versioned is not None:
             signal = superseded(versioned.snapshot, self._journal_request(), journaled=journaled)
             if signal is not None:
                 grace = self._settings.grace_period if versioned.snapshot.rolling_back else 0
                 self._interrupt(signal, grace)
                 return
-        if self._context is None:
+        if self._turn is None:
             return  # the user loop is blocked, so let the ack wait redeliver the task
         if versioned is not None:
             self._release_for_stop(versioned.snapshot)
             await end_if_overdue(self._loops.service, versioned.snapshot, self.dispatch, self._stopwatch)
-        turn = self._context
+        turn = self._turn
         if self._delays_next_turn(turn):
             self.stop()
             return
         tail = await self._tail()
         # This holder may have started its next turn during the read.
-        if tail is None or tail.claim == self._claim() or self._context is not turn:
-            await self._delivery.in_progress()
+        if tail is None or tail.claim == self._claim() or self._turn is not turn:
+            await self._message.in_progress()
         else:
             self._interrupt(fenced_by(tail))
             # The code may ignore cancellation, and must not look like a live holder meanwhile.
@@ -698,7 +698,7 @@ class Execution:
         return await storage.last_record(self._loops.service, self.run, self.dispatch.step)
 
     def _claim(self) -> str | None:
-        return None if self._context is None else self._context.claim
+        return None if self._turn is None else self._turn.claim
 
     async def _answer_probes(self, *, wait: bool) -> None:
         """Subscribe to liveness probes. Do this before claiming, because readers of the claim may probe immediately."""
@@ -712,7 +712,7 @@ class Execution:
 
     async def _answer(self, question: Message) -> None:
         """Reply to a liveness probe (internals/runs.md, Liveness is advice)."""
-        if self._probing or self._context is None:
+        if self._probing or self._turn is None:
             return  # not started, so another worker may take the run
         answer = Holder(
             worker=self._worker,
@@ -728,9 +728,9 @@ class Execution:
         self._signal = self._signal or signal
 
         def cancel() -> None:
-            if self._context is not None:
-                self._context.stop(signal)
-                self._context.hold_code()
+            if self._turn is not None:
+                self._turn.stop(signal)
+                self._turn.hold_code()
             if self._work is not None:
                 self._work.cancel()
 
@@ -758,30 +758,30 @@ class Execution:
     async def _announce_fenced(self, fenced: Fenced) -> None:
         """Notify watchers that this holder was fenced. The journal cannot show that, since the holder cannot write."""
         claim = self._claim()
-        if self._context is None or claim is None:
+        if self._turn is None or claim is None:
             return
-        what = self._loops.redactor.text(fenced.refused or self._context.unwritten)
+        what = self._loops.redactor.text(fenced.refused or self._turn.unwritten)
         notice = FencedNotice(run=self.run, worker=self._worker, claim=claim, what=what)
         await self._loops.service.send(self._loops.service.names.refused(self.run), notice.encode())
 
     async def _settle(self, settlement: Settlement) -> Settlement:
         if settlement is Settlement.ACK:
-            await self._delivery.ack()
+            await self._message.ack()
         elif settlement is Settlement.NAK:
-            await self._delivery.nak()
+            await self._message.nak()
         elif settlement is Settlement.DECLINE:
             # Jitter keeps two books that decline each other's tasks from missing each other forever.
-            pause = min(0.05 * 2 ** min(self._delivery.delivered, 10), _MAX_DECLINE_DELAY)
-            await self._delivery.nak(pause * random.uniform(0.2, 1.0))  # noqa: S311 - no secret
+            pause = min(0.05 * 2 ** min(self._message.delivered, 10), _MAX_DECLINE_DELAY)
+            await self._message.nak(pause * random.uniform(0.2, 1.0))  # noqa: S311 - no secret
         return settlement
 
 
 async def end_waiting(loops: Loops, run: str) -> None:
     """Drop a finished run's suspended code. If the run was cancelled, let the code clean up. Call on the user loop."""
-    context = loops.waiting.pop(run, None)
+    turn = loops.waiting.pop(run, None)
     current = await storage.load(loops.user, run)
-    if context is not None and current is not None and current.snapshot.status == "cancelled":
-        await context.cancel_waiting(CancelSignal(f"run {run} was cancelled"))
+    if turn is not None and current is not None and current.snapshot.status == "cancelled":
+        await turn.cancel_waiting(CancelSignal(f"run {run} was cancelled"))
 
 
 def _explain_missing_code(run: RunSnapshot) -> str:
@@ -806,7 +806,7 @@ def _take_exception(work: asyncio.Task[None]) -> None:
 
 @contextmanager
 def traced(
-    registration: Registration, dispatch: Dispatch, delivery: int, worker: str, context: Turn, loops: Loops
+    registration: Registration, dispatch: Dispatch, delivery: int, worker: str, turn: Turn, loops: Loops
 ) -> Generator[None]:
     # A handler may not use a model at all, so its turn is traced as message processing.
     operation = "invoke_agent" if isinstance(registration.task, BaseAgent) else "process"
@@ -834,8 +834,8 @@ def traced(
         kind=tracing.SpanKind.CONSUMER,
         under=tracing.context(dispatch.trace),
     ) as opened:
-        context.traced.span = opened
-        tracing.turn.set(context.traced)
+        turn.traced.span = opened
+        tracing.turn.set(turn.traced)
         outcome = ""
         try:
             yield
@@ -843,8 +843,8 @@ def traced(
             outcome = type(error).__name__
             raise
         finally:
-            if context.ended:
-                outcome = context.outcome
+            if turn.ended:
+                outcome = turn.outcome
             opened.set_attribute("agentbook.outcome", outcome)
-            if context.claim is not None:
-                opened.set_attribute("agentbook.claim", context.claim)
+            if turn.claim is not None:
+                opened.set_attribute("agentbook.claim", turn.claim)

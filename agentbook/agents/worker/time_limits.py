@@ -48,24 +48,24 @@ class Stopwatch:
         return lost
 
 
-async def in_time(context: Turn, work: Callable[[], Coroutine[object, object, None]]) -> None:
-    watch = Stopwatch(context.connection, context)
-    limit = time_limit(context.task.snapshot, watch.started)
+async def in_time(turn: Turn, work: Callable[[], Coroutine[object, object, None]]) -> None:
+    watch = Stopwatch(turn.connection, turn)
+    limit = time_limit(turn.task.snapshot, watch.started)
     if limit is None:
         await work()
         return
     deadline, name = limit
-    if context.code is None and deadline <= context.connection.clock.now():
-        await context.journal()  # the limit expired in the queue, so start nothing
-        await _end_turn(context, context.task.snapshot, name)
+    if turn.code is None and deadline <= turn.connection.clock.now():
+        await turn.journal()  # the limit expired in the queue, so start nothing
+        await _end_turn(turn, turn.task.snapshot, name)
     working = asyncio.create_task(work())
-    clock = asyncio.create_task(_time_over(context, watch))
+    clock = asyncio.create_task(_time_over(turn, watch))
     try:
         await asyncio.wait({working, clock}, return_when=asyncio.FIRST_COMPLETED)
         if not working.done():
             over = clock.result()
             if over is not None:
-                await _end_turn(context, *over)
+                await _end_turn(turn, *over)
         await working
     finally:
         clock.cancel()
@@ -74,10 +74,10 @@ async def in_time(context: Turn, work: Callable[[], Coroutine[object, object, No
         await asyncio.gather(working, clock, return_exceptions=True)
 
 
-async def _time_over(context: Turn, watch: Stopwatch) -> tuple[RunSnapshot, str] | None:
+async def _time_over(turn: Turn, watch: Stopwatch) -> tuple[RunSnapshot, str] | None:
     """Wait until a limit expires. Return the snapshot and the limit's name, or None if the limit was lifted."""
-    connection = context.connection
-    run = context.task.snapshot
+    connection = turn.connection
+    run = turn.task.snapshot
     passed = False
     while limit := time_limit(run, watch.started):
         deadline, name = limit
@@ -89,12 +89,12 @@ async def _time_over(context: Turn, watch: Stopwatch) -> tuple[RunSnapshot, str]
                     await connection.clock.wait_until(deadline)
             continue
         if passed:
-            while context.claim is None:  # noqa: ASYNC110 - the work claims first of all
+            while turn.claim is None:  # noqa: ASYNC110 - the work claims first of all
                 await asyncio.sleep(_POLL_INTERVAL)
             return run, name
-        for writer in context.writers():
+        for writer in turn.writers():
             await writer.settled()  # the time lost to a slow append is known only once the append finishes
-        current = await storage.load(connection, context.run)
+        current = await storage.load(connection, turn.run)
         passed = True
         if current is None or current.snapshot.ended:
             break
@@ -102,20 +102,20 @@ async def _time_over(context: Turn, watch: Stopwatch) -> tuple[RunSnapshot, str]
     return None
 
 
-async def _end_turn(context: Turn, run: RunSnapshot, limit: str) -> None:
-    writers = context.writers()
-    over, cause = overrun_of(run, limit, now_of(context.connection))
+async def _end_turn(turn: Turn, run: RunSnapshot, limit: str) -> None:
+    writers = turn.writers()
+    over, cause = overrun_of(run, limit, now_of(turn.connection))
     head = writers[0].fold.head or 0
     if limit == "timeout" and run.step.has_retry:
         last = Commit(action="fail", error=timeout_error(run.step), retriable=True, reason=limit, head=head)
     else:
         # A pause uses up no attempt, so recorded calls are reused once the limit is raised.
         last = Pause(reason="parked", cause=cause, over=over, head=head)
-    async with grace_period(writers, context.connection.settings.grace_period):
-        ended = await context.end_with(last)
+    async with grace_period(writers, turn.connection.settings.grace_period):
+        ended = await turn.end_with(last)
     if ended is not None:
         if isinstance(last, Pause):
-            context.halted_by = HaltSignal(context.run, cause, over=over)
+            turn.halted_by = HaltSignal(turn.run, cause, over=over)
         raise ended
 
 

@@ -1,6 +1,6 @@
 """`Turn`: one attempt of one turn on a worker: its journal, its inputs, its signals and the ways in which it ends.
 
-`Execution` creates a `Turn` for each turn of a task. Agents and workflows use it directly. A handler receives a
+`TaskDelivery` creates a `Turn` for each turn of a task. Agents and workflows use it directly. A handler receives a
 `TaskContext`, which has only the public part.
 """
 
@@ -115,8 +115,8 @@ class TurnTask:
 class Turn:
     """One attempt of one turn. Use it on the user loop.
 
-    `Execution` creates one for each turn of a task, `SubAgents` one for each turn of a sub-agent, and `claim_cell` one
-    for a run that a cell holds. `TaskContext` documents the attributes that handlers see.
+    `TaskDelivery` creates one for each turn of a task, `SubAgents` one for each turn of a sub-agent, and `claim_cell`
+    one for a run that a cell holds. `TaskContext` documents the attributes that handlers see.
 
     Attributes:
         connection: The user loop's connection.

@@ -16,7 +16,7 @@ from pydantic import ValidationError
 
 from agentbook.agents.authoring import Runnable
 from agentbook.agents.worker.event_loops import Loops, Within
-from agentbook.agents.worker.task_delivery import Execution, end_waiting
+from agentbook.agents.worker.task_delivery import TaskDelivery, end_waiting
 from agentbook.agents.worker.time_limits import has_unsafe_call
 from agentbook.agents.worker.who_executes_a_run import KnownCode, Owner
 from agentbook.base.errors import FormatVersion
@@ -75,8 +75,8 @@ class Worker:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._drained = False
         self._registering = asyncio.Lock()
-        self._executions: dict[Execution, asyncio.Task[None]] = {}
-        self._without_slot: Counter[Execution] = Counter()  # the count is the number of runs being awaited
+        self._deliveries: dict[TaskDelivery, asyncio.Task[None]] = {}
+        self._without_slot: Counter[TaskDelivery] = Counter()  # the count is the number of runs being awaited
         self._announcements: Subscription | None = None
         self._offers: dict[str, list[Subscription]] = {}
 
@@ -100,13 +100,13 @@ class Worker:
 
     @property
     def holding(self) -> list[str]:
-        return sorted(execution.run for execution in self._executions)
+        return sorted(delivery.run for delivery in self._deliveries)
 
     def writers(self) -> list[Writer]:
         """Return the writers of the turns in progress. Thread-safe."""
         writers: list[Writer] = []
-        for execution in list(self._executions):
-            writers += execution.writers()
+        for delivery in list(self._deliveries):
+            writers += delivery.writers()
         return writers
 
     async def start(self) -> None:
@@ -190,22 +190,22 @@ class Worker:
         self._drained = True
         await self._withdraw(self._offers)
         await _cancel_all(self._tasks.values())
-        for execution in self._executions:
-            if execution.remote:
-                execution.stop()  # the remote worker continues through another gateway
-        tasks = list(self._executions.values())
+        for delivery in self._deliveries:
+            if delivery.remote:
+                delivery.stop()  # the remote worker continues through another gateway
+        tasks = list(self._deliveries.values())
         if tasks:
             await asyncio.wait(tasks, timeout=timeout)
-        return not self._executions
+        return not self._deliveries
 
     async def stop(self) -> None:
         if self._announcements is not None:
             await self._announcements.close()
         await self._withdraw(self._offers)
         await _cancel_all(self._tasks.values())
-        for execution in list(self._executions):
-            execution.stop(0 if execution.remote else self.grace)
-        tasks = list(self._executions.values())
+        for delivery in list(self._deliveries):
+            delivery.stop(0 if delivery.remote else self.grace)
+        tasks = list(self._deliveries.values())
         if tasks:
             refusing = await wait_for_stop(tasks, self.writers(), self.grace)
             for task in refusing:
@@ -220,32 +220,32 @@ class Worker:
     async def take_over(self, data: bytes) -> bool:
         """Accept a task that another process handed over, if this worker has its code and a free slot."""
         try:
-            delivery = self.loops.service.decode_delivery(data)
-            Dispatch.decode(delivery.data)
+            message = self.loops.service.decode_delivery(data)
+            Dispatch.decode(message.data)
         except (ValueError, FormatVersion) as error:
             log.warning("Cannot decode a handed-over task: %s", error)
             return False
-        kind = delivery.subject.split(".")[-4]
+        kind = message.subject.split(".")[-4]
         if not self._pulls(kind) or self._slots.locked():
             return False
         await self._slots.acquire()
-        self._take(delivery, self._pulling[kind].heartbeat, handed=True)
+        self._take(message, self._pulling[kind].heartbeat, handed=True)
         return True
 
-    def _take(self, delivery: Delivery, heartbeat: float, *, handed: bool = False) -> None:
+    def _take(self, message: Delivery, heartbeat: float, *, handed: bool = False) -> None:
         may_continue = partial(self._may_continue, time.monotonic())
         try:
-            execution = Execution(self.loops, self._settings, self.name, self.known, delivery, may_continue)
+            delivery = TaskDelivery(self.loops, self._settings, self.name, self.known, message, may_continue)
         except (ValueError, FormatVersion) as error:
             # Leave the message for redelivery to a worker that understands its format.
-            log.warning("Cannot decode task %s: %s", delivery.subject, error)
+            log.warning("Cannot decode task %s: %s", message.subject, error)
             self._slots.release()
             return
-        self._begin(execution, heartbeat, handed)
+        self._begin(delivery, heartbeat, handed)
 
-    async def _may_continue(self, taken_at: float, execution: Execution, code: Runnable, run: RunSnapshot) -> bool:
-        """Return True if an execution may keep its run for another turn. The user loop calls this, so it only reads."""
-        if self._drained or run.type not in self._pulling or execution in self._without_slot:
+    async def _may_continue(self, taken_at: float, delivery: TaskDelivery, code: Runnable, run: RunSnapshot) -> bool:
+        """Return True if a delivery may keep its run for another turn. The user loop calls this, so it only reads."""
+        if self._drained or run.type not in self._pulling or delivery in self._without_slot:
             return False
         held_for = time.monotonic() - taken_at
         if held_for > _MAX_TASK_SECONDS:
@@ -261,54 +261,54 @@ class Worker:
         state = cast("dict[str, int]", queue["state"])
         return state["messages"] > 1
 
-    def host(self, execution: Execution, *, handed: bool) -> asyncio.Task[None]:
+    def host(self, delivery: TaskDelivery, *, handed: bool) -> asyncio.Task[None]:
         """Start executing a remote worker's task. It does not count toward this worker's concurrency limit."""
-        self._without_slot[execution] += 1
-        return self._begin(execution, self._settings.heartbeat_every, handed)
+        self._without_slot[delivery] += 1
+        return self._begin(delivery, self._settings.heartbeat_every, handed)
 
-    def _begin(self, execution: Execution, heartbeat: float, handed: bool) -> asyncio.Task[None]:
-        task = asyncio.create_task(self._execute(execution, heartbeat, handed), name=f"execute {execution.run}")
-        self._executions[execution] = task
-        task.add_done_callback(lambda _: self._ended(execution))
+    def _begin(self, delivery: TaskDelivery, heartbeat: float, handed: bool) -> asyncio.Task[None]:
+        task = asyncio.create_task(self._execute(delivery, heartbeat, handed), name=f"execute {delivery.run}")
+        self._deliveries[delivery] = task
+        task.add_done_callback(lambda _: self._ended(delivery))
         return task
 
-    async def _execute(self, execution: Execution, heartbeat: float, handed: bool) -> None:
+    async def _execute(self, delivery: TaskDelivery, heartbeat: float, handed: bool) -> None:
         try:
-            await execution.execute(heartbeat, handed=handed)
+            await delivery.execute(heartbeat, handed=handed)
         except Exception:
             # The unsettled message is redelivered after the ack wait.
-            log.exception("Run %s: abandoned this delivery", execution.run)
+            log.exception("Run %s: abandoned this delivery", delivery.run)
 
-    def _ended(self, execution: Execution) -> None:
-        del self._executions[execution]
-        if self._without_slot.pop(execution, None) is None:
+    def _ended(self, delivery: TaskDelivery) -> None:
+        del self._deliveries[delivery]
+        if self._without_slot.pop(delivery, None) is None:
             self._slots.release()
 
-    def make_room(self, within: Within | None) -> Execution | None:
+    def make_room(self, within: Within | None) -> TaskDelivery | None:
         if within is None:
             return None
-        for execution in reversed(self._executions):
-            if within == (self.loops.book, execution.run):
-                if execution not in self._without_slot:
+        for delivery in reversed(self._deliveries):
+            if within == (self.loops.book, delivery.run):
+                if delivery not in self._without_slot:
                     self._slots.release()
-                self._without_slot[execution] += 1
-                return execution
+                self._without_slot[delivery] += 1
+                return delivery
         return None
 
     @asynccontextmanager
     async def room_for_others(self, within: Within | None) -> AsyncGenerator[None]:
         """Free the calling run's concurrency slot during the block, and reacquire it unless the block raises."""
-        execution = self.make_room(within)
+        delivery = self.make_room(within)
         yield
-        if execution is None or execution not in self._without_slot:
+        if delivery is None or delivery not in self._without_slot:
             return
-        self._without_slot[execution] -= 1
-        if not self._without_slot[execution]:
+        self._without_slot[delivery] -= 1
+        if not self._without_slot[delivery]:
             await self._slots.acquire()
-            if self._without_slot.get(execution) == 0:
-                del self._without_slot[execution]
+            if self._without_slot.get(delivery) == 0:
+                del self._without_slot[delivery]
             else:
-                self._slots.release()  # the execution has ended meanwhile, or is waiting again
+                self._slots.release()  # the delivery has ended meanwhile, or is waiting again
 
     async def _announced(self, announcement: Message) -> None:
         run = announcement.subject.rpartition(".")[2]
@@ -320,13 +320,13 @@ class Worker:
             self.known.release(run)
             if run in self.loops.waiting:
                 asyncio.run_coroutine_threadsafe(end_waiting(self.loops, run), self.loops.user_loop)
-        for execution in list(self._executions):
-            if execution.run != run:
+        for delivery in list(self._deliveries):
+            if delivery.run != run:
                 continue
             if superseded is not None:
-                await execution.supersede(superseded)
+                await delivery.supersede(superseded)
             else:
-                execution.cancel()
+                delivery.cancel()
 
 
 async def wait_for_stop(
@@ -428,8 +428,8 @@ class PullLoop:
             batch = 1
             while True:
                 found = await self._fetch(puller, await self._room(batch))
-                for delivery in found:
-                    self._take(delivery, self.heartbeat)
+                for message in found:
+                    self._take(message, self.heartbeat)
                 # An idle loop occupies one slot. With a backlog, the batch size doubles.
                 batch = min(2 * len(found), _MAX_BATCH) or 1
         finally:

@@ -1,9 +1,9 @@
 """Execute tasks for remote workers: programs in any language, for which this process holds the claim.
 
-A remote task is an ordinary `Execution` whose handler serves the worker's requests one at a time (`RemoteTurn`). The
+A remote task is an ordinary `TaskDelivery` whose handler serves the worker's requests one at a time (`RemoteTurn`). The
 requests are the heartbeats. No user code runs here, so everything is on the service loop.
 
-**The task belongs to the worker, not to this process.** An execution may end at any time. The next request recreates it
+**The task belongs to the worker, not to this process.** A delivery may end at any time. The next request recreates it
 from the `Ticket`, in any process, and claims under the same name.
 """
 
@@ -23,7 +23,7 @@ from agentbook.agents.authoring import Handler, Runnable
 from agentbook.agents.worker.event_loops import Loops
 from agentbook.agents.worker.late_results import record_late_result
 from agentbook.agents.worker.task_context import TaskContext
-from agentbook.agents.worker.task_delivery import Execution, Settlement
+from agentbook.agents.worker.task_delivery import Settlement, TaskDelivery
 from agentbook.agents.worker.turn import Turn, TurnTask
 from agentbook.agents.worker.who_executes_a_run import KnownCode
 from agentbook.agents.worker.worker import Worker, ensure_queue
@@ -121,39 +121,39 @@ class _NoCode(Handler[TaskContext]):
         return ""
 
 
-class RemoteExecution(Execution):
-    """The execution of a task for a remote worker. `assigned` is True once the worker has received the task."""
+class RemoteDelivery(TaskDelivery):
+    """The delivery of a task for a remote worker. `assigned` is True once the worker has received the task."""
 
     remote = True
 
     def __init__(self, loops: Loops, ticket: Ticket, *, assigned: bool) -> None:
-        delivery = loops.service.decode_delivery(ticket.delivery.encode())
-        super().__init__(loops, loops.service.settings, ticket.worker, KnownCode(loops.book), delivery)
+        message = loops.service.decode_delivery(ticket.delivery.encode())
+        super().__init__(loops, loops.service.settings, ticket.worker, KnownCode(loops.book), message)
         self.assigned = assigned
         self._adopted = assigned
         self._ticket = ticket
-        self._turn: RemoteTurn | None = None
+        self._remote_turn: RemoteTurn | None = None
         self._requests: asyncio.Queue[tuple[Work[Any], asyncio.Future[Any]]] = asyncio.Queue()
 
     @property
-    def context(self) -> Turn:
-        assert self._context is not None, "requests are served by its handler"
-        return self._context
+    def turn(self) -> Turn:
+        assert self._turn is not None, "requests are served by its handler"
+        return self._turn
 
     def ask(self, work: Work[T]) -> asyncio.Future[T]:
-        """Queue a remote worker's request and return its future, which never completes if this execution ends first."""
+        """Queue a remote worker's request and return its future, which never completes if this delivery ends first."""
         answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._requests.put_nowait((work, answer))
         return answer
 
     async def claimed(self) -> RemoteTurn:
-        if self._turn is None:
-            self._turn = await RemoteTurn.claim(self.context)
-        return self._turn
+        if self._remote_turn is None:
+            self._remote_turn = await RemoteTurn.claim(self.turn)
+        return self._remote_turn
 
     async def fold(self) -> Fold:
-        if self.context.claim is not None:
-            journal = await self.context.journal()
+        if self.turn.claim is not None:
+            journal = await self.turn.journal()
             return journal.writer.fold
         task = self.dispatch
         cache = self._loops.cache
@@ -162,21 +162,21 @@ class RemoteExecution(Execution):
         return fold
 
     async def assignment(self) -> Assignment:
-        run = await storage.with_input(self._loops.service, self.context.task.snapshot)
+        run = await storage.with_input(self._loops.service, self.turn.task.snapshot)
         task = self.dispatch
         fold = await self.fold()
         inputs = [placed for placed in placed_earlier(fold, task.attempt) if placed.iteration == task.iteration]
         return Assignment(self._ticket, task, codec.plain(run.input), plain_state(fold.state), run.conversation, inputs)
 
-    async def _serve(self, context: Turn) -> None:
+    async def _serve(self, turn: Turn) -> None:
         """Serve the remote worker's requests until the turn ends. A non-fatal error fails only its own request."""
-        while not context.ended:
+        while not turn.ended:
             lease = asyncio.get_running_loop().call_later(self._ticket.ack_wait * _LEASE, self.stop)
             try:
                 work, answer = await self._requests.get()
             finally:
                 lease.cancel()
-            await self._confirm(context)
+            await self._confirm(turn)
             try:
                 result = None if answer.done() else await work(self)
             except (JournalError, RunEnded):
@@ -187,30 +187,30 @@ class RemoteExecution(Execution):
             else:
                 if not answer.done():
                     answer.set_result(result)
-            if not context.ended:
-                await self._delivery.in_progress()
+            if not turn.ended:
+                await self._message.in_progress()
 
-    async def _confirm(self, context: Turn) -> None:
+    async def _confirm(self, turn: Turn) -> None:
         """Raise a signal if this holder is obsolete. The previous request may have gone to another gateway."""
         current = await storage.load(self._loops.service, self.run)
         if current is not None:
-            signal = superseded(current.snapshot, context.task.request, journaled=True)
+            signal = superseded(current.snapshot, turn.task.request, journaled=True)
             if signal:
                 self._signal = signal
                 raise signal
-        if context.claim is not None:
-            journal = await context.journal()
+        if turn.claim is not None:
+            journal = await turn.journal()
             await journal.writer.confirm_tail()
             return
         try:
-            check_delivery(context.task.request, await self.fold())
+            check_delivery(turn.task.request, await self.fold())
         except Settled:
             # raises the same signal, and publishes any event that a dead holder left unpublished
-            await context.journal()
+            await turn.journal()
 
     async def _code_for(self, current: Versioned, handed: bool) -> Runnable | Settlement:
         if self._adopted or (current.snapshot.by_name and current.snapshot.pin is None):
-            return _NoCode(self._ticket.agent, lambda _: self._serve(self.context))
+            return _NoCode(self._ticket.agent, lambda _: self._serve(self.turn))
         return await super()._code_for(current, handed)
 
     def _is_done(self, snapshot: RunSnapshot) -> bool:
@@ -244,7 +244,7 @@ class RemoteExecution(Execution):
         return await super()._settle(settlement)
 
 
-Work = Callable[[RemoteExecution], Awaitable[T]]
+Work = Callable[[RemoteDelivery], Awaitable[T]]
 
 
 @dataclass(slots=True)
@@ -272,7 +272,7 @@ class RemoteTasks:
         service = worker.loops.service
         self._connection = service
         self._loops = replace(worker.loops, user=service, user_loop=service_loop, cache=FoldCache(), waiting={})
-        self._held: dict[Ticket, tuple[RemoteExecution, asyncio.Task[None]]] = {}
+        self._held: dict[Ticket, tuple[RemoteDelivery, asyncio.Task[None]]] = {}
 
     async def poll(self, name: str, agents: Collection[str], seconds: float) -> Assignment | None:
         """Wait up to `seconds` for a task of one of `agents`.
@@ -296,10 +296,10 @@ class RemoteTasks:
             for poll in polls:
                 poll.cancel()
             for ticket in self._held.keys() & taken:
-                execution, _ = self._held[ticket]
-                execution.assigned = chosen is not None and ticket == chosen.ticket
-                if not execution.assigned:
-                    execution.stop()
+                delivery, _ = self._held[ticket]
+                delivery.assigned = chosen is not None and ticket == chosen.ticket
+                if not delivery.assigned:
+                    delivery.stop()
 
     async def _next(
         self, name: str, agent: str, ack_wait: float, seconds: float, taken: list[Ticket]
@@ -318,7 +318,7 @@ class RemoteTasks:
                 worker = f"{name} {secrets.token_hex(4)}"
                 ticket = Ticket(agent=agent, worker=worker, delivery=delivery.encode().decode(), ack_wait=ack_wait)
                 taken.append(ticket)
-                answer = await self._ask(ticket, RemoteExecution.assignment, assigned=False)
+                answer = await self._ask(ticket, RemoteDelivery.assignment, assigned=False)
                 if answer:
                     return answer.result()
                 if now() > end + 1:
@@ -336,7 +336,7 @@ class RemoteTasks:
             TaskOver: The worker must drop the task.
             JournalUnavailable: The worker must resend the request.
         """
-        for _ in range(3):  # an execution that was here may have been overtaken by one elsewhere
+        for _ in range(3):  # a delivery that was here may have been overtaken by one elsewhere
             answer = await self._ask(ticket, work, assigned=True)
             if answer:
                 return answer.result()
@@ -348,8 +348,8 @@ class RemoteTasks:
     async def result(self, ticket: Ticket, position: int, result: CallResult) -> None:
         """Record a call's result. If the task is over, an unsafe call's output is recorded as a late result."""
 
-        async def work(execution: RemoteExecution) -> None:
-            turn = await execution.claimed()
+        async def work(delivery: RemoteDelivery) -> None:
+            turn = await delivery.claimed()
             await turn.result(position, result)
 
         try:
@@ -376,8 +376,8 @@ class RemoteTasks:
     async def end(self, ticket: Ticket, end: TaskEnd) -> None:
         """End a task. Repeating the same request has no effect. Raises the same errors as `do`."""
 
-        async def work(execution: RemoteExecution) -> None:
-            turn = await execution.claimed()
+        async def work(delivery: RemoteDelivery) -> None:
+            turn = await delivery.claimed()
             await turn.end(end)
 
         try:
@@ -400,12 +400,12 @@ class RemoteTasks:
 
     async def _ask(self, ticket: Ticket, work: Work[T], *, assigned: bool) -> asyncio.Future[T] | None:
         if ticket not in self._held:
-            execution = RemoteExecution(self._loops, ticket, assigned=assigned)
-            running = self._worker.host(execution, handed=assigned)
-            self._held[ticket] = (execution, running)
+            delivery = RemoteDelivery(self._loops, ticket, assigned=assigned)
+            running = self._worker.host(delivery, handed=assigned)
+            self._held[ticket] = (delivery, running)
             running.add_done_callback(lambda _: self._held.pop(ticket))
-        execution, running = self._held[ticket]
-        answer = execution.ask(work)
+        delivery, running = self._held[ticket]
+        answer = delivery.ask(work)
         try:
             await asyncio.wait((answer, running), return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:

@@ -223,32 +223,32 @@ TaskEnd = CompleteTask | ContinueTask | PauseTask | FailTask
 class RemoteTurn:
     """A remote worker's calls under one claim. Call one method at a time. Each may raise the journal's signals."""
 
-    def __init__(self, context: Turn, journal: TurnJournal, since: int) -> None:
+    def __init__(self, turn: Turn, journal: TurnJournal, since: int) -> None:
         """Use `RemoteTurn.claim`. `since` is the sequence of the worker's first claim, via any gateway."""
-        self._context = context
+        self._turn = turn
         self._journal = journal
         self._since = since
         self._writer = journal.writer
         self._fold = journal.writer.fold
-        self._calls = self._fold.attempt(context.attempt).calls
+        self._calls = self._fold.attempt(turn.attempt).calls
         self._moved = since != self._writer.claimed_at
         self._made = len(self._calls) if self._moved else 0
-        self._placement = Placement(context.connection, self._writer)
+        self._placement = Placement(turn.connection, self._writer)
         self._placed: dict[tuple[str, int], list[InputPlaced]] = {}
         self._asked: dict[int, tuple[str, list[RequestPart]]] = {}
         self._started: dict[int, float] = {}
         journal.runner.started.update(seq for seq in self._fold.intents if seq > since)
 
     @classmethod
-    async def claim(cls, context: Turn) -> RemoteTurn:
-        journal = await context.journal()
+    async def claim(cls, turn: Turn) -> RemoteTurn:
+        journal = await turn.journal()
         first = cast("Claim", journal.writer.fold.holder)
         if first.in_place:
-            start = (context.task.request.accepted or 0) + 1
-            records = await read_journal(context.connection, context.run, context.step, start=start)
+            start = (turn.task.request.accepted or 0) + 1
+            records = await read_journal(turn.connection, turn.run, turn.step, start=start)
             earlier_claims = [record for record in records if isinstance(record, Claim) and record.seq < first.seq]
             first = [claim for claim in earlier_claims if not claim.in_place][-1]
-        return cls(context, journal, first.seq)
+        return cls(turn, journal, first.seq)
 
     async def inputs(self, mode: Mode, position: int) -> list[InputPlaced]:
         """Return the inputs to read before a call. If the reply is lost, a repeated request gets the same inputs."""
@@ -256,13 +256,13 @@ class RemoteTurn:
         if (mode, position) not in self._placed:
             placed = await self._placement.place(mode, position)
             # Inputs of earlier attempts came with the task: a gateway cannot know what another one has sent.
-            self._placed[mode, position] = [item for item in placed if item.attempt == self._context.attempt]
+            self._placed[mode, position] = [item for item in placed if item.attempt == self._turn.attempt]
         return self._placed[mode, position]
 
     async def model(self, position: int, name: str, request: JsonValue) -> Instruction:
         """Decide whether the worker must call the model or use a recorded reply."""
         self._seek(position, 1)
-        past = replay_by_position.decide_model_call(self._fold, self._context.attempt, position)
+        past = replay_by_position.decide_model_call(self._fold, self._turn.attempt, position)
         if isinstance(past, replay_by_position.FailedBefore):
             return Instruction(do="use", why="replayed", result=CallResult(error=_remote(past.record.error)))
         if isinstance(past, replay_by_position.Recorded):
@@ -271,7 +271,7 @@ class RemoteTurn:
         parts = parts_of(request)
         use = await self._journal.admit_without_approval(NewCall("model", name, "safe", digest_of(parts)))
         try:
-            tally = await self._context.tally(None)
+            tally = await self._turn.tally(None)
             with tally.request():
                 self._asked[position] = name, parts
         except HaltSignal as used_up:
@@ -407,9 +407,9 @@ class RemoteTurn:
             fields["error"] = error_info(result.error.raised)
         else:
             fields["output"] = codec.encode(result.output, "output")
-        failpoint("inside_tool", self._context.iteration, call.intent.name)
+        failpoint("inside_tool", self._turn.iteration, call.intent.name)
         await append_result(self._writer, ToolResult.model_validate(fields), call.intent.name)
-        failpoint("after_result", self._context.iteration, call.intent.name)
+        failpoint("after_result", self._turn.iteration, call.intent.name)
 
     def _running(self, call: PastCall) -> int:
         intent = call.intent
@@ -442,12 +442,12 @@ class RemoteTurn:
         except TruncatedReply as cut:
             error = ErrorInfo(type="ModelError", message=str(cut))
             await self._writer.append(FailedRequest.model_validate({**fields, "error": error, "retriable": False}))
-            cause = f"{cut}\nFix the worker, then run `agentbook resume {self._context.run}`."
-            raise await self._journal.block([HaltSignal(self._context.run, cause)]) from None
+            cause = f"{cut}\nFix the worker, then run `agentbook resume {self._turn.run}`."
+            raise await self._journal.block([HaltSignal(self._turn.run, cause)]) from None
         record = ModelResponse.model_validate({**fields, "request": digest_of(parts)})
-        failpoint("inside_model", self._context.iteration, name)
+        failpoint("inside_model", self._turn.iteration, name)
         await self._writer.append(record, what=f"the response of {name}")
-        failpoint("after_model", self._context.iteration, name)
+        failpoint("after_model", self._turn.iteration, name)
 
     def _ms(self, position: int) -> float:
         return ms_since(self._started[position]) if position in self._started else 0.0
@@ -466,10 +466,10 @@ class RemoteTurn:
 
     async def records(self, start: int) -> tuple[list[Record], int]:
         """Return the records from `start` and the tail's sequence, for a worker that implements replay itself."""
-        context = self._context
+        turn = self._turn
         self._made = max(self._made, len(self._calls))
-        found = await read_journal(context.connection, context.run, context.step, start=start)
-        return [await filled(context.connection, record) for record in found], self._writer.tail
+        found = await read_journal(turn.connection, turn.run, turn.step, start=start)
+        return [await filled(turn.connection, record) for record in found], self._writer.tail
 
     async def append(self, after: int, raw: RawRecord) -> Record:
         """Append a call's record directly after sequence `after`. Repeating the same request has no effect."""
@@ -512,33 +512,33 @@ class RemoteTurn:
         return codec.equal(sent, record.model_dump(include=set(fields)))
 
     async def end(self, end: TaskEnd) -> None:
-        context = self._context
+        turn = self._turn
         if isinstance(end, CompleteTask | ContinueTask):
             self._seek(min(self._made, len(self._calls)), 0)
             if "state" in end.model_fields_set:
-                context.checkpoint(_with_values(end.state, codec.encode))
+                turn.checkpoint(_with_values(end.state, codec.encode))
         match end:
             case CompleteTask():
-                await context.complete(end.output)
+                await turn.complete(end.output)
             case FailTask():
-                await context.fail(end.error.raised, retriable=False)
+                await turn.fail(end.error.raised, retriable=False)
             case ContinueTask():
-                context.answered = bool(end.until_input) or end.answer is not None
+                turn.answered = bool(end.until_input) or end.answer is not None
                 try:
-                    await context.continue_(end.delay, end.until, end.until_input, end.answer)
+                    await turn.continue_(end.delay, end.until, end.until_input, end.answer)
                 except InputsQueued:
-                    await context.continue_(answer=end.answer)
+                    await turn.continue_(answer=end.answer)
             case PauseTask(error=RemoteError() as error):
                 info = error_info(error.raised)
-                advice = f"Fix the worker, then run `agentbook resume {context.run}`. Completed calls are not repeated"
-                await context.halt(error.raised, f"{info.type}: {info.message}\n{advice}.", info)
+                advice = f"Fix the worker, then run `agentbook resume {turn.run}`. Completed calls are not repeated"
+                await turn.halt(error.raised, f"{info.type}: {info.message}\n{advice}.", info)
             case PauseTask():
-                now = context.connection.clock.now()
+                now = turn.connection.clock.now()
                 until = now if end.delay == 0 else end.until
                 try:
-                    await context.pause(end.delay, until, end.until_input)
+                    await turn.pause(end.delay, until, end.until_input)
                 except InputsQueued:
-                    await context.pause(until=now)
+                    await turn.pause(until=now)
 
 
 def plain_state(stored: JsonValue) -> JsonValue:

@@ -17,7 +17,7 @@ from agentbook.durable.journal.records import InputPlaced
 from agentbook.gateway import bodies, tokens
 from agentbook.gateway.authorization import MayWork, one_per_app
 from agentbook.gateway.bodies import Wait, WorkerRoute, record_json, seconds
-from agentbook.gateway.bridge.remote import RemoteExecution, RemoteTasks, TaskOver, Ticket, Work
+from agentbook.gateway.bridge.remote import RemoteDelivery, RemoteTasks, TaskOver, Ticket, Work
 from agentbook.gateway.bridge.remote_turn import (
     CallResult,
     CompleteTask,
@@ -187,8 +187,8 @@ class HeldTask:
         return await self.bridge.answer(self.bridge.tasks.do(self.ticket, work))
 
     async def claiming(self, work: Callable[[RemoteTurn], Awaitable[T]]) -> T:
-        async def claimed(execution: RemoteExecution) -> T:
-            turn = await execution.claimed()
+        async def claimed(delivery: RemoteDelivery) -> T:
+            turn = await delivery.claimed()
             return await work(turn)
 
         return await self.do(claimed)
@@ -304,9 +304,9 @@ async def place_inputs(held: TheTask, body: InputsRequest, request: Request) -> 
 async def send_heartbeat(held: TheTask, body: Heartbeat | None = None) -> None:
     """Extend the lease on the task, and check that it is still yours."""
 
-    async def show(execution: RemoteExecution) -> None:
+    async def show(delivery: RemoteDelivery) -> None:
         if body is not None and body.text:
-            execution.context.stream(body.text)
+            delivery.turn.stream(body.text)
 
     await held.do(show)
 
@@ -315,8 +315,8 @@ async def send_heartbeat(held: TheTask, body: Heartbeat | None = None) -> None:
 async def get_checkpoint(held: TheTask) -> TaskCheckpoint:
     """Read the state committed by the previous turn."""
 
-    async def read(execution: RemoteExecution) -> TaskCheckpoint:
-        fold = await execution.fold()
+    async def read(delivery: RemoteDelivery) -> TaskCheckpoint:
+        fold = await delivery.fold()
         seq = fold.last_commit.seq if fold.last_commit else None
         source = "journal" if seq else "none"
         return TaskCheckpoint(state=plain_state(fold.state), source=source, seq=seq)

@@ -222,8 +222,8 @@ def test_a_redelivery_does_not_fence_a_live_holder(book, monkeypatch, caplog):
     caplog.set_level("INFO", "agentbook.agents.worker.task_delivery")
     run = book.start(Agent("sleeper", model=ScriptedModel([ToolCall("slow"), DONE]), tools=[slow]), "hi")
     assert started.wait(DEADLINE)
-    (holder,) = book.core.worker._executions
-    book.core.service.call(holder._delivery.nak)
+    (holder,) = book.core.worker._deliveries
+    book.core.service.call(holder._message.nak)
     wait_until(lambda: "skipped delivery" in caplog.text or kinds(run).count("claim") > 1)
     go.set()
     assert run.wait() == DONE

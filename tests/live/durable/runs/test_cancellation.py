@@ -90,7 +90,7 @@ def test_heartbeat_detects_a_missed_cancellation_notice(new_book):
 
     run = book.start(beats, run_id="r")
     assert started.wait(DEADLINE)
-    for holder in list(book.core.worker._executions):
+    for holder in list(book.core.worker._deliveries):
         holder.cancel = lambda: None  # the announcement is lost
     run.cancel()
     gate.set()
@@ -218,7 +218,7 @@ def test_holder_stops_at_its_heartbeat_if_the_notice_is_lost(new_book, journaled
 
     run = book.start(works, run_id="r")
     assert started.wait(DEADLINE)
-    for holder in list(book.core.worker._executions):
+    for holder in list(book.core.worker._deliveries):
         holder.cancel = lambda: None  # the announcement is lost
     run.cancel()
     assert cut.wait(DEADLINE)
