@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 
 from agentbook.base.errors import ConfigError
-from agentbook.durable.calls.tool_call_types import ToolCall, function_name, is_async, without_partial
+from agentbook.durable.calls.step_identity import without_partial
+from agentbook.durable.calls.tool_call_types import ToolCall, function_name, is_async
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.models.messages import ModelReply, ModelRequest, reject_truncated, well_formed
 from agentbook.models.plain_values import as_read

@@ -33,7 +33,8 @@ from agentbook.durable.calls.named.step_functions import (
 from agentbook.durable.calls.named.step_functions import call as call_function
 from agentbook.durable.calls.reconcilers import fence_argument
 from agentbook.durable.calls.replay.code_execution import is_replayed_code
-from agentbook.durable.calls.tool_call_types import ToolCall, function_name, without_partial
+from agentbook.durable.calls.step_identity import without_partial
+from agentbook.durable.calls.tool_call_types import ToolCall, function_name
 from agentbook.durable.journal.records import OnUnknown, Replay
 
 P = ParamSpec("P")

@@ -35,9 +35,9 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.ids import child_id, depth_of, root_of
-from agentbook.durable.calls.named.step_functions import AgentLike
 from agentbook.durable.calls.positional.model_concurrency import ModelSlots
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.calls.run_services import AgentLike
 from agentbook.durable.calls.tool_call_types import ToolCall, ToolFunction
 from agentbook.durable.journal.fenced_writer import Place, Writer
 from agentbook.durable.journal.fold import PastCall

@@ -46,13 +46,14 @@ from agentbook.durable.calls.named.other_runs import (
 from agentbook.durable.calls.named.parallel import Completed
 from agentbook.durable.calls.named.questions_and_sleeps import seconds_of
 from agentbook.durable.calls.named.saga import Saga
-from agentbook.durable.calls.named.step_functions import StepCall, Task, identity, step_call
+from agentbook.durable.calls.named.step_functions import StepCall, Task, step_call
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.pausing import raise_overdue
 from agentbook.durable.calls.replay.code_execution import CodeExecution, execution_of
 from agentbook.durable.calls.replay.code_tasks import BlockScope, CodeTask, active_task, code_of, enclosing_blocks
 from agentbook.durable.calls.scopes import Scope
+from agentbook.durable.calls.step_identity import identity
 from agentbook.durable.journal.effect_ledger import count_releases
 from agentbook.durable.journal.error_locations import remember_user_line, warn
 from agentbook.durable.journal.fold import NamedStep

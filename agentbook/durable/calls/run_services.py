@@ -4,14 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Literal, Protocol
+from typing import Literal, Protocol, runtime_checkable
 
 from agentbook.base.clock import Clock, SystemClock
 from agentbook.base.settings import Settings
-from agentbook.durable.calls.named.step_functions import AgentLike
 from agentbook.durable.calls.tool_call_types import Answers, no_answers
 from agentbook.durable.journal.records import ErrorInfo, Question
 from agentbook.durable.journal.saga_compensation import RollbackSummary
+
+
+@runtime_checkable
+class AgentLike(Protocol):
+    """The part of an `Agent` that a step uses."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def returns(self) -> object: ...
+
+    @property
+    def read_only(self) -> bool: ...
 
 
 class SagaPort(Protocol):

@@ -189,3 +189,23 @@ def is_same(one: object, other: object) -> bool:
         return True
     digest = _serialized_digest(one)
     return digest is not None and digest == _serialized_digest(other)
+
+
+def identity(function: Callable[..., object]) -> str:
+    """Return a function's qualified name, which all closures of one definition share; for a lambda, also a digest."""
+    inner = function if type(function) is types.FunctionType else without_partial(function)
+    named: Any = inner if hasattr(inner, "__qualname__") else type(inner)
+    name = f"{getattr(named, '__module__', None) or 'builtins'}.{named.__qualname__}"  # str.upper has no module
+    code = getattr(inner, "__code__", None)
+    if "<lambda>" not in name or code is None:
+        return name
+    constants = [const for const in code.co_consts if not isinstance(const, types.CodeType)]
+    body = repr((code.co_code, code.co_names, constants))
+    digest = hashlib.sha256(body.encode()).hexdigest()
+    return f"{name} {digest[:8]}"
+
+
+def without_partial(function: object) -> object:
+    while isinstance(function, functools.partial):
+        function = cast("object", function.func)
+    return function

@@ -7,7 +7,6 @@ call's siblings have finished and are recorded, since a pause is the holder's la
 from __future__ import annotations
 
 import asyncio
-import functools
 import inspect
 import math
 import types
@@ -15,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Literal, NamedTuple, Protocol, TypeVar, cast, overload
+from typing import Literal, NamedTuple, Protocol, TypeVar, overload
 
 from pydantic import JsonValue
 
@@ -34,6 +33,7 @@ from agentbook.base.halt_messages import DETAIL, describe_unknown, handle_code, 
 from agentbook.base.ids import outside_key, root_of
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.effect_naming import Effect
+from agentbook.durable.calls.step_identity import without_partial
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.records import ErrorInfo, Interruption, OnUnknown, Pause, Replay, ToolResult, Wait
 from agentbook.durable.journal.unknown_outcomes import cause_of_halts
@@ -418,9 +418,3 @@ def is_async(function: object) -> bool:
 def function_name(function: object) -> str:
     function = without_partial(function)
     return str(getattr(function, "__name__", type(function).__name__))
-
-
-def without_partial(function: object) -> object:
-    while isinstance(function, functools.partial):
-        function = cast("object", function.func)
-    return function

@@ -8,7 +8,7 @@ from agentbook.base import codec
 from agentbook.base.errors import ConfigError, HaltSignal, LimitReached, Paused, ResumeHalt, RunHalted
 from agentbook.base.ids import outside_key
 from agentbook.base.wrappers import wrap_foreign
-from agentbook.durable.calls.named.step_functions import AgentLike, StepCall, StepOptions, step_call
+from agentbook.durable.calls.named.step_functions import StepCall, StepOptions, step_call
 from agentbook.durable.calls.named.step_matching import take_back
 from agentbook.durable.calls.named.step_tasks import StepOutcome
 from agentbook.durable.calls.named.steps import Steps
@@ -16,7 +16,7 @@ from agentbook.durable.calls.pausing import PauseCoordinator
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.calls.replay.code_execution import execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask
-from agentbook.durable.calls.run_services import WaitMode
+from agentbook.durable.calls.run_services import AgentLike, WaitMode
 from agentbook.durable.journal.records import Overrun
 
 CANCELLED_BY_CELL = "cancelled by the cell"

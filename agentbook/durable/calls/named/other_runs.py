@@ -24,11 +24,11 @@ from agentbook.base.errors import (
 )
 from agentbook.base.ids import OTHER_RUN
 from agentbook.durable.calls import gate, mismatches
-from agentbook.durable.calls.named.step_functions import LONGEST_NAME, StepCall, StepOptions, StepScope, step_call
+from agentbook.durable.calls.named.step_functions import LONGEST_NAME, StepCall, StepOptions, step_call
 from agentbook.durable.calls.named.workflow_context import RUN_ENDINGS, WorkflowContext
 from agentbook.durable.calls.reconcilers import has_no_effect
 from agentbook.durable.calls.replay.code_execution import CodeExecution, calling_code, execution_of
-from agentbook.durable.calls.replay.code_tasks import BlockScope, CodeTask, active_task, code_of, library
+from agentbook.durable.calls.replay.code_tasks import BlockScope, CodeTask, StepScope, active_task, code_of, library
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal.error_outcomes import classify
 from agentbook.durable.journal.records import Observed, Role

@@ -14,9 +14,9 @@ import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from types import MappingProxyType
-from typing import Any, Literal, NamedTuple, Protocol, cast, get_args, runtime_checkable
+from typing import Any, Literal, NamedTuple, Protocol, cast, get_args
 
 from pydantic import JsonValue
 from pydantic_core import from_json, to_json
@@ -30,10 +30,11 @@ from agentbook.durable.calls.effect_naming import Effect, Once, effect_of, key_o
 from agentbook.durable.calls.gate import CallKind, NewStep
 from agentbook.durable.calls.provenance import Provenance, provenance_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask
-from agentbook.durable.calls.scopes import CallScope, Scope
-from agentbook.durable.calls.step_identity import ARGUMENT, held_by, is_serializable, stable_form
+from agentbook.durable.calls.run_services import AgentLike
+from agentbook.durable.calls.scopes import CallScope
+from agentbook.durable.calls.step_identity import ARGUMENT, held_by, is_serializable, stable_form, without_partial
 from agentbook.durable.calls.step_roles import WithRole
-from agentbook.durable.calls.tool_call_types import function_name, is_async, without_partial
+from agentbook.durable.calls.tool_call_types import function_name, is_async
 from agentbook.durable.journal.approval_requests import argument_lines
 from agentbook.durable.journal.error_outcomes import ErrorTypes
 from agentbook.durable.journal.records import Answer, OnUnknown, Replay
@@ -116,23 +117,6 @@ class StepOptions(NamedTuple):
 _DEFAULTS = StepOptions()
 
 
-@dataclass(slots=True, eq=False)
-class StepScope(Scope):
-    """Encloses the function of a step of `journal`. `caller` is the task that has called the step."""
-
-    journal: object
-    name: str
-    caller: CodeTask | None
-
-
-def running_steps(journal: object) -> tuple[str, ...]:
-    """Return the names of the steps of `journal` whose functions enclose the current code, outermost first."""
-    steps = StepScope.enclosing()
-    if not steps:
-        return ()
-    return tuple(step.name for step in steps if step.journal is journal)
-
-
 class Task:
     """A step for `WorkflowContext.parallel`, `first_completed` or `as_completed`. Arguments are as for `run.step`.
 
@@ -182,20 +166,6 @@ class Task:
 
     def __repr__(self) -> str:
         return f"Task({self.name!r}, replay={self.replay!r})"
-
-
-@runtime_checkable
-class AgentLike(Protocol):
-    """The part of an `Agent` that a step uses."""
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def returns(self) -> object: ...
-
-    @property
-    def read_only(self) -> bool: ...
 
 
 class _KeyedTool(Protocol):
@@ -662,20 +632,6 @@ def _text(value: object) -> str:
         return repr(value)[:200]
     except Exception as broken:  # noqa: BLE001 - user code
         return f"<{type(value).__name__}, whose repr raises {type(broken).__name__}>"
-
-
-def identity(function: Callable[..., object]) -> str:
-    """Return a function's qualified name, which all closures of one definition share; for a lambda, also a digest."""
-    inner = function if type(function) is types.FunctionType else without_partial(function)
-    named: Any = inner if hasattr(inner, "__qualname__") else type(inner)
-    name = f"{getattr(named, '__module__', None) or 'builtins'}.{named.__qualname__}"  # str.upper has no module
-    code = getattr(inner, "__code__", None)
-    if "<lambda>" not in name or code is None:
-        return name
-    constants = [const for const in code.co_consts if not isinstance(const, types.CodeType)]
-    body = repr((code.co_code, code.co_names, constants))
-    digest = hashlib.sha256(body.encode()).hexdigest()
-    return f"{name} {digest[:8]}"
 
 
 async def call(

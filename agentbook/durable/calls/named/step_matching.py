@@ -20,11 +20,11 @@ from collections.abc import Hashable, Iterable, Sequence
 from agentbook.base import codec
 from agentbook.base.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.base.errors import ConfigError
-from agentbook.durable.calls.named.step_functions import StepCall, check_returns, identity
+from agentbook.durable.calls.named.step_functions import StepCall, check_returns
 from agentbook.durable.calls.replay.code_execution import CodeExecution, MatchedSteps, StepRequest, execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask
 from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
-from agentbook.durable.calls.step_identity import ARGUMENT, is_same
+from agentbook.durable.calls.step_identity import ARGUMENT, identity, is_same
 from agentbook.durable.journal.workflow_records import Metadata, NamedRecords
 
 

@@ -15,13 +15,9 @@ from agentbook.base.errors import (
 )
 from agentbook.durable.calls import effect_keys, gate
 from agentbook.durable.calls.call_path import FunctionResult
-from agentbook.durable.calls.named.step_functions import (
-    Function,
-    OnLate,
-    StepCall,
-    StepScope,
-)
+from agentbook.durable.calls.named.step_functions import Function, OnLate, StepCall
 from agentbook.durable.calls.named.step_functions import call as call_function
+from agentbook.durable.calls.replay.code_tasks import StepScope
 from agentbook.durable.journal.records import (
     ErrorInfo,
     Resolution,

@@ -49,7 +49,6 @@ from agentbook.durable.calls.named.step_functions import (
     function_to_call,
     has_changed_arguments,
     is_argument,
-    running_steps,
     shown_arguments,
     shown_input,
 )
@@ -57,6 +56,7 @@ from agentbook.durable.calls.named.step_tasks import HeldStep, InFlightStep, Ste
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.reconcilers import Verdict, fence_argument, resolve, verdict_of
 from agentbook.durable.calls.replay.code_execution import execution_behind
+from agentbook.durable.calls.replay.code_tasks import running_steps
 from agentbook.durable.calls.replay.replay_order import yield_to_loop
 from agentbook.durable.calls.run_services import AgentsPort, RunServices
 from agentbook.durable.calls.step_roles import step_span

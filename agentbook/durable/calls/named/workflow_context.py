@@ -42,7 +42,6 @@ from agentbook.durable.calls.named.questions_and_sleeps import (
 )
 from agentbook.durable.calls.named.saga import Saga, Sagas
 from agentbook.durable.calls.named.step_functions import (
-    AgentLike,
     Reconcile,
     StepCall,
     StepOnUnknown,
@@ -52,7 +51,6 @@ from agentbook.durable.calls.named.step_functions import (
     check_unique,
     editable,
     named_arguments,
-    running_steps,
     step_call,
 )
 from agentbook.durable.calls.named.step_matching import StepMatcher, take_back
@@ -68,9 +66,9 @@ from agentbook.durable.calls.replay.code_execution import (
     execution_behind,
     execution_of,
 )
-from agentbook.durable.calls.replay.code_tasks import CodeTask, active_task, logical_time
+from agentbook.durable.calls.replay.code_tasks import CodeTask, active_task, logical_time, running_steps
 from agentbook.durable.calls.replay.code_timers import CodeTimer
-from agentbook.durable.calls.run_services import NO_SERVICES, RunServices
+from agentbook.durable.calls.run_services import NO_SERVICES, AgentLike, RunServices
 from agentbook.durable.calls.tool_call_types import halt_for_other_run
 from agentbook.durable.journal.approval_requests import approval_id, approval_prompt
 from agentbook.durable.journal.error_locations import remember_user_line

@@ -19,18 +19,18 @@ from typing import Any, Literal, NamedTuple, TypeVar, cast
 from agentbook.base.errors import ConfigError, StepMismatch
 from agentbook.durable.calls.gate import CAUGHT_UP, ReplayState
 from agentbook.durable.calls.journal_port import JournalPort
-from agentbook.durable.calls.named.step_functions import StepCall, StepScope
 from agentbook.durable.calls.replay.abandoned_calls import AbandonedCalls, LostResult, needs_override
 from agentbook.durable.calls.replay.code_tasks import (
     CellTasks,
     CodeTask,
+    StepScope,
     UserLoop,
     active_task,
     enclosing_blocks,
     is_sleep,
 )
 from agentbook.durable.calls.replay.code_timers import CodeTimer, CodeTimers
-from agentbook.durable.calls.replay.replay_catch_up import UnmatchedCalls, may_have_effect
+from agentbook.durable.calls.replay.replay_catch_up import StepLike, UnmatchedCalls, may_have_effect
 from agentbook.durable.calls.replay.replay_order import ReplayOrder
 from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.calls.scopes import CallScope
@@ -66,7 +66,7 @@ class RaisedError(NamedTuple):
 
     error: BaseException
     seq: int
-    call: StepCall
+    call: StepLike
 
 
 class CodeExecution:
@@ -203,7 +203,7 @@ class CodeExecution:
         self._errors[seq] = None
         self._unpinned.append(seq)
 
-    def withhold(self, facts: Facts, call: StepCall, error: Exception) -> None:
+    def withhold(self, facts: Facts, call: StepLike, error: Exception) -> None:
         """Note that a step could not be matched, decoded or compensated, so that no fallback starts after `error`."""
         if self.withheld is None and call.replay == "unsafe" and may_have_effect(facts, call.name):
             self.withheld = ConfigError(
@@ -265,7 +265,7 @@ class CodeExecution:
         hidden = self._cell is not None and not self._cell.all_known
         return len(self.tasks) > 1 or self.timers.replaying or hidden
 
-    def replay_state(self, journal: JournalPort, name: str, call: StepCall | None = None) -> Callable[[], ReplayState]:
+    def replay_state(self, journal: JournalPort, name: str, call: StepLike | None = None) -> Callable[[], ReplayState]:
         """Return a function that computes the current `ReplayState`, which the gate polls before an unsafe call.
 
         `name` is the call's name in the code, or empty for the end of the code. `call` is None unless it is a step.
@@ -298,7 +298,7 @@ class CodeExecution:
 
         return state
 
-    def _lost_result(self, writer: Writer, name: str, call: StepCall | None) -> LostResult | None:
+    def _lost_result(self, writer: Writer, name: str, call: StepLike | None) -> LostResult | None:
         """Return an unsafe step whose result the code lacks, so that the call `name` may be a fallback for it."""
         facts = writer.fold.facts
         is_keyed = bool(call and call.effect)
@@ -306,17 +306,17 @@ class CodeExecution:
         follows_error = bool(self._errors or facts.failed)
         if refused_for and follows_error and not is_keyed and needs_override(facts, refused_for):
             return LostResult(refused_for, may_arrive=False)
-        own = call and facts.steps.get(call.name)
+        own = facts.steps.get(call.name) if call else None
         if own and own.outcome_unknown:
             return None  # it has started, and its reconciler must be asked
-        caller = (call and call.caller) or self.root
+        caller = call.caller if call and call.caller else self.root
         lost = self.abandoned.blocking(facts, caller, is_keyed=is_keyed)
         if lost is not None or not self.since:
             return lost
         unresolved = self.unmatched.unresolved(writer.fold)
         return None if unresolved is None else LostResult(unresolved, may_arrive=self._can_catch_up)
 
-    def _unmatched_step(self, writer: Writer, name: str, call: StepCall | None) -> str | None:
+    def _unmatched_step(self, writer: Writer, name: str, call: StepLike | None) -> str | None:
         """Return a recorded step that the code must call before the call `name`."""
         if not self.unmatched:
             return None
@@ -383,7 +383,7 @@ def execution_of(task: CodeTask) -> CodeExecution:
     return task.execution  # pyright: ignore[reportReturnType] - `cast` would add a call to each use
 
 
-def execution_behind(call: StepCall) -> CodeExecution:
+def execution_behind(call: StepLike) -> CodeExecution:
     """Return the execution that has made a matched call."""
     return call.caller.execution  # pyright: ignore[reportReturnType, reportOptionalMemberAccess] - as above
 

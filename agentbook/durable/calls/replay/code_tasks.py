@@ -236,6 +236,23 @@ def enclosing_blocks() -> list[TaskOwner]:
     return [scope.execution for scope in BlockScope.enclosing()]
 
 
+@dataclass(slots=True, eq=False)
+class StepScope(Scope):
+    """Encloses the function of a step of `journal`. `caller` is the task that has called the step."""
+
+    journal: object
+    name: str
+    caller: CodeTask | None
+
+
+def running_steps(journal: object) -> tuple[str, ...]:
+    """Return the names of the steps of `journal` whose functions enclose the current code, outermost first."""
+    steps = StepScope.enclosing()
+    if not steps:
+        return ()
+    return tuple(step.name for step in steps if step.journal is journal)
+
+
 def is_sleep(callback: Callable[..., object]) -> bool:
     """Return whether a timer's callback is that of `asyncio.sleep`, which only completes a future."""
     return getattr(callback, "__module__", None) == "asyncio.futures"

@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import cast
 
-from agentbook.durable.calls.named.step_functions import StepCall
 from agentbook.durable.calls.replay.code_execution import CodeExecution, RaisedError
-from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
+from agentbook.durable.calls.replay.replay_catch_up import StepLike, may_have_effect
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Facts, NamedStep
 from agentbook.durable.journal.records import Observed
@@ -35,7 +34,7 @@ async def note_escaped(writer: Writer, execution: CodeExecution, error: BaseExce
     return advice
 
 
-def _handlers(facts: Facts, execution: CodeExecution, call: StepCall, error: int) -> list[int] | None:
+def _handlers(facts: Facts, execution: CodeExecution, call: StepLike, error: int) -> list[int] | None:
     """Return the intents of the steps that an error has passed on its way out. None if no step has pinned the error."""
     markers = [step.marker for step in facts.steps.values() if step.marker]
     pinned_at = min((marker.seq for marker in markers if error in marker.after), default=None)
@@ -61,7 +60,7 @@ def _only_alerted(facts: Facts, execution: CodeExecution, handlers: list[int] | 
     return True
 
 
-def _advice(run: str, call: StepCall, step: NamedStep, *, stays_pinned: bool) -> str:
+def _advice(run: str, call: StepLike, step: NamedStep, *, stays_pinned: bool) -> str:
     retry = f"book.get({run!r}).retry({call.asked!r})"
     if step.outcome_unknown:
         resolve = f"Check whether it happened. If so: book.get({run!r}).resolve({step.key!r}, value=…)"

@@ -11,15 +11,44 @@ and arguments, and for those that started while the cell was waiting for a call 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from operator import attrgetter
+from typing import Protocol
 
-from agentbook.durable.calls.named.step_functions import StepCall, identity
+from agentbook.durable.calls.effect_naming import Effect
+from agentbook.durable.calls.replay.code_tasks import CodeTask
+from agentbook.durable.calls.step_identity import identity
+from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Facts, Fold, NamedStep
-from agentbook.durable.journal.records import Resolution, StepAttempt, StepError
+from agentbook.durable.journal.records import Replay, Resolution, StepAttempt, StepError
 
 _SEQ = attrgetter("seq")
+
+
+class StepLike(Protocol):
+    """The part of a `StepCall` that the rules of replay read."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def asked(self) -> str: ...
+    @property
+    def function(self) -> Callable[..., object]: ...
+    @property
+    def digest(self) -> str: ...
+    @property
+    def replay(self) -> Replay: ...
+    @property
+    def effect(self) -> Effect | None: ...
+    @property
+    def sagas(self) -> tuple[str, ...]: ...
+    @property
+    def described(self) -> WithRole[..., object] | None: ...
+    @property
+    def attached(self) -> bool: ...
+    @property
+    def caller(self) -> CodeTask | None: ...
 
 
 class UnmatchedCalls:
@@ -70,7 +99,7 @@ class UnmatchedCalls:
                 return marker.seq < seq
         return False
 
-    def was_unsafe(self, facts: Facts, call: StepCall) -> bool:
+    def was_unsafe(self, facts: Facts, call: StepLike) -> bool:
         """Return whether a new safe step has the name of an unmatched unsafe one.
 
         A deploy may have added the idempotency key that makes the step safe, and the recorded call had none. A cell is
@@ -81,7 +110,7 @@ class UnmatchedCalls:
         return any(facts.steps[name].asked == call.asked for name in self._started)
 
     def relevant_to(
-        self, writer: Writer, name: str, call: StepCall | None, first: int | None = None
+        self, writer: Writer, name: str, call: StepLike | None, first: int | None = None
     ) -> Iterator[StepAttempt]:
         """Yield the steps that an unsafe call, or the end of the code, must wait for, unless it is declared ``added``.
 
@@ -101,7 +130,7 @@ class UnmatchedCalls:
             if _counts(facts, marker.name):
                 yield marker
 
-    def _related(self, facts: Facts, call: StepCall, first: int | None) -> list[StepAttempt]:
+    def _related(self, facts: Facts, call: StepLike, first: int | None) -> list[StepAttempt]:
         """Return the unmatched steps that a cell's new call may repeat or replace, in order."""
         if self._index is None or self._index.overrides != len(facts.rulings):
             self._index = _CellIndex(facts, self._started.values())
@@ -138,7 +167,7 @@ class _CellIndex:
                 if step.marker is None and step.error.seq not in facts.pinned_errors:
                     self._failed_reads.append(step)
 
-    def alike(self, call: StepCall, first: int | None) -> set[str]:
+    def alike(self, call: StepLike, first: int | None) -> set[str]:
         """Return the steps that a new call may be. An adapter's call is new until the block has replayed one."""
         markers: list[StepAttempt] = []
         for feature in _features(call):
@@ -194,7 +223,7 @@ def _counts(facts: Facts, name: str) -> bool:
     return not facts.is_removed(name) and may_have_effect(facts, name)
 
 
-def _features(call: StepCall) -> list[object]:
+def _features(call: StepLike) -> list[object]:
     """Return the keys under which `_CellIndex` has the steps that a call may be."""
     role = call.described.role if call.described else None
     if role and role.kind != "tool":
