@@ -16,11 +16,11 @@ from datetime import datetime
 
 from agentbook.base.errors import ConfigError, HaltSignal, Paused, ResumeHalt, RollingBack, RunEnded, Sleeping
 from agentbook.durable.calls.journal_port import JournalPort
-from agentbook.durable.calls.positional.tool_calls import running_tool
 from agentbook.durable.calls.replay.code_tasks import CodeTask, active_task, running_steps
 from agentbook.durable.calls.replay.code_timers import CodeTimers
 from agentbook.durable.calls.replay.replay_order import yield_to_loop
 from agentbook.durable.calls.run_services import RunServices
+from agentbook.durable.calls.scopes import running_tool
 from agentbook.durable.calls.tool_call_types import Blocked
 from agentbook.durable.journal.records import Commit, timestamp
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import sys
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Self
 
 from agentbook.durable.journal.error_outcomes import unlink_context
+from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.journal.records import Replay
 
 _stack: ContextVar[tuple[Scope, ...]] = ContextVar("scopes", default=())
 
@@ -72,3 +75,20 @@ class CallScope(Scope):
         if error is not None and self._handled is not None:
             unlink_context(error, self._handled)
         self._handled = None  # a task that outlives the call keeps this scope alive
+
+
+@dataclass(slots=True, eq=False)
+class ToolScope(Scope):
+    """Encloses the function of a tool whose call `writer` journals."""
+
+    writer: Writer
+    name: str
+    replay: Replay
+
+
+def running_tool(writer: Writer) -> ToolScope | None:
+    """Return the innermost running tool that `writer` journals, or None."""
+    for scope in reversed(ToolScope.enclosing()):
+        if scope.writer is writer:
+            return scope
+    return None

@@ -29,11 +29,11 @@ from agentbook.durable.calls.gate import CallKind, NewCall, Use
 from agentbook.durable.calls.named.step_functions import StepCall, check_name
 from agentbook.durable.calls.named.step_matching import NameIndex, caller_fields
 from agentbook.durable.calls.pausing import PauseCoordinator, UsageChecks
-from agentbook.durable.calls.positional.tool_calls import running_tool
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.replay.code_execution import CancelledCall, CodeExecution, execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask, logical_time
 from agentbook.durable.calls.run_services import RunServices, WaitMode
+from agentbook.durable.calls.scopes import running_tool
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.records import Answer, Timer, timestamp
 from agentbook.durable.journal.workflow_records import Editable, NamedRecords

@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import cast
 
@@ -29,7 +29,7 @@ from agentbook.durable.calls.gate import Use
 from agentbook.durable.calls.journal_port import JournalPort
 from agentbook.durable.calls.positional.approvals import Admitted, Approvals, Settled, recorded_input
 from agentbook.durable.calls.reconcilers import reconciled
-from agentbook.durable.calls.scopes import CallScope, Scope
+from agentbook.durable.calls.scopes import CallScope, ToolScope
 from agentbook.durable.calls.tool_call_types import (
     Binding,
     Blocked,
@@ -46,7 +46,7 @@ from agentbook.durable.calls.tool_call_types import (
 from agentbook.durable.journal import replay_by_position
 from agentbook.durable.journal.approval_requests import approved_input, denial_of
 from agentbook.durable.journal.error_outcomes import why_unknown
-from agentbook.durable.journal.fenced_writer import Before, Writer
+from agentbook.durable.journal.fenced_writer import Before
 from agentbook.durable.journal.fold import DIED, PastCall
 from agentbook.durable.journal.records import Interruption, Replay, Resolution, ToolIntent, ToolPartial, ToolResult
 from agentbook.durable.journal.tool_results import (
@@ -492,20 +492,3 @@ def _encoded(returned: object, may_not_repeat: bool) -> JsonValue:
             raise
         # The effect happened. Recorded as a failure, the call would be repeated or not be compensated.
         raise OutcomeUnknown(f"{RETURNED_BUT}{error}") from error
-
-
-@dataclass(slots=True, eq=False)
-class ToolScope(Scope):
-    """Encloses the function of a tool whose call `writer` journals."""
-
-    writer: Writer
-    name: str
-    replay: Replay
-
-
-def running_tool(writer: Writer) -> ToolScope | None:
-    """Return the innermost running tool that `writer` journals, or None."""
-    for scope in reversed(ToolScope.enclosing()):
-        if scope.writer is writer:
-            return scope
-    return None
