@@ -34,6 +34,7 @@ from agentbook.jetstream.client.streams import layout
 from agentbook.jetstream.server import embedded
 
 pytest_plugins = ["agentbook.testing", "support.async_hangs", "pytester"]
+pytest.register_assert_rewrite("support.bank_programs", "support.journal_records", "support.journal_scenarios")
 
 STARTUP = Path(__file__).with_name("startup")
 runpy.run_path(str(STARTUP / "sitecustomize.py"))

@@ -8,47 +8,15 @@ from __future__ import annotations
 
 import signal
 from collections import Counter
-from typing import NamedTuple
 
 import pytest
 from agents import fleet
 from crash.side_by_side import beginning, cell
-from crash.test_waits import count, events, start
 from support.deadlines import DEADLINE
+from support.fleet_runs import Standing, at_rest, events, standing, start
 from support.processes import wait_until
 
 from agentbook.durable.journal.records import Claim
-from agentbook.jetstream.client.streams import HISTORY, TASKS, TIMERS
-
-
-class Standing(NamedTuple):
-    """What an engine has done for a run, and what it has not.
-
-    Attributes:
-        timers: how many are armed.
-        fired: how many have fired and are not acknowledged.
-        sent: whether the task of the newest dispatch is there.
-        told: whether the end is published.
-    """
-
-    status: str
-    timers: int
-    fired: int
-    sent: bool
-    told: bool
-
-
-def standing(book, run):
-    snapshot = run._snapshot()
-    task = book.core.connection.names.task(snapshot.type, run.id, snapshot.step_name, snapshot.step.dispatch)
-    return Standing(
-        snapshot.status,
-        count(book, TIMERS, "timer", ">"),
-        count(book, TIMERS, "wake", ">"),
-        book.core.service.call(book.core.connection.last, TASKS, task) is not None,
-        "run.completed" in events(book, run.id),
-    )
-
 
 CELLS = [
     ("sleeper", "after_save", 1, Standing("waiting", 0, 0, False, False), "an event led to a wait"),
@@ -106,15 +74,6 @@ def assert_nothing_twice(book, run, name, ledger):
     assert events(book, run.id).count("run.completed") == 1
     effects = Counter(ledger.read_text().split("\n")[:-1])
     assert set(effects.values()) <= {1}, effects
-
-
-def at_rest(book):
-    """Nothing of any run is on its way: no task, no timer, no event that an engine has still to settle."""
-    names = book.core.connection.names
-    asked = f"CONSUMER.INFO.{names.stream(HISTORY)}.{names.stream('engine')}"
-    engines = book.core.service.call(book.core.connection.api.call, asked)
-    left = [count(book, TASKS, "task", ">"), count(book, TIMERS, "wake", ">"), count(book, TIMERS, "timer", ">")]
-    return [*left, engines["num_pending"], engines["num_ack_pending"]] == [0] * 5
 
 
 @pytest.mark.rule("a-task-is-dispatched-once")

@@ -1,25 +1,20 @@
 """Who may take a run up: live, stalled and dead holders, several at once, and ones that die again and again."""
 
 import json
-import os
-import subprocess
-import sys
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, replace
-from pathlib import Path
+from dataclasses import replace
 
 import pytest
 from agents import billing, dying, held
 from agents.ledger import Ledger
-from live.durable.calls.test_halt_messages import short_message
+from support.bank_programs import short_message
 from support.deadlines import DEADLINE, NEVER
+from support.fleet_runs import attacher
 from support.processes import wait_until
 
 from agentbook import crashlab
 from agentbook.base import system
 from agentbook.crashlab import Fault
-
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture
@@ -109,18 +104,6 @@ def test_a_dead_holder_is_replaced_by_attach_without_waiting_for_the_ack_wait(ne
     book.register(billing.agent)
     assert book.attach("r").wait() == billing.ANSWER
     assert ledger.count("refund") == 1
-
-
-def attacher(settings, fault=None):
-    """A process that attaches when it is told to, and to which the fault happens then."""
-    given = json.dumps({**asdict(settings), "dir": str(settings.dir)})
-    return subprocess.Popen(
-        [sys.executable, "-m", "agents.attacher", "r", given, json.dumps(fault and asdict(fault))],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-        env={**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}"},
-    )
 
 
 @contextmanager

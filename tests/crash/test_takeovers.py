@@ -11,10 +11,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from agents import billing, fleet, held
 from agents.ledger import Ledger
-from crash.test_engines import at_rest, standing
-from crash.test_holders import attacher
-from crash.test_waits import claims, events, start
 from support.deadlines import DEADLINE, NEVER
+from support.fleet_runs import at_rest, attacher, claims, events, standing, start
 from support.processes import wait_until
 
 from agentbook import crashlab

@@ -10,37 +10,15 @@ from datetime import UTC, datetime
 import pytest
 from agents import fleet
 from support.deadlines import DEADLINE, NEVER
+from support.fleet_runs import claims, count, events, start
 from support.processes import wait_until
 from support.tiers import times
 
 from agentbook import Budget, LimitReached, crashlab, handler
 from agentbook import open as open_book
 from agentbook.book.runtime.definitions import first_snapshot
-from agentbook.durable.journal.records import Claim, ModelResponse, Pause
-from agentbook.durable.runs.events import decode
-from agentbook.jetstream.client.streams import HISTORY, TASKS, TIMERS
-
-
-def start(book, name, run="r", **more):
-    what = {**fleet.KINDS, **fleet.WAITS, **fleet.TIMED}[name]
-    book.core.service.call(book._start, first_snapshot(what, run, "go", book=book.core.id, **more))
-    return book.get(run)
-
-
-def count(book, stream, *tokens):
-    return book.core.service.call(book.core.connection.count, stream, book.core.connection.names.subject(*tokens))
-
-
-def events(book, run):
-    async def read():
-        names = book.core.connection.names
-        return [decode(stored.data).type async for stored in book.core.connection.read(HISTORY, names.history(run))]
-
-    return book.core.service.call(read)
-
-
-def claims(run, iteration):
-    return [record for record in run.journal() if isinstance(record, Claim) and record.iteration == iteration]
+from agentbook.durable.journal.records import ModelResponse, Pause
+from agentbook.jetstream.client.streams import TASKS, TIMERS
 
 
 def due(run):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import count
 
 import pytest
-from notebook.test_tries import ask
+from support.widget_requests import ask
 
 numbers = count()
 

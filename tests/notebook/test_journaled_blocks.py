@@ -6,7 +6,7 @@ import sys
 import uuid
 
 import pytest
-from notebook.test_dashboard import ask
+from support.widget_requests import ask
 
 
 @pytest.fixture

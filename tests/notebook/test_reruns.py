@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 import pytest
-from notebook.test_tries import answers, ask, chat
-from notebook.test_turn_cells import THEIRS
+from support.pydantic_ai_agents import THEIRS
+from support.widget_requests import answers, ask, chat
 
 AGENTS = """
 from agentbook import ModelError

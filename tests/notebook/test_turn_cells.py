@@ -6,6 +6,7 @@ import nbformat
 import pytest
 from crash.two_notebooks import storm
 from support.kernels import Kernel
+from support.pydantic_ai_agents import THEIRS
 
 ECHO = """
 async def echo(request):
@@ -256,18 +257,6 @@ def test_child_that_cannot_start_reports_the_reason(kernel):
 @pytest.mark.slow
 def test_run_never_executes_another_notebooks_code_despite_kernel_kills(tmp_path):
     storm(tmp_path, runs=6, kills=1, seed=1)
-
-
-THEIRS = """
-import pydantic_ai
-from pydantic_ai.models.function import FunctionModel
-
-def reply(messages, info):
-    said = [part.content for each in messages for part in each.parts if part.part_kind == "user-prompt"]
-    return pydantic_ai.ModelResponse([pydantic_ai.TextPart(" | ".join(said))])
-
-talker = pydantic_ai.Agent(FunctionModel(reply))
-"""
 
 
 def test_an_agent_of_pydantic_ai_is_crashed_resumed_and_talked_to_as_it_is(kernel):

@@ -5,11 +5,11 @@ from contextlib import suppress
 import pytest
 from fastmcp import FastMCP
 from fastmcp.exceptions import ToolError
-from live.adapters.test_pydantic_ai_durable import Shop
 from pydantic_ai import FunctionToolset, ModelRetry, UnexpectedModelBehavior, WrapperToolset
 from pydantic_ai.exceptions import ToolFailed
 from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.toolsets import DynamicToolset
+from support.pydantic_ai_agents import Shop
 
 from agentbook import Durable
 

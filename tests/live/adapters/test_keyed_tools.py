@@ -8,13 +8,13 @@ from typing import Annotated
 import pydantic_ai
 import pytest
 from fastmcp import FastMCP
-from live.adapters.test_pydantic_ai_durable import Shop, no_answer, pending
 from pydantic import AfterValidator, BaseModel
 from pydantic_ai import ExternalToolset, FunctionToolset, ModelResponse, TextPart, ToolCallPart, ToolDefinition
 from pydantic_ai.capabilities import AbstractCapability, SetToolMetadata
 from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.toolsets import CombinedToolset, DynamicToolset
+from support.pydantic_ai_agents import Shop, no_answer, pending
 
 from agentbook import ConfigError, Durable, ResumeHalt, journaled, journaled_tools
 

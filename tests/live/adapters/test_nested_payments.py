@@ -4,9 +4,9 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from live.adapters.test_pydantic_ai_durable import Shop
-from live.durable.calls.test_plain_python import asked, result_or_halt
+from support.bank_programs import asked, result_or_halt
 from support.deadlines import DEADLINE
+from support.pydantic_ai_agents import Shop
 
 from agentbook import (
     Agent,

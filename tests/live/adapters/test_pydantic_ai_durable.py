@@ -1,7 +1,6 @@
 """`Durable`: an agent of Pydantic AI in scripts, blocks, workflows and services."""
 
 import asyncio
-import json
 import threading
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -34,10 +33,11 @@ from pydantic_ai.capabilities import AbstractCapability, ModelFallback, durable_
 from pydantic_ai.external_events import ExternalEventError, wait_for_external_event
 from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.messages import ModelResponse, PartStartEvent, TextPart, ToolCallPart
-from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.toolsets import AbstractToolset
 from support.deadlines import DEADLINE, NEVER
+from support.pydantic_ai_agents import Gate, Shop, no_answer, pending
 from support.reasons import raises_reason
 
 from agentbook import (
@@ -58,68 +58,6 @@ from agentbook.durable.calls.named import questions_and_sleeps
 pytestmark = [pytest.mark.anyio]
 
 changes_its_code = pytest.mark.filterwarnings("ignore:.*recorded with other code:agentbook.AgentbookWarning")
-
-
-class Shop:
-    """An agent whose model calls the tools of each round, and then answers with all that it was told."""
-
-    def __init__(self, *rounds, tool=None, **options):
-        self.rounds, self.asked, self.paid = rounds, [], []
-        self.model = FunctionModel(self.reply, stream_function=self.stream)
-        self.agent = Agent(**{"model": self.model, "name": "shop", **options})
-        self.agent.tool_plain(**tool or {})(self.pay)
-
-    async def pay(self, cents: int = 0):
-        self.paid.append(cents)
-        return await self.paying()
-
-    async def paying(self):
-        return "paid"
-
-    async def reply(self, messages, info):
-        self.asked.append(round_ := sum(each.kind == "response" for each in messages))
-        if round_ < len(self.rounds):
-            return ModelResponse([ToolCallPart(name, {"cents": 5}) for name in self.rounds[round_].split()])
-        told = [str(part.content) for each in messages if each.kind == "request" for part in each.parts]
-        return ModelResponse([TextPart(", ".join(told))])
-
-    async def stream(self, messages, info):
-        for at, part in enumerate((await self.reply(messages, info)).parts):
-            if isinstance(part, ToolCallPart):
-                yield {at: DeltaToolCall(part.tool_name, json.dumps(part.args))}
-                continue
-            yield part.content[:2]
-            await self.talking()
-            yield part.content[2:]
-
-    async def talking(self):
-        pass
-
-    async def run(self, prompt="go", durable=None, **options):
-        return (await self.agent.run(prompt, capabilities=[durable or Durable("order")], **options)).output
-
-
-class Gate:
-    """Holds its caller until it is opened."""
-
-    def __init__(self):
-        self.reached, self.opened = asyncio.Event(), asyncio.Event()
-
-    async def __call__(self):
-        self.reached.set()
-        await self.opened.wait()
-        return "paid"
-
-
-async def no_answer():
-    raise OutcomeUnknown("the bank is silent")
-
-
-async def pending(book, count=1):
-    async with asyncio.timeout(DEADLINE):
-        while len(found := await asyncio.to_thread(book.pending)) < count:  # noqa: ASYNC110 - another thread asks
-            await asyncio.sleep(0.02)
-    return found
 
 
 class Receipt(BaseModel):

@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 from agents import held
 from agents.ledger import Ledger
-from live.book.test_resume_all import asks, calling, charge, look, send, start_with_bug
 from support.deadlines import NEVER
+from support.halting_agents import asks, calling, charge, look, send, start_with_bug
 from support.handler_runs import snapshot
 from support.processes import environment, wait_until
 from typer.testing import CliRunner

@@ -10,8 +10,8 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from live.project.test_documented_code import blocks
 from support.deadlines import DEADLINE, NEVER
+from support.documented_code import blocks
 from support.processes import wait_until
 from support.tiers import slow
 

@@ -21,6 +21,7 @@ from types import ModuleType
 import pytest
 import typer
 from providers.script import Answer, Call
+from support.documented_code import BLOCK, ROOT, blocks, text
 from support.kernels import Kernel
 from support.processes import environment, naming, wait_until
 
@@ -32,30 +33,12 @@ from agentbook.cli.app import app as command_line
 from agentbook.jetstream.server import embedded
 from agentbook.notebook.magics import MAGICS
 
-ROOT = Path(__file__).parents[3]
 PAGES = ["README.md", *sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "docs").rglob("*.md"))]
 USER_PAGES = [page for page in PAGES if not page.startswith(("docs/contributing/", "docs/internals/"))]
 PYDANTIC_AI = "docs/how-to/pydantic-ai.md"
 NOT_INSTALLED = ["docs/how-to/frameworks.md"]
 """`make soak NAME=libraries` installs their libraries, and runs these pages."""
 CONVERSATION = (Answer(calls=(Call("refund", {"order": 42}),)), Answer("Order 42 is refunded."))
-
-BLOCK = re.compile(r"(?:^<!-- (file|skip): (.*?) -->\n)?^ *```(\w+)\n((?s:.*?))^ *```", re.MULTILINE)
-
-
-class Block(typing.NamedTuple):
-    directive: str
-    argument: str
-    language: str
-    code: str
-
-
-def text(page: str) -> str:
-    return (ROOT / page).read_text("utf-8")
-
-
-def blocks(page: str, language: str) -> list[Block]:
-    return [block for block in map(Block._make, BLOCK.findall(text(page))) if block.language == language]
 
 
 def has_untested_cells(page: str) -> bool:

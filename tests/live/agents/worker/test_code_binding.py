@@ -7,7 +7,7 @@ import weakref
 from functools import partial
 
 import pytest
-from live.durable.calls.test_halt_messages import short_message
+from support.bank_programs import short_message
 from support.deadlines import DEADLINE
 from support.handler_runs import snapshot
 from support.processes import wait_until

@@ -5,8 +5,8 @@ import threading
 
 import pydantic_ai
 import pytest
-from live.durable.calls.test_plain_python import result_or_halt
 from pydantic_ai.models.function import FunctionModel
+from support.bank_programs import result_or_halt
 from support.deadlines import DEADLINE
 
 from agentbook import Agent, Image, ModelError, RunHalted, ScriptedModel, ToolCall, tool

@@ -6,8 +6,8 @@ from contextlib import suppress
 
 import anyio
 import pytest
-from live.durable.calls.test_plain_python import Bank
-from live.durable.calls.test_replay_guards import (
+from support.bank_programs import (
+    Bank,
     charges,
     gathered,
     in_cell,

@@ -5,8 +5,8 @@ import functools
 from contextlib import suppress
 
 import pytest
-from live.durable.calls.test_plain_python import Bank
-from live.durable.calls.test_replay_guards import (
+from support.bank_programs import (
+    Bank,
     in_cell,
     outcome,
     reopened,

@@ -5,8 +5,7 @@ import gc
 from contextlib import suppress
 
 import pytest
-from live.durable.calls.test_plain_python import Bank
-from live.durable.calls.test_replay_guards import in_cell, invoice, outcome
+from support.bank_programs import Bank, in_cell, invoice, outcome
 from support.processes import wait_until
 
 from agentbook import RetryPolicy, workflow

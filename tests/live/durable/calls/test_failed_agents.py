@@ -4,10 +4,9 @@ from contextlib import suppress
 
 import pydantic_ai
 import pytest
-from live.durable.calls.test_plain_python import result_or_halt
-from live.durable.calls.test_replay_guards import outcome
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
+from support.bank_programs import outcome, result_or_halt
 
 from agentbook import (
     Agent,

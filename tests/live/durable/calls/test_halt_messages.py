@@ -14,13 +14,12 @@ from datetime import timedelta
 from functools import partial
 
 import pytest
-from live.durable.calls.test_plain_python import Bank, asked, halted
-from live.durable.calls.test_replay_guards import charges, checkout, gathered
+from support.bank_programs import Bank, asked, charges, checkout, gathered, halted, short_message
 from support.deadlines import NEVER
 from support.processes import environment, wait_until
 
 from agentbook import Agent, Budget, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
-from agentbook.base.errors import ResumeHalt, RunHalted, SagaAborted, StepMismatch
+from agentbook.base.errors import RunHalted, SagaAborted
 
 RUN = "order-1042"
 COMMAND = re.compile(r"book\.get\('[^']+'\)\.\w+\((?:[^()]|\([^()]*\))*\)")
@@ -250,17 +249,6 @@ def paste_commands(book, message):
     assert commands, message
     for command in commands:
         eval(command.replace("…", "'receipt'"), {"book": book})
-
-
-def short_message(wait):
-    """Return the message of the halt that `wait` raises, after checking its size."""
-    with pytest.raises((RunHalted, ResumeHalt, StepMismatch)) as halt:
-        wait()
-    message = str(halt.value)
-    lines = message.splitlines()
-    assert len(lines) <= 5, message
-    assert max(map(len, lines)) <= 130, message
-    return message
 
 
 @pytest.mark.rule("a-halt-says-what-to-do")

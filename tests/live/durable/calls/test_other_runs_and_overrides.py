@@ -8,14 +8,23 @@ import time
 from contextlib import suppress
 
 import pytest
-from live.durable.calls.test_plain_python import Bank, asked, halted, of, result_or_halt, value_recorded
-from live.durable.calls.test_replay_guards import charges, in_cell, run_twice
+from support.bank_programs import (
+    Bank,
+    asked,
+    charges,
+    fallback,
+    halted,
+    in_cell,
+    of,
+    result_or_halt,
+    run_twice,
+    value_recorded,
+)
 from support.code_timeouts import LIMIT, outlast_timeout
 from support.deadlines import DEADLINE, NEVER
 from support.processes import wait_until
 
-from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, journaled, tool, workflow
-from agentbook.adapters.api import AgentSession
+from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, tool, workflow
 from agentbook.base.errors import (
     AgentbookError,
     ResumeHalt,
@@ -33,45 +42,6 @@ pytestmark = [pytest.mark.anyio]
 @pytest.fixture
 def book(new_book):
     return new_book(replay_waits=True, catch_up_timeout=NEVER)
-
-
-def fallback(way, book, bank, then=lambda: asyncio.sleep(0)):
-    """Return a function of a run that pays by invoice in another run, and awaits `then` before that run ends."""
-
-    async def charge(what):
-        bank.charge(what)
-        await then()
-
-    @workflow()
-    async def by_invoice(run, _):
-        return await run.step("invoice", charge, "invoice")
-
-    def start():
-        return book.start(by_invoice, run_id="invoice", detached=True).wait(DEADLINE)
-
-    async def astart(_):
-        await (await book.astart(by_invoice, run_id="invoice"))
-
-    async def block(_):
-        async with book.run("invoice") as other:
-            await other.step("invoice", bank.charge, "invoice")
-            await then()
-
-    async def within(session):
-        async with session:
-            bank.charged[:] = bank.charged or ["invoice"]
-            await then()
-
-    return {
-        "step": lambda run: run.step("start", start, replay="safe"),
-        "thread": lambda _: asyncio.to_thread(start),
-        "astart": astart,
-        "once": lambda _: book.once("invoice", charge, "invoice"),
-        "map": lambda _: book.amap(by_invoice, [1], name="invoices", progress=False),
-        "block": block,
-        "session": lambda _: within(AgentSession.open("clerk", "invoice", book=book)),
-        "journaled": lambda _: within(journaled("invoice", book=book)),
-    }[way]
 
 
 async def retried(book, host, program, error):

@@ -6,9 +6,7 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from live.durable.calls.test_other_runs_and_overrides import fallback
-from live.durable.calls.test_plain_python import Bank, halted
-from live.durable.calls.test_replay_guards import in_cell
+from support.bank_programs import Bank, fallback, halted, in_cell
 from support.deadlines import DEADLINE, NEVER
 from support.processes import wait_until
 

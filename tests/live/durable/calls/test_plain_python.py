@@ -7,12 +7,12 @@ import random
 import subprocess
 import threading
 import time
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import ClassVar
 
 import pytest
+from support.bank_programs import Bank, asked, halted, of, result_or_halt
 from support.code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_cancellation, outlast_timeout
 from support.compose_runs import until
 from support.deadlines import DEADLINE, NEVER
@@ -20,7 +20,7 @@ from support.processes import environment, python, wait_until
 
 from agentbook import Agent, RetryPolicy, RunWaiting, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.agents.worker import task_delivery
-from agentbook.base.errors import AgentbookError, OutcomeUnknown, Paused, RunCancelledError, RunHalted, SagaAborted
+from agentbook.base.errors import AgentbookError, OutcomeUnknown, Paused, RunCancelledError, SagaAborted
 from agentbook.base.settings import Settings
 from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim, Pause, Question, QuestionClosed, StepValue
@@ -29,35 +29,6 @@ pytestmark = [pytest.mark.anyio]
 
 CUSTOMERS = ["ada", "ben", "cleo"]
 RECEIPTS = [f"receipt for {each}" for each in CUSTOMERS]
-
-
-class Bank:
-    """Charges cards outside the journal, and declines some at first. `asked` lists attempts, `charged` successes."""
-
-    def __init__(self, *declined):
-        self.asked, self.charged, self._declined = [], [], list(declined)
-
-    def charge(self, card, takes=0.0):
-        self.asked.append(card)
-        time.sleep(takes)
-        return self._settle(card)
-
-    def charge_after(self, wait):
-        """Return a function like `charge` that stays in flight until it has awaited `wait()`."""
-
-        async def charge(card):
-            self.asked.append(card)
-            await wait()
-            return self._settle(card)
-
-        return charge
-
-    def _settle(self, card):
-        if card in self._declined:
-            self._declined.remove(card)
-            raise ValueError(f"{card} is declined")
-        self.charged.append(card)
-        return f"receipt for {card}"
 
 
 class Replayed:
@@ -104,43 +75,6 @@ class Replayed:
 @pytest.fixture
 def replayed(new_book):
     return Replayed(new_book)
-
-
-def of(run, kind):
-    return [record for record in run.journal() if isinstance(record, kind)]
-
-
-async def value_recorded(book, run_id, step):
-    """Wait until the value of a step is recorded."""
-    await asyncio.to_thread(wait_until, lambda: step in [record.name for record in of(book.get(run_id), StepValue)])
-
-
-def asked(run, count=1):
-    """Wait until a run has asked a number of questions and is waiting. Return the newest question's id."""
-
-    def waits():
-        if run.status == "waiting":
-            return len(of(run, Question)) >= count
-        with suppress(TimeoutError, RunWaiting):
-            pytest.fail(f"it asked nothing, and ended with {run.wait(0.2, until='pause')}")
-
-    wait_until(waits)
-    return of(run, Question)[-1].id
-
-
-def halted(run, *words):
-    """Wait until a run is halted with a cause that contains all the given fragments."""
-    with pytest.raises(RunHalted) as caught:
-        run.wait(DEADLINE)
-    assert [word for word in words if word not in str(caught.value)] == []
-    return caught.value
-
-
-def result_or_halt(run):
-    try:
-        return run.wait(DEADLINE)
-    except RunHalted as halt:
-        return halt
 
 
 async def comes(what, seconds):

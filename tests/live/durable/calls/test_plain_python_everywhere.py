@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 
 import pytest
-from live.durable.calls.test_plain_python import result_or_halt
+from support.bank_programs import result_or_halt
 from support.code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_timeout
 from support.deadlines import DEADLINE, NEVER
 from support.processes import wait_until

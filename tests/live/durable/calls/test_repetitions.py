@@ -5,7 +5,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
-from live.durable.calls.test_plain_python import asked
+from support.bank_programs import asked
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 from support.reasons import raises_reason

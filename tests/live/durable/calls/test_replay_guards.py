@@ -9,13 +9,26 @@ from contextlib import suppress
 import numpy as np
 import pyarrow as pa
 import pytest
-from live.durable.calls.test_plain_python import Bank, asked, halted, of
+from support.bank_programs import (
+    Bank,
+    asked,
+    charges,
+    checkout,
+    gathered,
+    halted,
+    in_cell,
+    invoice,
+    left_running,
+    of,
+    outcome,
+    run_twice,
+)
 from support.code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_cancellation, outlast_timeout
 from support.deadlines import DEADLINE, NEVER
 from support.processes import wait_until
 
 from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, handler, tool, workflow
-from agentbook.base.errors import ConfigError, ResumeHalt, RunHalted, RunWaiting, StepMismatch
+from agentbook.base.errors import ConfigError, RunHalted, StepMismatch
 from agentbook.durable.journal.records import StepAttempt
 
 pytestmark = [pytest.mark.anyio]
@@ -31,54 +44,6 @@ def book(new_book):
 def impatient_book(new_book):
     """A book that gives up at once on a replay that cannot catch up."""
     return new_book(replay_waits=True, catch_up_timeout=0.01)
-
-
-def run_twice(book, first, second):
-    """Start a workflow that executes `first`, waits, and is then replayed as `second`."""
-    programs = [first]
-
-    @workflow()
-    async def program(run, _):
-        result = await programs[-1](run)
-        await run.ask("replay", "Continue?")
-        return result
-
-    run = book.start(program)
-    with pytest.raises(RunWaiting):
-        run.wait(DEADLINE, until="pause")
-    programs.append(second)
-    run.answer("replay", True)
-    return run
-
-
-def charges(bank, *cards, name="charge"):
-    async def program(run):
-        return [await run.step(name, bank.charge, card) for card in cards]
-
-    return program
-
-
-async def in_cell(book, program):
-    async with book.run("cell") as run:
-        return await program(run)
-
-
-async def outcome(book, program, **options):
-    """Run a block of the cell's run, and return its value or what it raised."""
-    try:
-        async with book.run("cell", **options) as run:
-            return await program(run)
-    except (ConfigError, ResumeHalt, StepMismatch) as error:
-        return error
-
-
-async def reopened(book, new_book):
-    await asyncio.to_thread(book.close)
-    return await asyncio.to_thread(new_book)
-
-
-def invoice(bank):
-    return charges(bank, "invoice", name="invoice")
 
 
 @pytest.mark.rule("changed-code-halts")
@@ -259,11 +224,6 @@ def test_a_task_that_spins_does_not_block_the_others(book, spin):
     assert book.start(spins).wait() == 0
 
 
-async def gathered(card):
-    async with asyncio.timeout(LIMIT):
-        await asyncio.gather(card())
-
-
 async def grouped(card):
     async with asyncio.timeout(LIMIT), asyncio.TaskGroup() as group:
         group.create_task(card())
@@ -287,12 +247,6 @@ async def cancelled_by_hand(card):
 
 async def shielded(card):
     await asyncio.wait_for(asyncio.shield(card()), LIMIT)
-
-
-async def left_running(card):
-    _, pending = await asyncio.wait([asyncio.create_task(card())], timeout=LIMIT)
-    if pending:
-        raise TimeoutError
 
 
 async def raced_against_a_sleep(card):
@@ -331,17 +285,6 @@ async def polled(card):
     task = asyncio.create_task(card())
     await asyncio.wait([task], timeout=LIMIT)
     await asyncio.gather(task)
-
-
-def checkout(bank, under_timeout):
-    async def program(run, _=None):
-        try:
-            await under_timeout(lambda: run.step("card", bank.charge_after(outlast_timeout), "card"))
-        except TimeoutError:
-            await asyncio.gather(run.step("invoice", bank.charge, "invoice"))
-        await run.step("receipt", bank.charge, "receipt")
-
-    return program
 
 
 DROPS = [gathered, grouped, nested, cancelled_by_hand, raced_against_a_sleep, single_task, waited_for]

@@ -4,8 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from live.durable.calls.test_plain_python import Bank
-from live.durable.calls.test_replay_guards import outcome
+from support.bank_programs import Bank, outcome
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 

@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 import pytest
-from live.durable.calls.test_plain_python import Bank, asked, halted
+from support.bank_programs import Bank, asked, halted
 
 from agentbook import workflow
 from agentbook.base.errors import ConfigError, JournalError, RunCancelledError, RunHalted, SagaAborted

@@ -8,8 +8,8 @@ import threading
 import pytest
 import zmq
 from aiohttp import WSMessageTypeError
-from live.durable.calls.test_plain_python import Bank
-from live.durable.calls.test_replay_guards import (
+from support.bank_programs import (
+    Bank,
     in_cell,
     invoice,
     outcome,

@@ -8,7 +8,7 @@ from datetime import UTC, date, datetime, timedelta, timezone
 from typing import Literal
 
 import pytest
-from live.durable.calls.test_plain_python import Bank
+from support.bank_programs import Bank
 from support.compose_runs import Dies, Runs, cancelled, dies_at, outcome, until
 from support.deadlines import DEADLINE
 from support.processes import wait_until

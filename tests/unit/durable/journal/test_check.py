@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.journal_model import AT, RUN, STEP, Ask, Desk
+from support.journal_records import FIRST, HEAD, TURN, claim, commit, intent, journal, model, only, reported, result
+from support.journal_scenarios import ANY_LENGTH, asks, play, spelled, tales
 from support.tiers import times
-from unit.durable.journal.test_replay import ANY_LENGTH, asks, play, spelled, tales
 
 from agentbook.durable.journal.check import check
 from agentbook.durable.journal.records import (
@@ -16,7 +17,6 @@ from agentbook.durable.journal.records import (
     Commit,
     InputPlaced,
     Interruption,
-    ModelResponse,
     Pause,
     Resolution,
     ToolIntent,
@@ -24,52 +24,9 @@ from agentbook.durable.journal.records import (
     ToolResult,
 )
 
-HEAD = 1
-
-
-def claim(**fields):
-    given_ = {"worker": "w", "dispatch": 1, "delivery": 1, "code": "c", "prev": None, "head": HEAD}
-    return Claim(**(given_ | fields))
-
-
-def model(position=0):
-    return ModelResponse(position=position, model="m", request="d", response="r", ms=1.0)
-
-
-def intent(position=1, call=None, **fields):
-    key = f"{RUN}.{STEP}.0.{position if call is None else call}"
-    return ToolIntent(**{"position": position, "name": "charge", "input": 1, "replay": "unsafe", "key": key} | fields)
-
-
-def result(of, position=1, **outcome):
-    return ToolResult(position=position, intent=of, **(outcome or {"output": "done"}))
-
-
-def commit(action="continue", **fields):
-    states = {"state": {"messages": []}, "snapshot": None} if action in ("continue", "complete") else {}
-    return Commit(action=action, head=HEAD, **(states | fields))
-
-
-def journal(*entries):
-    """Records at sequences 1, 2, 3 …; an entry is (claim, record) or (claim, record, iteration, attempt)."""
-    records, numbers = [], {}
-    for seq, entry in enumerate(entries, start=1):
-        who, record, iteration, attempt = (*entry, 0, 1)[:4] if len(entry) == 2 else (*entry, 1)[:4]
-        numbers[who] = numbers.get(who, -1) + 1
-        records.append(
-            record.stamped(
-                run=RUN, step=STEP, iteration=iteration, attempt=attempt, claim=who, n=numbers[who], at=AT, seq=seq
-            )
-        )
-    return records
-
 
 def renumbered(record, **fields):
     return record.model_copy(update=fields)
-
-
-FIRST = claim(head=None)
-TURN = [("a", FIRST), ("a", model()), ("a", intent()), ("a", result(3)), ("a", commit())]
 
 
 def test_an_empty_journal_is_clean():
@@ -127,23 +84,6 @@ CLEAN = {
 def test_correct_journals_are_clean(name):
     report = check(journal(*CLEAN[name]))
     assert report, report
-
-
-def reported(records, **more):
-    return {(violation.rule, violation.seq) for violation in check(records, **more).violations}
-
-
-def only(records, rule, seq, *others):
-    """The journal breaks this rule, and no other, at this sequence; the report shows both records."""
-    report = check(records)
-    assert not report
-    assert {(violation.rule, violation.seq) for violation in report.violations} == {(rule, seq)}, report
-    (violation, *_) = report.violations
-    shown = {record.seq for record in violation.records}
-    assert seq in shown
-    assert shown >= set(others), shown
-    assert rule in str(report)
-    assert str(seq) in str(report)
 
 
 def test_finds_a_second_advancing_commit_in_a_turn():

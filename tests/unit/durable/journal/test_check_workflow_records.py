@@ -2,7 +2,7 @@
 
 import pytest
 from support.journal_model import RUN, STEP
-from unit.durable.journal.test_check import FIRST, HEAD, claim, commit, journal, only
+from support.journal_records import FIRST, HEAD, claim, commit, journal, only
 
 from agentbook.durable.journal.check import check
 from agentbook.durable.journal.records import (

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.journal_model import Paper
+from support.journal_scenarios import asks, play, tales
 from support.tiers import times
-from unit.durable.journal.test_replay import asks, play, tales
 
 from agentbook.base.usage import Spent
 from agentbook.durable.journal import fold_cache

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.journal_records import KINDS, seqs, stamp
 from support.tiers import times
-from unit.durable.journal.test_records import KINDS, seqs, stamp
 
 from agentbook.base import codec, notices
 from agentbook.base.errors import ConfigError

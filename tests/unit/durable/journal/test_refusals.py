@@ -4,9 +4,8 @@ import json
 
 import pytest
 from support.journal_model import Ask, Desk
-from unit.durable.journal.test_check import TURN, claim, commit, intent, journal, reported, result
-from unit.durable.journal.test_records import raw, stamp
-from unit.durable.journal.test_replay import ANY_LENGTH
+from support.journal_records import TURN, claim, commit, intent, journal, raw, reported, result, stamp
+from support.journal_scenarios import ANY_LENGTH
 
 from agentbook.base.errors import JournalError, ValueNotJournalable
 from agentbook.durable.journal import replay_by_position
