@@ -73,12 +73,12 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.failpoints import substituted
-from agentbook.base.ids import check_run_id, step_key
+from agentbook.base.ids import check_run_id
 from agentbook.base.usage import AUXILIARY, read_usage
 from agentbook.base.wrappers import reducers, register_wrapper
 from agentbook.book.book import Book, current, current_or_open, open_books
 from agentbook.book.cells.block_display import RequestCounts, show_block
-from agentbook.book.cells.run_blocks import CellRun, enclosing_run, entering_other_run, visit
+from agentbook.book.cells.run_blocks import CellBlock, CellRun, enclosing_run, entering_other_run, visit
 from agentbook.durable.calls import gate, mismatches
 from agentbook.durable.calls.approval_edits import schema_of, with_changes, with_note
 from agentbook.durable.calls.effect_naming import Once, check_once, properties_of, typed_by_function, typed_by_schema
@@ -86,6 +86,7 @@ from agentbook.durable.calls.named import step_functions
 from agentbook.durable.calls.named.other_runs import admit_run, note_outcome
 from agentbook.durable.calls.named.step_functions import Reconcile, StepCall, StepOptions
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
+from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.positional.approvals import REFUSED
 from agentbook.durable.calls.provenance import Provenance, provenance_of
 from agentbook.durable.calls.reconcilers import fence_argument, has_no_effect
@@ -210,16 +211,17 @@ class AgentSession:
         turn: the turn of the latest model request; 0 before the first.
     """
 
-    def __init__(self, run: CellRun | WorkflowContext, agent: str, *, owns_run: bool) -> None:
+    def __init__(self, run: CellBlock | WorkflowRuntime, agent: str, *, owns_run: bool) -> None:
         self.run_id = run.id
         self.agent = agent
         self.owns_run = owns_run
         self.shares_run = False
         self.turn = 0
-        self._host = run
-        self._run = run._cell.plain if isinstance(run, CellRun) else run
-        self._journal = self._run._journal
-        self._prefix = self._scope = self._run._services.prefix
+        self._block = run if isinstance(run, CellBlock) else None
+        self._host = CellRun(run) if isinstance(run, CellBlock) else WorkflowContext(run)
+        self._run = run.runtime if isinstance(run, CellBlock) else run
+        self._journal = self._run.journal
+        self._prefix = self._scope = self._run.services.prefix
         parent = _SessionScope.innermost()
         self._parent = parent if parent and parent.session._run is self._run else None
         self._loop = asyncio.get_running_loop()
@@ -267,9 +269,9 @@ class AgentSession:
     def stable_id() -> str | None:
         """Return a new id that is the same in each replay of the caller's workflow; None outside of workflows."""
         run = enclosing_run()
-        if not isinstance(run, WorkflowContext):
+        if not isinstance(run, WorkflowRuntime):
             return None
-        return step_key(run.id, run._step_id, f"{run._services.prefix}{run.iteration}.{count_in(run, 'run_id')}")
+        return run.step_key(f"{run.services.prefix}{run.place.iteration}.{count_in(run, 'run_id')}")
 
     @classmethod
     @asynccontextmanager
@@ -366,7 +368,7 @@ class AgentSession:
     @property
     def is_batch_row(self) -> bool:
         """True if `Book.map` or `Book.evaluate` has started the run."""
-        turn = self._run._services.turn
+        turn = self._run.services.turn
         return isinstance(turn, Turn) and BATCH_LABEL in turn.root.labels
 
     def pretends(self, tool: str) -> bool:
@@ -386,7 +388,7 @@ class AgentSession:
     def stream(self, text: str) -> None:
         """Send a chunk of the model's reply to the run's subscribers."""
         with self.redactor.activated():
-            self._run.stream(text)
+            self._host.stream(text)
 
     def describe(self, agent: object, model: str, settings: object = None) -> None:
         """Identify the code that produces the next replies, so that a replay with changed code gives a warning."""
@@ -424,7 +426,7 @@ class AgentSession:
         work = WithRole(partial(asyncio.sleep, 0, prompt), role)
         name = self._prefix + self.agent[:64]
         if is_started:  # its turn identifies it, and its messages may be withdrawn or joined by others
-            return named_step(name, digest([self._run.iteration, count_in(self._run, self.agent)]), work)
+            return named_step(name, digest([self._run.place.iteration, count_in(self._run, self.agent)]), work)
         counted = repetitions.invocation_digest(self.agent, fingerprint, count_in(self._run, self.agent + fingerprint))
         known = {step.args for step in steps}
         if isinstance(self._host, CellRun) and not self._prefix:
@@ -692,13 +694,13 @@ class AgentSession:
                 return
             marker = self._facts.steps[name].marker
             if marker is not None:
-                self._journal.late_result(marker, value, lambda: name in self._run._steps.in_flight)
+                self._journal.late_result(marker, value, lambda: name in self._run.steps.in_flight)
 
         if name in self._changed_calls:  # an approval or a rule has admitted only the recorded arguments
             return stored_result(AdapterResult(error=ToolError("NotStarted", as_steps.NOT_STARTED)))
-        key = self._run._steps.started_key(name)
+        key = self._run.steps.started_key(name)
         if call.key is not None and call.policy.replay == "safe":
-            key = self._run._steps.key(self._scope + call.key)
+            key = self._run.steps.key(self._scope + call.key)
         changes = changed_arguments(self._decision(name))
         revealing_unknown = self.revealing_unknown if call.policy.replay == "unsafe" else None
         try:
@@ -719,14 +721,14 @@ class AgentSession:
             with CallScope():
                 yield
         except errors as error:
-            why = why_unknown(error, self._run._services.settings.unknown_errors)
+            why = why_unknown(error, self._run.services.settings.unknown_errors)
             if why is not None:
                 raise OutcomeUnknown(why) from error
             raise
 
     async def _reconcile(self, name: str, call: AdapterCall, _: object, key: str) -> object:
         reconcile = substituted(cast("Reconcile", call.policy.reconcile), call.name, role="reconcile")
-        token = fence_argument(reconcile, self._run.fencing_token)
+        token = fence_argument(reconcile, self._host.fencing_token)
         recorded = cast("StepAttempt", self._facts.steps[name].marker).input  # a hook may pass other arguments now
         if not codec.equal(recorded, self.redactor.value(codec.encode(as_json(call.input)))):
             self._changed_calls.add(name)
@@ -777,7 +779,7 @@ class AgentSession:
             if question is not None and verdict(answer.value) == "approved":
                 is_latest = self._is_latest(call)
                 denial = as_steps.check_approved(self._journal.writer, name, call, question, is_latest=is_latest)
-        if denial is not None and not self._run._checks.ended:
+        if denial is not None and not self._run.checks.ended:
             result = stored_result(AdapterResult(error=ToolError("Denied", denial)))
             await self._run_step(
                 f"{name}/denied", as_tool(call, partial(asyncio.sleep, 0, result)), decision=as_steps.YES
@@ -848,7 +850,7 @@ class AgentSession:
             operation = name
         role = Role(kind="internal", name=operation)
         name = self._take(name)
-        if self._run._checks.ended and name not in self._facts.steps:
+        if self._run.checks.ended and name not in self._facts.steps:
             return await work()  # it cannot change an ended run, and must not keep the caller from its answer
         made_by = self._made_by if labelled else None
         return cast("T", await self._run_step(name, WithRole(work, role), made_by=made_by))
@@ -892,7 +894,7 @@ class AgentSession:
             if name is not None:
                 pattern += rf"{re.escape(name)}($|[/·])"
             for step in filter(re.compile(pattern).match, self._facts.steps):
-                self._run._execution.unmatched.match(step)
+                self._run.execution.unmatched.match(step)
 
         await self._on_run_loop(match)
 
@@ -904,7 +906,7 @@ class AgentSession:
         """Raise `StepMismatch` if the loop has not reached a recorded unsafe call. `instead` is its next call."""
 
         async def check() -> None:
-            for marker in self._run._execution.unmatched.relevant_to(self._journal.writer, "", None):
+            for marker in self._run.execution.unmatched.relevant_to(self._journal.writer, "", None):
                 if self._owns(marker.name) and marker.role is not None and marker.role.kind == "tool":
                     redact = self.redactor.value
                     new = call_text(instead.name, redact(as_json(instead.input))) if instead else ""
@@ -917,15 +919,15 @@ class AgentSession:
     async def ask(self, name: str, prompt: str, *, timeout: float | None = None) -> JsonValue:
         """Wait for the answer to a question. Raises `TimeoutError` after `timeout` seconds, in each replay too."""
         id_ = self._key(self._scope + name)
-        waits = self._run._waits
-        if isinstance(self._host, CellRun) and waits._recorded_wait(id_) is not None:
+        waits = self._run.waits
+        if isinstance(self._host, CellRun) and waits.has_timed_out(id_):
             raise TimeoutError  # only a workflow's timers are replayed
         try:
             async with asyncio.timeout(timeout):
                 answer = await self._ask(id_, prompt, FOR_STAFF)
                 return as_json(codec.decode(answer.value))
         except TimeoutError:
-            await self._on_run_loop(lambda: waits.pin_cancelled_calls(self._run._caller()))
+            await self._on_run_loop(lambda: waits.pin_cancelled_calls(self._run.caller()))
             raise
 
     async def wait_for_event(
@@ -949,13 +951,13 @@ class AgentSession:
         A turn whose reply is already recorded gets no new messages. A nested agent gets none at all.
         """
         name = f"{self._scope}model-{turn}"
-        services = self._run._services
+        services = self._run.services
         if self._parent is not None or self._prefix:
             return []
 
         async def place() -> None:
-            if services.turn is not None and not self._run._checks.ended and services.undoing is None:
-                async with self._run._pausing.active_call():
+            if services.turn is not None and not self._run.checks.ended and services.undoing is None:
+                async with self._run.pausing.active_call():
                     for mode in modes:
                         await services.turn.place_before(name, mode)
 
@@ -970,7 +972,7 @@ class AgentSession:
         """
         facts = self._facts
         reply = f"{self._scope}model-{self._label(self.turn)}"
-        if self._step_failed or self._run._checks.ended or self.turn < max(self._replies, default=1):
+        if self._step_failed or self._run.checks.ended or self.turn < max(self._replies, default=1):
             return
         if reply not in facts.steps:
             return
@@ -987,13 +989,13 @@ class AgentSession:
 
     async def raise_if_ended(self, error: BaseException) -> None:
         """If `error` means that the session's own run was ended from outside, raise what `Run.wait` raises."""
-        if self.owns_run and (isinstance(error, CancelSignal) or self._run._checks.ended):
+        if self.owns_run and (isinstance(error, CancelSignal) or self._run.checks.ended):
             await cast("CellRun", self._host).handle
 
     async def complete(self, output: object) -> None:
         """End the invocation with the agent's answer, which completes its own run. Raises as `check_replayed`."""
         await self.check_replayed()
-        if self.owns_run and not self._run._checks.ended:
+        if self.owns_run and not self._run.checks.ended:
             if not is_serializable(output):
                 output = as_json(output)
             await cast("CellRun", self._host).complete(output)
@@ -1023,7 +1025,7 @@ class AgentSession:
         return not step.startswith(f"{as_steps.OWN}·")
 
     def _key(self, name: str) -> str:
-        return step_key(self._run.id, self._run._step_id, name)
+        return self._run.step_key(name)
 
     def _label(self, turn: int) -> str:
         return as_steps.turn_label(turn, self._retries[turn])
@@ -1041,11 +1043,11 @@ class AgentSession:
         return self._numbered(what, self._names[what])
 
     async def _is_new_try(self, name: str, pinned_before: int) -> bool:
-        since = self._run._execution.since
-        return not self._run._checks.ended and self._facts.seen_error(name, since, pinned_before) is None
+        since = self._run.execution.since
+        return not self._run.checks.ended and self._facts.seen_error(name, since, pinned_before) is None
 
     async def _ask(self, id_: str, prompt: str, schema: object, **approval: Any) -> Answer:
-        ask = partial(self._run._waits.ask, id_, prompt, schema, raw=True, **approval)
+        ask = partial(self._run.waits.ask, id_, prompt, schema, raw=True, **approval)
         if not isinstance(self._host, CellRun):
             return cast("Answer", await ask())
         return cast("Answer", await self.waits.wait(self._host.handle, id_, partial(self._on_run_loop, ask)))
@@ -1071,8 +1073,8 @@ class AgentSession:
 
     async def _perform(self, make: Callable[[], StepCall]) -> tuple[str, object]:
         async def perform() -> tuple[str, object]:
-            call = self._run._matched(make())
-            return call.name, await self._run._perform(call)
+            call = self._run.match(make())
+            return call.name, await self._run.runner.perform(call)
 
         task = cast("asyncio.Task[Any]", asyncio.current_task())
         if self._closed:
@@ -1088,9 +1090,9 @@ class AgentSession:
 
     async def _on_run_loop(self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         with self.redactor.activated():
-            if isinstance(self._host, CellRun):
+            if self._block is not None:
                 # Not detached: tools use what the caller holds open, such as the connection to an MCP server.
-                return await self._host._make(partial(method, *args, **kwargs), can_detach=False)
+                return await self._block.make(partial(method, *args, **kwargs), can_detach=False)
             return await method(*args, **kwargs)
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> futures.Future[T]:

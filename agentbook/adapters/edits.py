@@ -17,7 +17,6 @@ from agentbook.agents.worker.cell_run import HeldCell
 from agentbook.agents.worker.forks import ForkInterceptor
 from agentbook.base import codec
 from agentbook.base.errors import StepMismatch
-from agentbook.book.cells.run_blocks import CellRun
 from agentbook.durable.calls import mismatches
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.calls.step_roles import WithRole
@@ -80,7 +79,7 @@ class EarlierExecutions:
                 self._unused.add(step)
         numbers = (name.removeprefix(block_steps.TRY) for name, _ in session.values(block_steps.TRY))
         self._try_records = max(map(int, numbers), default=0)
-        for name in list(session._run._execution.unmatched):
+        for name in list(session._run.execution.unmatched):
             self._read_unmatched(name)
         self._done_keys = {call.effect_key for call in self.unmatched.values()}
 
@@ -112,7 +111,7 @@ class EarlierExecutions:
         effect_key = intent.once.key if intent.once and step.value else None
         self.unmatched[name.removeprefix(session._scope)] = UnmatchedCall(intent.role.name, arguments, effect_key)
         if not session.shares_run:  # the adapter asks for an approval where the gate would halt
-            session._run._execution.unmatched.match(name)
+            session._run.execution.unmatched.match(name)
 
     def describe(self, step: str) -> str:
         """Describe an unmatched call for the user."""
@@ -150,7 +149,7 @@ class EarlierExecutions:
         if self._prompt or not prompt:
             return
         self._prompt = prompt
-        if not session.owns_run or session._run._checks.ended:
+        if not session.owns_run or session._run.checks.ended:
             return
         if self._has_try_record:
             async with self._writing:
@@ -173,7 +172,7 @@ class EarlierExecutions:
                 self._visit(name.removeprefix(session._scope))  # it is retried like any other step
                 return True
             self.unmatched.pop(name.removeprefix(session._scope), None)
-            session._run._execution.unmatched.match(name)
+            session._run.execution.unmatched.match(name)
             session._take(request)
             name = session._peek(request)
         self._visit(name.removeprefix(session._scope))
@@ -309,7 +308,7 @@ class EarlierExecutions:
         """Like `AgentSession.complete`, but the session's own run does not end, so that it can be entered again."""
         session = self._session
         await session.check_replayed()
-        cell = session._host._cell if isinstance(session._host, CellRun) else None
+        cell = session._block.cell if session._block else None
         if not (session.owns_run and isinstance(cell, HeldCell)):
             return
         answers = [session.fingerprint(recorded) for _, recorded in session.values(block_steps.ANSWER)]

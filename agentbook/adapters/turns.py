@@ -16,7 +16,6 @@ from agentbook.base import codec
 from agentbook.base.codec.annotations import output_type_error
 from agentbook.base.errors import AgentbookError, AnswerStopped, ConfigError, HaltSignal, InputsQueued, RunEnded
 from agentbook.base.ids import check_name
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.step_identity import is_serializable
 from agentbook.durable.journal.records import Overrun, Stopped
 from agentbook.durable.journal.redaction import Redactor
@@ -126,7 +125,7 @@ class SessionAgent(WrappedAgent):
                 return
         limit = (turn.task.snapshot.step.loop or LoopBounds()).max_iterations  # an operator may have raised it
         try:
-            with WorkflowControl(run).code():
+            with run.code():
                 request = ConversationTurn(turn.input, history, messages, limit)
                 if turn.task.stop or original_stop(await turn.journal()):
                     request = request._replace(stopped=await record_stop(turn))

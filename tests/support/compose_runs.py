@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 from agentbook.base import failpoints
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
+from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.replay.code_tasks import active_task, tracked_task
 from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.journal.records import StepAttempt, StepError, StepValue
@@ -59,7 +59,7 @@ class Cells:
         self.run = run
 
     def __getattr__(self, name):
-        block = WorkflowControl(self.run).new_try()
+        block = self.run._runtime.new_try()
         block.left = True  # nothing follows the call, so the next cell may retry it
         active_task.set(block.root)
         return getattr(self.run, name)
@@ -88,7 +88,7 @@ class Runs:
         self.journal = await self.step.open(
             iteration, attempt, dispatch=self.dispatch, worker=f"kernel {self.dispatch}"
         )
-        run = WorkflowContext(self.journal, RunServices(waiting=waiting, **more))
+        run = WorkflowContext(WorkflowRuntime(self.journal, RunServices(waiting=waiting, **more)))
         self.run = Cells(run) if waiting == "in_place" else run
         return self.run
 

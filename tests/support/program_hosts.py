@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 from pydantic_ai import ToolFailed
 
-from agentbook import Agent, RetryPolicy, ToolCall, handler, sub_agent, tool, workflow
+from agentbook import Agent, RetryPolicy, ToolCall, WorkflowContext, handler, sub_agent, tool, workflow
 from agentbook.agents.worker.event_loops import Loops
 from agentbook.agents.worker.task_delivery import TaskDelivery
 from agentbook.agents.worker.who_executes_a_run import KnownCode
@@ -472,7 +472,7 @@ class InHandler(Process):
 async def checkout(note: str = "", *, call: ToolCall) -> None:
     """Pay all orders."""
     process = current.get()
-    process.key = enclosing_run().key
+    process.key = WorkflowContext(enclosing_run()).key
     await compiled(process.program.source)(call)
 
 

@@ -21,8 +21,7 @@ from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, JournalUnavailable, RunEnded, Signal, Stale
 from agentbook.base.ids import CELL_CODE, new_claim_id
 from agentbook.base.settings import Settings
-from agentbook.durable.calls.named.workflow_context import WorkflowContext
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
+from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.run_services import RunServices
@@ -50,7 +49,7 @@ class EndedCell:
     def __init__(self, snapshot: RunSnapshot, journal: TurnJournal, status: str, connection: Connection) -> None:
         self.run = snapshot.run
         self.snapshot = snapshot
-        self.plain = WorkflowContext(journal, RunServices(waiting="in_place", ended=status))
+        self.runtime = WorkflowRuntime(journal, RunServices(waiting="in_place", ended=status))
         self._journal = journal
         self._connection = connection
         self._status = status
@@ -86,17 +85,17 @@ class HeldCell:
 
     Attributes:
         snapshot: The run's state when the cell entered it.
-        plain: The run's steps, sleeps and questions.
+        runtime: The run's steps, sleeps and questions.
         signal: Set when a newer claim or the end of the run has ended this claim.
         finished: True once a `journaled` block has recorded its answer.
     """
 
-    def __init__(self, turn: Turn, journal: TurnJournal, plain: WorkflowContext, book: str) -> None:
+    def __init__(self, turn: Turn, journal: TurnJournal, runtime: WorkflowRuntime, book: str) -> None:
         self._book = book
         self.run = turn.run
         self.snapshot = turn.task.snapshot
         self.turn = turn
-        self.plain = plain
+        self.runtime = runtime
         self.signal: Signal | None = None
         self.finished = False
         self._journal = journal
@@ -156,7 +155,7 @@ class HeldCell:
 
     async def undone(self) -> None:
         """Finish a rollback after the cell's code has been replayed and its sagas have compensated."""
-        await WorkflowControl(self.plain).compensate_remaining()
+        await self.runtime.compensate_remaining()
         await self.turn.abort()
         await self._stop_watching()
 
@@ -167,7 +166,7 @@ class HeldCell:
             await self._stop_watching()
             if self.lost or self.turn.ended:
                 return None
-            cancelling = asyncio.create_task(WorkflowControl(self.plain).cancel())
+            cancelling = asyncio.create_task(self.runtime.cancel())
         await cancelling
         await self.turn.record_known()
         pause = await self._journal.pause("left")
@@ -234,7 +233,7 @@ class HeldCell:
                 self.turn.stop(signal)
         else:
             self.turn.stop(signal)
-        await WorkflowControl(self.plain).cancel()
+        await self.runtime.cancel()
         for task in list(self._calls):
             task.cancel()
         if isinstance(signal, CancelSignal) and self.turn.sub_agents is not None:

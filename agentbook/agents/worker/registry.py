@@ -16,7 +16,7 @@ from agentbook.agents.worker.sub_agents import AgentTurn, AgentTurns, SubAgents
 from agentbook.agents.worker.task_context import TaskContext
 from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import ConfigError, SagaAborted
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
+from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.tool_call_types import Reconcile
 from agentbook.durable.journal.tool_results import error_info
 
@@ -99,11 +99,11 @@ def _handler_of(agent: BaseAgent, run_turn: AgentTurn) -> HandlerFunction:
 async def workflow_turn(turn: Turn, flow: WorkflowFunction) -> None:
     run = await turn.durable_run()
     try:
-        with WorkflowControl(run).code():
-            output = await flow.function(run, turn.input)
+        with run.code():
+            output = await flow.function(WorkflowContext(run), turn.input)
     except SagaAborted as aborted:
         await turn.cancel_steps()
-        if aborted.run != turn.run or WorkflowControl(run).within_saga:
+        if aborted.run != turn.run or run.within_saga:
             raise  # the remaining compensations need a separate rollback
         await turn.abort(error_info(aborted.__cause__ or aborted))
         return
@@ -116,7 +116,7 @@ async def workflow_undone(turn: Turn, flow: WorkflowFunction) -> None:
     run = await turn.durable_run()
 
     async def again() -> object:
-        with WorkflowControl(run).code():
-            return await flow.function(run, turn.input)
+        with run.code():
+            return await flow.function(WorkflowContext(run), turn.input)
 
     await undone(turn, again)

@@ -15,7 +15,6 @@ from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import JournalError, Paused, RollingBack, UsageError
 from agentbook.base.notices import RETURNED_BUT
 from agentbook.durable.calls.named.saga import compensate_all, compensation_halt, shielded
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.reconcilers import reconciled
 from agentbook.durable.calls.tool_call_types import Binding, ToolCall
 from agentbook.durable.journal import saga_compensation
@@ -46,7 +45,7 @@ async def undone(turn: Turn, replay: Callable[[], Awaitable[object]]) -> None:
         # However the code ends, its sagas have compensated while unwinding, or are handled below.
         if isinstance(ended, BaseExceptionGroup) and ended.subgroup(asyncio.CancelledError) is not None:  # pyright: ignore[reportUnknownMemberType] - of whatever else
             raise
-    await WorkflowControl(run).compensate_remaining()
+    await run.compensate_remaining()
     await turn.abort()
 
 

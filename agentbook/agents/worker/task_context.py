@@ -8,7 +8,6 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from agentbook.agents.worker.turn import Turn
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 
 P = ParamSpec("P")
@@ -77,6 +76,7 @@ class TaskContext:
     def __init__(self, turn: Turn) -> None:
         self._target = turn
         self._journal: Journal | None = None
+        self._workflow: WorkflowContext | None = None
         self.run = turn.run
         self.step = turn.step
         self.iteration = turn.iteration
@@ -133,8 +133,9 @@ class TaskContext:
         A handler may use both. The turn ends only after all of its steps have ended.
         """
         run = await self._target.durable_run()
-        WorkflowControl(run).track_current_task()
-        return run
+        run.track_current_task()
+        self._workflow = self._workflow or WorkflowContext(run)
+        return self._workflow
 
     load_checkpoint = _forward(Turn.load_checkpoint)
     checkpoint = _forward(Turn.checkpoint)

@@ -42,8 +42,8 @@ from agentbook.base.errors import (
 )
 from agentbook.base.failpoints import failpoint
 from agentbook.durable.calls.gate import Interceptor, refuse_new_call
-from agentbook.durable.calls.named.workflow_context import WorkflowContext
-from agentbook.durable.calls.named.workflow_control import ToolContext, WorkflowControl
+from agentbook.durable.calls.named.tool_context import ToolContext
+from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.positional.approvals import answer_for_stop
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, open_journal, reopen_journal
 from agentbook.durable.calls.positional.model_concurrency import ModelSlots
@@ -218,7 +218,7 @@ class Turn:
         self.halted_by: HaltSignal | None = None
         self._placement: Placement | None = None
         self._tally: Tally | None = None
-        self._workflow: WorkflowControl | None = None
+        self._workflow: WorkflowRuntime | None = None
         self._make_sub_agents = make_sub_agents
 
     @property
@@ -736,12 +736,12 @@ class Turn:
         await self._send_as_before(self.iteration, before=name)
         await self._placement_in(journal).place_before(name, mode, journal.position)
 
-    async def durable_run(self) -> WorkflowContext:
+    async def durable_run(self) -> WorkflowRuntime:
         """Return the named steps, sleeps and questions of this turn's journal. Each call returns the same object."""
         journal = await self.journal()
         if self._workflow is None:
-            self._workflow = WorkflowControl(WorkflowContext(journal, self._services))
-        return self._workflow.run
+            self._workflow = WorkflowRuntime(journal, self._services)
+        return self._workflow
 
     @library
     async def complete(self, output: object = None) -> None:
@@ -875,7 +875,7 @@ class Turn:
             await self._end_without_journal("step.paused", reason="parked", cause=cause, error=error)
 
     async def note_escaped(self, error: BaseException) -> str:
-        """See `WorkflowControl.note_escaped`."""
+        """See `WorkflowRuntime.note_escaped`."""
         if self._workflow is None or self.task.snapshot.what == "agent":
             return ""
         return await self._workflow.note_escaped(error)

@@ -48,7 +48,7 @@ from agentbook.durable.calls.named.questions_and_sleeps import seconds_of
 from agentbook.durable.calls.named.saga import Saga
 from agentbook.durable.calls.named.step_functions import StepCall, Task, step_call
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
+from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime, runtime_of
 from agentbook.durable.calls.pausing import raise_overdue
 from agentbook.durable.calls.replay.code_execution import CodeExecution, execution_of
 from agentbook.durable.calls.replay.code_tasks import BlockScope, CodeTask, active_task, code_of, enclosing_blocks
@@ -74,40 +74,55 @@ P = ParamSpec("P")
 
 @dataclass(slots=True, eq=False)
 class _CellRunScope(Scope):
-    """A `book.run` block's handle, and its `_place`, which tells the block apart from steps that inherit the scope."""
+    """A `book.run` block, and its `_place`, which tells the block apart from steps that inherit the scope."""
 
-    run: CellRun
+    block: CellBlock
     place: object
 
 
-class _Proxy:
-    """A proxy for an object of a held run, which lives on the user loop but is called from another loop."""
+class CellBlock:
+    """One execution of a `book.run` block. Its run lives on the user loop, so each of its calls is sent there.
 
-    def __init__(self, book: BookBase, cell: HeldCell | EndedCell, block: CodeExecution) -> None:
+    User code reaches it only through a `CellRun` or a `CellSaga`.
+
+    Attributes:
+        id: the run id, and `handle` its `Run`.
+        cell: the book's claim on the run.
+        runtime: the named calls of that claim, which all blocks share.
+        execution: the state of this block's code.
+    """
+
+    def __init__(self, book: BookBase, cell: HeldCell | EndedCell, execution: CodeExecution) -> None:
         self._book = book
-        self._cell = cell
-        self._block = block
-        self._target: WorkflowContext | Saga = cell.plain
-        block.cell_task()  # before any task that it starts
+        self.id = cell.run
+        self.handle = Run(book, cell.run)
+        self.cell = cell
+        self.runtime = cell.runtime
+        self.execution = execution
+        execution.cell_task()  # before any task that it starts
 
     @property
-    def _task(self) -> CodeTask:
-        task = self._block.cell_task()
-        task.after_block = self._block.left and self._block not in enclosing_blocks()
+    def task(self) -> CodeTask:
+        """The task of the block that is calling."""
+        task = self.execution.cell_task()
+        task.after_block = self.execution.left and self.execution not in enclosing_blocks()
         return task
 
-    async def _awaited(self, work: Coroutine[Any, Any, T]) -> T:
-        return await awaited(self._book.core.user.submit(self._cell.call(work)), _detached(self._cell.run))
+    async def wait_for(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await work of the run that is no call of the code, such as completing it."""
+        return await awaited(self._book.core.user.submit(self.cell.call(work)), _detached(self.id))
 
-    async def _called(self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await self._make(functools.partial(method, *args, **kwargs), can_detach=True)
+    async def call(self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Make a call as the current task. The stop button ends the wait, but not the call."""
+        return await self.make(functools.partial(method, *args, **kwargs), can_detach=True)
 
-    async def _called_as(self, task: CodeTask, work: Callable[[], Awaitable[None]]) -> None:
+    async def call_as(self, task: CodeTask, work: Callable[[], Awaitable[None]]) -> None:
         """Make a call on behalf of a task of the block, from any loop."""
-        await self._book.core.user.acall(self._cell.call(as_task(task, work)))
+        await self._book.core.user.acall(self.cell.call(as_task(task, work)))
 
-    async def _make(self, method: Callable[[], Awaitable[T]], *, can_detach: bool) -> T:
-        caller = self._task
+    async def make(self, method: Callable[[], Awaitable[T]], *, can_detach: bool) -> T:
+        """Like `call`. `can_detach` is as for `awaited`."""
+        caller = self.task
         user = self._book.core.user
         own = asyncio.current_task()
         raise_overdue(caller)
@@ -116,7 +131,7 @@ class _Proxy:
         async def call() -> T:
             tasks.append(asyncio.current_task())
             caller.unsafe_steps = ()
-            return await self._cell.call(as_task(caller, method))
+            return await self.cell.call(as_task(caller, method))
 
         def once_started(action: Callable[[], object]) -> None:
             with suppress(RuntimeError):  # the book is closed, which has ended the call
@@ -133,44 +148,52 @@ class _Proxy:
 
         cancelled = own.cancelling() if own else 0
         try:
-            value = await awaited(user.submit(call()), _detached(self._cell.run), cancel=cancel, can_detach=can_detach)
+            value = await awaited(user.submit(call()), _detached(self.id), cancel=cancel, can_detach=can_detach)
         except (KeyboardInterrupt, asyncio.CancelledError):
             # The stop button leaves the steps running, and the cell may catch its exception.
-            once_started(lambda: self._block.abandoned.abandon(caller.unsafe_steps))
+            once_started(lambda: self.execution.abandoned.abandon(caller.unsafe_steps))
             raise
         # the cancellation may have arrived just as the call ended
         caller.overdue = own is not None and own.cancelling() > cancelled
         return value
 
 
-def _forwarded(
-    method: Callable[Concatenate[Any, P], Awaitable[T]],
-) -> Callable[Concatenate[_Proxy, P], Coroutine[Any, Any, T]]:
-    @functools.wraps(method)
-    def call(self: _Proxy, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
-        remember_user_line()  # now, because `gather` runs the coroutine in a task of its own
-        return self._called(method, self._target, *args, **kwargs)  # pyright: ignore[reportPrivateUsage]
+class _Proxy:
+    """A proxy for a `WorkflowContext` or a `Saga`, whose methods its block calls on the user loop."""
 
-    return call
+    def __init__(self, block: CellBlock, target: WorkflowContext | Saga) -> None:
+        self._block = block
+        self._target = target
+
+    @staticmethod
+    def _forwarded(
+        method: Callable[Concatenate[Any, P], Awaitable[T]],
+    ) -> Callable[Concatenate[_Proxy, P], Coroutine[Any, Any, T]]:
+        @functools.wraps(method)
+        def call(self: _Proxy, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
+            remember_user_line()  # now, because `gather` runs the coroutine in a task of its own
+            return self._block.call(method, self._target, *args, **kwargs)
+
+        return call
+
+    @staticmethod
+    def _forwarded_wait(
+        method: Callable[Concatenate[WorkflowContext, P], Awaitable[T]],
+    ) -> Callable[Concatenate[_Proxy, P], Coroutine[Any, Any, T]]:
+        waiting = _Proxy._forwarded(method)
+
+        @functools.wraps(method)
+        async def call(self: _Proxy, *args: P.args, **kwargs: P.kwargs) -> T:
+            with _watched(self._block.handle):
+                return await waiting(self, *args, **kwargs)
+
+        return call
 
 
 def _of_handle(method: Callable[Concatenate[Run, P], T]) -> Callable[Concatenate[CellRun, P], T]:
     @functools.wraps(method)
     def call(self: CellRun, *args: P.args, **kwargs: P.kwargs) -> T:
         return method(self.handle, *args, **kwargs)
-
-    return call
-
-
-def _waiting_of_run(
-    method: Callable[Concatenate[WorkflowContext, P], Awaitable[T]],
-) -> Callable[Concatenate[CellRun, P], Coroutine[Any, Any, T]]:
-    waiting = _forwarded(method)
-
-    @functools.wraps(method)
-    async def call(self: CellRun, *args: P.args, **kwargs: P.kwargs) -> T:
-        with _watched(self.handle):
-            return await waiting(self, *args, **kwargs)
 
     return call
 
@@ -195,10 +218,11 @@ class CellRun(_Proxy):
         handle: The `Run`, for its status, timeline, inputs and questions.
     """
 
-    def __init__(self, book: BookBase, cell: HeldCell | EndedCell, block: CodeExecution) -> None:
-        super().__init__(book, cell, block)
-        self.id = cell.run
-        self.handle = Run(book, cell.run)
+    def __init__(self, block: CellBlock) -> None:
+        self._workflow = WorkflowContext(block.runtime)
+        super().__init__(block, self._workflow)
+        self.id = block.id
+        self.handle = block.handle
 
     def __repr__(self) -> str:
         return f"<CellRun {self.id}>"
@@ -211,14 +235,14 @@ class CellRun(_Proxy):
         self, name: str, fn: Callable[..., Any], *args: object, replay: Replay = "unsafe", **more: Any
     ) -> Coroutine[Any, Any, Any]:
         remember_user_line()  # as in `_forwarded`
-        return self._called(self._cell.plain.step, name, fn, *args, replay=replay, **more)
+        return self._block.call(self._workflow.step, name, fn, *args, replay=replay, **more)
 
-    agent = _waiting_of_run(WorkflowContext.agent)
-    parallel = _forwarded(WorkflowContext.parallel)
-    first_completed = _forwarded(WorkflowContext.first_completed)
-    sleep = _waiting_of_run(WorkflowContext.sleep)
-    sleep_until = _waiting_of_run(WorkflowContext.sleep_until)
-    _ask = _waiting_of_run(WorkflowContext.ask)
+    agent = _Proxy._forwarded_wait(WorkflowContext.agent)
+    parallel = _Proxy._forwarded(WorkflowContext.parallel)
+    first_completed = _Proxy._forwarded(WorkflowContext.first_completed)
+    sleep = _Proxy._forwarded_wait(WorkflowContext.sleep)
+    sleep_until = _Proxy._forwarded_wait(WorkflowContext.sleep_until)
+    _ask = _Proxy._forwarded_wait(WorkflowContext.ask)
 
     @functools.wraps(WorkflowContext.ask)
     async def ask(self, name: str, prompt: str, schema: Any = None, *, timeout: float | timedelta | None = None) -> Any:
@@ -235,35 +259,35 @@ class CellRun(_Proxy):
 
     def now(self) -> datetime:
         """See `WorkflowContext.now`."""
-        return self._block.now
+        return self._block.execution.now
 
     async def as_completed(self, name: str, *tasks: Task) -> AsyncGenerator[Completed, None]:
         """See `WorkflowContext.as_completed`."""
-        with code_of(self._task):
-            order = self._cell.plain.as_completed(name, *tasks)
+        with code_of(self._block.task):
+            order = self._workflow.as_completed(name, *tasks)
         while True:
-            done = await self._called(_next, order)
+            done = await self._block.call(_next, order)
             if done is None:
                 return
             yield done
 
     def saga(self, name: str = "saga") -> CellSaga:
         """See `WorkflowContext.saga`."""
-        with code_of(self._task):
-            return CellSaga(self._book, self._cell, self._block, self._cell.plain.saga(name))
+        with code_of(self._block.task):
+            return CellSaga(self._block, self._workflow.saga(name))
 
     def key(self, name: str) -> str:
         """See `WorkflowContext.key`."""
-        return self._cell.plain.key(name)
+        return self._workflow.key(name)
 
     def stream(self, text: str) -> None:
         """See `WorkflowContext.stream`."""
-        self._cell.plain.stream(text)
+        self._workflow.stream(text)
 
     @property
     def fencing_token(self) -> int:
         """See `WorkflowContext.fencing_token`."""
-        return self._cell.plain.fencing_token
+        return self._workflow.fencing_token
 
     async def complete(self, output: object = None) -> None:
         """Complete the run with `output`. Recorded steps still return their results, but new steps are rejected.
@@ -273,7 +297,7 @@ class CellRun(_Proxy):
             ValueNotJournalable: The output cannot be serialized.
             UsageError: A saga was interrupted, and has neither finished nor been rolled back.
         """
-        await self._awaited(self._cell.complete(output))
+        await self._block.wait_for(self._block.cell.complete(output))
 
     cancel = _of_handle(Run.cancel)
     override = _of_handle(Run.override)
@@ -311,8 +335,8 @@ class InCells(BookBase):
         """
         self.core.check_open()
         check_run_id(run_id)
-        async with entering_other_run(run_id), _in_block(self, run_id, takeover=takeover, wait=wait) as entered:
-            yield entered
+        async with entering_other_run(run_id), _in_block(self, run_id, takeover=takeover, wait=wait) as block:
+            yield CellRun(block)
 
     @overload
     async def once(
@@ -383,7 +407,7 @@ class InCells(BookBase):
                 run = _run_of(f"{key}\0{releases}")  # the earlier run keeps its result
         delivery = step_call("event", fn, args, in_cell=True)
         event = functools.partial(
-            WorkflowControl.handle_event, key=key, fn=fn, args=args, replay=replay, timeout=timeout
+            WorkflowRuntime.handle_event, key=key, fn=fn, args=args, replay=replay, timeout=timeout
         )
         handle = functools.partial(self.core.cells.once, run, title, event, takeover=takeover)
         async with entering_other_run(run, is_safe=replay == "safe"):
@@ -402,24 +426,24 @@ class InCells(BookBase):
         outer = enclosing_run()
         if outer is None:
             return _unrecorded_wait(run, wait)
-        execution = outer._block if isinstance(outer, CellRun) else outer._execution  # pyright: ignore[reportPrivateUsage]
+        execution = outer.execution
         if not can_record_wait(run, execution):
             return _unrecorded_wait(run, wait)
-        context = cast("WorkflowContext", execution.run)
+        runtime = runtime_of(execution)
         blocking = blocking or not is_on_loop_of(execution)
-        if not isinstance(outer, CellRun):
-            as_caller = functools.partial(as_code_of, context)
+        if not isinstance(outer, CellBlock):
+            as_caller = functools.partial(as_code_of, runtime)
         elif blocking:
-            as_caller = functools.partial(outer._called_as, task_of_cell(execution))  # pyright: ignore[reportPrivateUsage]
+            as_caller = functools.partial(outer.call_as, task_of_cell(execution))
         else:
-            as_caller = outer._called  # pyright: ignore[reportPrivateUsage]
-        return recorded_wait(run, wait, context, as_caller, inputs=inputs, blocks_caller=blocking)
+            as_caller = outer.call
+        return recorded_wait(run, wait, runtime, as_caller, inputs=inputs, blocks_caller=blocking)
 
 
 @asynccontextmanager
 async def _in_block(
     book: BookBase, run_id: str, *, takeover: bool = False, wait: bool = True, agent: str | None = None
-) -> AsyncGenerator[CellRun]:
+) -> AsyncGenerator[CellBlock]:
     book.core.check_executes("A book.run() block")
     run = check_run_id(run_id)
     refuse_in_fork(f"enter run {run}", run)
@@ -437,7 +461,7 @@ async def _in_block(
         adopting = book.core.service.submit(book.core.definitions.adopt_children(cell.snapshot))
         await awaited(adopting, detached(run))
 
-    entered = CellRun(book, cell, block)
+    entered = CellBlock(book, cell, block)
     scope = _CellRunScope(entered, _place())
     scope.enter()
     fork = cell.snapshot.fork
@@ -452,7 +476,7 @@ async def _in_block(
         raise
     except (RollingBack, Exception) as error:
         if block.raised and agent is None and cell.undoing is None:
-            noting = book.core.user.submit(cell.call(WorkflowControl(cell.plain).note_escaped(error, block)))
+            noting = book.core.user.submit(cell.call(cell.runtime.note_escaped(error, block)))
             advice = await awaited(noting, detached(run))
             if advice:
                 rewriting = book.core.service.submit(advice_with_positions(book.core.connection, advice))
@@ -478,7 +502,7 @@ async def _in_block(
 async def replaying_ended(book: BookBase, run: RunSnapshot) -> AsyncGenerator[None]:
     """Make an ended run the `enclosing_run`. Recorded calls return their outcomes, and any other raises `RunEnded`."""
     cell, block = await book.core.user.acall(book.core.cells.begin_replay(run))
-    with _CellRunScope(CellRun(book, cell, block), _place()), BlockScope(block):
+    with _CellRunScope(CellBlock(book, cell, block), _place()), BlockScope(block):
         yield
 
 
@@ -498,15 +522,15 @@ def _place() -> object:
     return within_run(), execution
 
 
-def enclosing_run() -> CellRun | WorkflowContext | None:
+def enclosing_run() -> CellBlock | WorkflowRuntime | None:
     """Return the run whose workflow code or `book.run` block is calling. None outside runs and inside a step."""
-    block = _CellRunScope.innermost()
-    if block is not None and block.place == _place():
-        return block.run
+    scope = _CellRunScope.innermost()
+    if scope is not None and scope.place == _place():
+        return scope.block
     caller = active_task.get()
     if caller is None:
         return None
-    return cast("WorkflowContext | None", execution_of(caller).run)
+    return cast("WorkflowRuntime | None", execution_of(caller).run)
 
 
 async def _unrecorded_wait(run: str, wait: Wait) -> object:
@@ -522,23 +546,23 @@ async def entering_other_run(run: str, *, is_safe: bool = False) -> AsyncGenerat
         outer = enclosing_run()
         if outer is None:
             failures = nullcontext()
-        elif isinstance(outer, CellRun):
-            failures = replaying_failure(run, outer._block, outer._called)  # pyright: ignore[reportPrivateUsage]
+        elif isinstance(outer, CellBlock):
+            failures = replaying_failure(run, outer.execution, outer.call)
         else:
-            failures = replaying_failure(run, outer._execution, functools.partial(as_code_of, outer))  # pyright: ignore[reportPrivateUsage]
+            failures = replaying_failure(run, outer.execution, functools.partial(as_code_of, outer))
         async with failures:
             yield
 
 
 @asynccontextmanager
-async def visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellRun]:
+async def visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellBlock]:
     """Like `Book.run`, but admit one caller in this process at a time, and release the run afterwards."""
     async with entering_other_run(run), _visit(book, run, agent) as entered:
         yield entered
 
 
 @asynccontextmanager
-async def _visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellRun]:
+async def _visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellBlock]:
     visits = book.core.cells.visits
     own = Future[None]()
     own.set_running_or_notify_cancel()  # so that a waiter cannot cancel it
@@ -617,13 +641,13 @@ def _run_of(key: object) -> str:
 class CellSaga(_Proxy):
     """A `Saga` in a `book.run` block."""
 
-    def __init__(self, book: BookBase, cell: HeldCell | EndedCell, block: CodeExecution, saga: Saga) -> None:
-        super().__init__(book, cell, block)
+    def __init__(self, block: CellBlock, saga: Saga) -> None:
+        super().__init__(block, saga)
         self.name = saga.name
-        self._target = self._saga = saga
+        self._saga = saga
 
     async def __aenter__(self) -> Self:
-        await self._awaited(self._saga.__aenter__())
+        await self._block.wait_for(self._saga.__aenter__())
         self._saga._enclose(True)  # pyright: ignore[reportPrivateUsage]
         return self
 
@@ -631,9 +655,9 @@ class CellSaga(_Proxy):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._saga._enclose(False)  # pyright: ignore[reportPrivateUsage]
-        await self._awaited(self._saga.__aexit__(kind, error, trace))
+        await self._block.wait_for(self._saga.__aexit__(kind, error, trace))
 
-    do = _forwarded(Saga.do)
+    do = _Proxy._forwarded(Saga.do)
 
 
 async def _next(order: Any) -> Completed | None:

@@ -16,8 +16,7 @@ from agentbook.base.errors import Committed, Fenced, RunEnded, Stale
 from agentbook.base.settings import Settings
 from agentbook.book.proofs.seals import seal_ended
 from agentbook.book.runtime.notebook_origin import warn_if_foreign
-from agentbook.durable.calls.named.workflow_context import WorkflowContext
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
+from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.replay.code_execution import CodeExecution
 from agentbook.durable.calls.replay.code_tasks import CodeTask, code_of
 from agentbook.durable.journal.fold import NamedStep
@@ -37,7 +36,7 @@ P = ParamSpec("P")
 Handled = tuple[object, NamedStep]
 
 
-Event = Callable[[WorkflowControl], Awaitable[Handled]]
+Event = Callable[[WorkflowRuntime], Awaitable[Handled]]
 
 
 class Cells:
@@ -86,12 +85,12 @@ class Cells:
         self.refused.pop(run, None)
         if isinstance(cell, HeldCell):
             cell.finished = False
-        return cell, WorkflowControl(cell.plain).new_try()
+        return cell, cell.runtime.new_try()
 
     async def begin_replay(self, run: RunSnapshot) -> tuple[EndedCell, CodeExecution]:
         """Like `begin_block`, for an ended run of any kind."""
         cell = await ended_cell(self._loops, run)
-        return cell, WorkflowControl(cell.plain).new_try()
+        return cell, cell.runtime.new_try()
 
     async def _entered(
         self, run: str, title: str | None, takeover: bool, origin: Origin | None, agent: str | None
@@ -134,8 +133,8 @@ class Cells:
     async def _once(self, run: str, title: str, event: Event, takeover: bool) -> Handled:
         cell = await self.enter(run, title=title, takeover=takeover)
         try:
-            caller = WorkflowControl(cell.plain).new_try().root
-            value, step = await cell.call(as_task(caller, event, WorkflowControl(cell.plain)))
+            caller = cell.runtime.new_try().root
+            value, step = await cell.call(as_task(caller, event, cell.runtime))
             if isinstance(cell, HeldCell):
                 await cell.complete(value)
             return value, step
@@ -143,14 +142,14 @@ class Cells:
             await self.release(run)
 
     async def resolve(self, run: str, subject: str, answer: StatedOutcome, min_age: float | None) -> None:
-        await self._under_claim(run, lambda plain: WorkflowControl(plain).resolve(subject, answer, min_age=min_age))
+        await self._under_claim(run, lambda runtime: runtime.resolve(subject, answer, min_age=min_age))
 
     async def rule(self, run: str, ruling: StepRuling) -> None:
-        await self._under_claim(run, lambda plain: WorkflowControl(plain).record_override(ruling))
+        await self._under_claim(run, lambda runtime: runtime.record_override(ruling))
         if run in self.refused:
             self.refused[run] = replace(self.refused[run], mismatch=None)
 
-    async def _under_claim(self, run: str, action: Callable[[WorkflowContext], Coroutine[Any, Any, None]]) -> None:
+    async def _under_claim(self, run: str, action: Callable[[WorkflowRuntime], Coroutine[Any, Any, None]]) -> None:
         before = self.held.get(run)
         stored = await storage.load(self._loops.user, run)
         cell = await self.enter(run)
@@ -159,7 +158,7 @@ class Cells:
         if stored is not None and stored.snapshot.finished:
             cell.finished = True  # an override or a resolution does not execute the block
         try:
-            await cell.call(action(cell.plain))
+            await cell.call(action(cell.runtime))
         finally:
             if cell is not before:
                 await self.release(run)

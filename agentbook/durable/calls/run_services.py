@@ -81,7 +81,7 @@ WaitMode = Literal["in_place", "pauses", "raises"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunServices:
-    """The services and options that the holder of a run passes to its `WorkflowContext`.
+    """The services and options that the holder of a run passes to its `WorkflowRuntime`.
 
     Attributes:
         waiting: how a blocked call waits. ``in_place`` (a cell): nothing pauses, a halt or a question stops only its

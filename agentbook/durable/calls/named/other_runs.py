@@ -3,8 +3,6 @@
 That run may pay, and the calling run's journal does not see its calls. So the whole run counts as one unsafe call.
 """
 
-# pyright: reportPrivateUsage=false
-
 from __future__ import annotations
 
 import asyncio
@@ -12,7 +10,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Gene
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import Context
 from functools import partial
-from typing import cast
 
 from agentbook.base.errors import (
     AgentbookError,
@@ -25,10 +22,19 @@ from agentbook.base.errors import (
 from agentbook.base.ids import OTHER_RUN
 from agentbook.durable.calls import gate, mismatches
 from agentbook.durable.calls.named.step_functions import LONGEST_NAME, StepCall, StepOptions, step_call
-from agentbook.durable.calls.named.workflow_context import RUN_ENDINGS, WorkflowContext
+from agentbook.durable.calls.named.step_runner import RUN_ENDINGS
+from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime, runtime_of
 from agentbook.durable.calls.reconcilers import has_no_effect
 from agentbook.durable.calls.replay.code_execution import CodeExecution, calling_code, execution_of
-from agentbook.durable.calls.replay.code_tasks import BlockScope, CodeTask, StepScope, active_task, code_of, library
+from agentbook.durable.calls.replay.code_tasks import (
+    BlockScope,
+    CodeTask,
+    StepScope,
+    active_task,
+    code_of,
+    library,
+    running_loop,
+)
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal.error_outcomes import classify
 from agentbook.durable.journal.records import Observed, Role
@@ -52,19 +58,19 @@ async def admit_run(other: str, *, read_only: bool = False) -> None:
     if not read_only:
         for task in _callers():
             execution = execution_of(task)
-            if _cleans_up(execution) or other == _run_of(execution).id or other in execution.matched.runs:
+            if _cleans_up(execution) or other == runtime_of(execution).id or other in execution.matched.runs:
                 continue
             await _admit_start(task, other)
     for execution, _ in calling_code():
-        if _run_of(execution).id != other:
+        if runtime_of(execution).id != other:
             await _pin_errors(execution)
 
 
 def check_generated_id() -> None:
     """Raise UsageError in a workflow's thread: its start is not recorded, so each replay would start another run."""
     for execution in map(execution_of, _callers()):
-        run = _run_of(execution)
-        if run._journal.execution is execution and not (run._in_cell or is_on_loop_of(execution)):
+        run = runtime_of(execution)
+        if run.journal.execution is execution and not (run.in_cell or is_on_loop_of(execution)):
             raise UsageError(
                 f"A thread of run {run.id} cannot start a run without an id, because every replay would start another "
                 "one. Pass run_id=, or start the run inside a step."
@@ -85,7 +91,7 @@ def awaiting_run(other: str) -> Generator[None]:
 async def recorded_wait(
     other: str,
     wait: Wait,
-    run: WorkflowContext,
+    run: WorkflowRuntime,
     as_caller: Callable[[Work], Awaitable[None]],
     *,
     inputs: str = "",
@@ -110,17 +116,17 @@ async def recorded_wait(
             if halted.halt is None:
                 raise
             raise halted.halt from None
-        return None if run._in_cell else value  # another cell may wait for a later answer of a conversation
+        return None if run.in_cell else value  # another cell may wait for a later answer of a conversation
 
     async def in_step() -> None:
         nonlocal value
         # Matched with a plain function, because the values that `outcome` captures would identify the step.
-        call = run._identify(
+        call = run.identify(
             _wait_name(other), WithRole(_mark_run, Role(kind="internal")), (inputs,), {}, StepOptions(read_only=True)
         )
         call = call._replace(function=outcome, returns=None, attached=True)
-        recorded = await run._perform(call._replace(waits_for_run=True, blocks_caller=blocks_caller))
-        if not run._in_cell:
+        recorded = await run.runner.perform(call._replace(waits_for_run=True, blocks_caller=blocks_caller))
+        if not run.in_cell:
             value = recorded
 
     note_outcome(other, is_known=True)
@@ -141,9 +147,9 @@ def _wait_name(other: str) -> str:
 
 def _waits_for(other: str, execution: CodeExecution) -> list[str]:
     """Return the names of the recorded steps that have waited for a run."""
-    run = _run_of(execution)
-    names = run._matcher.names_of(run._services.prefix + _wait_name(other))
-    return [name for name in names if name in run._named.facts.steps]
+    run = runtime_of(execution)
+    names = run.matcher.names_of(run.services.prefix + _wait_name(other))
+    return [name for name in names if name in run.facts.steps]
 
 
 def may_resume(other: str) -> bool:
@@ -151,7 +157,7 @@ def may_resume(other: str) -> bool:
     if StepScope.enclosing():
         return True
     for execution, _ in calling_code():
-        facts = _run_of(execution)._named.facts
+        facts = runtime_of(execution).facts
         start = facts.steps.get(execution.matched.runs.get(other, ""))
         try_began = max(execution.since, facts.tried)
         if start is not None and try_began < start.start_record.seq <= execution.began:
@@ -170,8 +176,8 @@ def leave_calling_code() -> None:
 
 
 def can_record_wait(other: str, execution: CodeExecution) -> bool:
-    run = _run_of(execution)
-    has_timed_out = run._waits.has_timed_out(_wait_name(other))
+    run = runtime_of(execution)
+    has_timed_out = run.waits.has_timed_out(_wait_name(other))
     is_open = not _cleans_up(execution) or has_timed_out or bool(_waits_for(other, execution))
     return is_open and run.id != other and not StepScope.enclosing()
 
@@ -198,7 +204,7 @@ async def replaying_failure(
     is not pinned, the retry passes the gate like that of an unsafe step: another block or task may have fallen back.
     `as_caller` awaits a function on the calling run's loop, as the calling task.
     """
-    run = _run_of(execution)
+    run = runtime_of(execution)
     errors = list[Exception]()
     name = f"error {execution.count((OTHER_RUN, other)) + 1} of run {other}"
 
@@ -206,11 +212,11 @@ async def replaying_failure(
         raise errors[0]
 
     async def raise_in_step() -> None:
-        step = run._identify(name, WithRole(fail, Role(kind="internal")), (), {}, StepOptions(read_only=True))
-        await run._perform(step)
+        step = run.identify(name, WithRole(fail, Role(kind="internal")), (), {}, StepOptions(read_only=True))
+        await run.runner.perform(step)
 
-    call = step_call(name, fail, (), {}, prefix=run._services.prefix, in_cell=run._in_cell)
-    facts = run._named.facts
+    call = step_call(name, fail, (), {}, prefix=run.services.prefix, in_cell=run.in_cell)
+    facts = run.facts
     recorded_error = partial(facts.seen_error, call.name, execution.since)
 
     if recorded_error() is not None:
@@ -231,19 +237,15 @@ async def replaying_failure(
         raise
 
 
-def _run_of(execution: CodeExecution) -> WorkflowContext:
-    return cast("WorkflowContext", execution.run)
-
-
 def is_on_loop_of(execution: CodeExecution) -> bool:
     """Return whether the caller is on the event loop of the execution's code, which for a cell is the kernel's."""
-    return asyncio._get_running_loop() is (execution.order.cell_loop or _run_of(execution)._loop)
+    return running_loop() is (execution.order.cell_loop or runtime_of(execution).loop)
 
 
 def call_soon(execution: CodeExecution, update: Callable[[], None]) -> None:
     """Update the state of an execution on the loop that owns it, before any call that the caller makes afterwards."""
-    loop = _run_of(execution)._loop
-    if asyncio._get_running_loop() is loop:
+    loop = runtime_of(execution).loop
+    if running_loop() is loop:
         update()
     elif not loop.is_closed():
         loop.call_soon_threadsafe(update, context=Context())
@@ -269,34 +271,34 @@ def _is_certain_failure(error: BaseException) -> bool:
 
 
 def _cleans_up(execution: CodeExecution) -> bool:
-    run = _run_of(execution)
-    return execution.over or run._journal.stopped or run._checks.ended or run._services.undoing is not None
+    run = runtime_of(execution)
+    return execution.over or run.journal.stopped or run.checks.ended or run.services.undoing is not None
 
 
 async def _admit_start(task: CodeTask, other: str) -> None:
     execution = execution_of(task)
-    run = _run_of(execution)
+    run = runtime_of(execution)
 
     async def record() -> None:
         with code_of(task):
             marker = WithRole(_mark_run, Role(kind="internal"))
-            call = run._identify(OTHER_RUN, marker, (other,), {}, StepOptions(reconcile=has_no_effect))
-            await run._perform(call._replace(blocks_caller=True))  # `book.start` does, and the step has no result
+            call = run.identify(OTHER_RUN, marker, (other,), {}, StepOptions(reconcile=has_no_effect))
+            await run.runner.perform(call._replace(blocks_caller=True))  # `book.start` does, and the step has no result
         execution.matched.runs[other] = call.name
 
     async def refuse_fallback() -> None:
         refusal = execution.refusal or execution.withheld
         if refusal:
             raise refusal
-        found = execution.abandoned.blocking(run._named.facts, task)
+        found = execution.abandoned.blocking(run.facts, task)
         if found:
             raise mismatches.mismatch(
-                run.id, found.step, OTHER_RUN, abandoned=True, step=run._named.facts.steps.get(found.step)
+                run.id, found.step, OTHER_RUN, abandoned=True, step=run.facts.steps.get(found.step)
             )
 
-    if run._in_cell:
+    if run.in_cell:
         await _on_loop(run, record)
-    elif (run._journal.execution is execution or run._services.prefix) and is_on_loop_of(execution):
+    elif (run.journal.execution is execution or run.services.prefix) and is_on_loop_of(execution):
         await record()
     elif execution.abandoned or execution.refusal or execution.withheld:
         await _on_loop(run, refuse_fallback)  # a thread cannot be suspended, and a replay need not repeat its start
@@ -304,22 +306,22 @@ async def _admit_start(task: CodeTask, other: str) -> None:
 
 async def _admit_retry(execution: CodeExecution, call: StepCall) -> None:
     """Wait until the gate would let the failed step `call` run again if it were unsafe, or halt as for such a step."""
-    run = _run_of(execution)
+    run = runtime_of(execution)
     new = gate.NewCall("step", call.asked, "unsafe")
-    async with run._pausing.active_call():
+    async with run.pausing.active_call():
         while True:
             try:
-                await run._journal.admit(new, execution.replay_state(run._journal, call.asked, call))
+                await run.journal.admit(new, execution.replay_state(run.journal, call.asked, call))
                 return
             except StepMismatch as mismatch:
-                await run._refuse(mismatch, call.caller or execution.root)
+                await run.runner.refuse(mismatch, call.caller or execution.root)
 
 
 async def _mark_run(run: str) -> str:
     return run
 
 
-async def as_code_of(run: WorkflowContext, work: Work) -> None:
+async def as_code_of(run: WorkflowRuntime, work: Work) -> None:
     """Await `work` on the loop of a run, as the calling task, which may have moved to a thread."""
     task = active_task.get()
 
@@ -328,29 +330,29 @@ async def as_code_of(run: WorkflowContext, work: Work) -> None:
         with scope:
             await work()
 
-    if asyncio._get_running_loop() is run._loop:
+    if running_loop() is run.loop:
         await work()
     else:
         await _on_loop(run, as_task)
 
 
 @library
-async def _on_loop(run: WorkflowContext, work: Work) -> None:
-    await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(), run._loop))
+async def _on_loop(run: WorkflowRuntime, work: Work) -> None:
+    await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(), run.loop))
 
 
 async def _pin_errors(execution: CodeExecution) -> None:
     """Pin the errors and timeouts that the code has received, so that every replay raises them again."""
-    run = _run_of(execution)
+    run = runtime_of(execution)
 
     async def record() -> None:
-        async with run._pausing.active_call():
+        async with run.pausing.active_call():
             for cancelled in execution.cancelled_calls:
-                await run._waits.pin_cancelled_calls(cancelled.task)
-            after = execution.unpinned_errors(run._named.facts)
+                await run.waits.pin_cancelled_calls(cancelled.task)
+            after = execution.unpinned_errors(run.facts)
             if after:
-                await run._journal.writer.append(Observed(after=after))
+                await run.journal.writer.append(Observed(after=after))
 
-    has_work = execution.cancelled_calls or execution.unpinned_errors(run._named.facts)
-    if has_work and not (run._checks.ended or run._journal.cancelled):
+    has_work = execution.cancelled_calls or execution.unpinned_errors(run.facts)
+    if has_work and not (run.checks.ended or run.journal.cancelled):
         await _on_loop(run, record)

@@ -1,7 +1,7 @@
 """Concurrent steps: `parallel`, `first_completed` and `as_completed` (internals/calls.md, parallel).
 
 Every step that has started finishes and is recorded, even if another one fails or halts. These functions return the
-steps' outcomes, and `WorkflowContext` decides when to raise.
+steps' outcomes, and their caller decides when to raise.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ _GRACE = 1.0
 
 
 class QuestionsAndSleeps:
-    """Implements `ask` and `sleep` for one `WorkflowContext`."""
+    """Implements `ask` and `sleep` for one `WorkflowRuntime`."""
 
     __slots__ = (
         "_askers",

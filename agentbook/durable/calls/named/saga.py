@@ -237,7 +237,7 @@ class SagaCode:
 
 @dataclass(slots=True, eq=False)
 class Sagas:
-    """The sagas of one run, by name in `known`. `call`, `perform` and `halt` are methods of its `WorkflowContext`."""
+    """The sagas of one run, by name in `known`. `call` identifies a step; `perform` and `halt` are `StepRunner`'s."""
 
     journal: TurnJournal
     named: NamedRecords

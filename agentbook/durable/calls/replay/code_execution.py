@@ -28,6 +28,7 @@ from agentbook.durable.calls.replay.code_tasks import (
     active_task,
     enclosing_blocks,
     is_sleep,
+    running_loop,
 )
 from agentbook.durable.calls.replay.code_timers import CodeTimer, CodeTimers
 from agentbook.durable.calls.replay.replay_catch_up import StepLike, UnmatchedCalls, may_have_effect
@@ -73,7 +74,7 @@ class CodeExecution:
     """One execution of a workflow, a cell's block, a handler or a safe tool.
 
     Attributes:
-        run: the `WorkflowContext` of its code.
+        run: the `WorkflowRuntime` of its code.
         tasks: its tasks that have not ended. `root` is the first.
         since: for a cell, the sequence at which this try started; otherwise 0.
         now: the time of the last result that the code received.
@@ -400,7 +401,7 @@ def calling_code() -> list[tuple[CodeExecution, CodeTask | None]]:
 
 def is_replayed_code() -> bool:
     """Return whether the caller is the own code of a workflow or a cell's block, which every replay executes again."""
-    loop = asyncio._get_running_loop()  # pyright: ignore[reportPrivateUsage] - None in a thread, instead of an error
+    loop = running_loop()
     if StepScope.enclosing():
         return False
     for code, task in calling_code():

@@ -38,6 +38,9 @@ logical_time = count(1).__next__
 active_task: ContextVar[CodeTask | None] = ContextVar("active_task", default=None)
 """The task whose own code is running; None in the library, in the functions of steps, and outside of runs."""
 
+running_loop = asyncio._get_running_loop  # pyright: ignore[reportPrivateUsage] - in `asyncio.__all__`
+"""Return the running event loop, or None instead of an error in a thread that has none."""
+
 
 class TaskOwner(Protocol):
     """The part of a `CodeExecution` that its tasks and their event loop use."""

@@ -15,7 +15,6 @@ from support.tiers import times
 from agentbook import Agent, NotStarted, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.base.errors import OutcomeUnknown, ResumeHalt, RunHalted, SagaAborted, ToolError
 from agentbook.durable.calls.named.step_functions import Task
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.journal.records import ErrorInfo
 from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.models import ToolMessage
@@ -120,7 +119,7 @@ class Real:
             "failed": StatedOutcome("failed", "ann", error=ErrorInfo(type="Failed", message=name)),
             "did not happen": StatedOutcome("did_not_happen", "ann"),
         }[said]
-        await WorkflowControl(await self.runs.holder()).resolve(name, answer)
+        await (await self.runs.holder())._runtime.resolve(name, answer)
 
 
 async def agree(connection, seed):

@@ -10,7 +10,6 @@ from support.deadlines import DEADLINE
 from agentbook.base.errors import ConfigError, Fenced, ResumeHalt, ToolError
 from agentbook.durable.calls.named.parallel import Completed
 from agentbook.durable.calls.named.step_functions import Task
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.journal.records import ErrorInfo, StepValue
 from agentbook.durable.journal.resolutions import StatedOutcome
 
@@ -178,7 +177,7 @@ async def test_a_step_resolved_as_failed_is_among_the_failures(runs):
     run = await runs.holder()
     await outcome(run.step("a", runs.does("a", EOFError())))
     declined = StatedOutcome("failed", "ann", error=ErrorInfo(type="Declined", message="no"))
-    await WorkflowControl(run).resolve("a", declined)
+    await run._runtime.resolve("a", declined)
     with pytest.raises(ExceptionGroup) as caught:
         await run.parallel(Task("a", runs.does("a")), Task("b", runs.does("b")))
     (error,) = caught.value.exceptions
@@ -190,7 +189,7 @@ async def test_cancelling_the_run_records_each_task_first(runs):
     gates = Gates(runs, "a", "b")
     running = asyncio.create_task(run.parallel(gates.task("a"), gates.task("b", "safe"), limit=0))
     await gates.all_entered()
-    await WorkflowControl(run).cancel()
+    await run._runtime.cancel()
     assert {type(each) for each in (await outcome(running)).exceptions} == {asyncio.CancelledError}
     assert gates.cut == {"a", "b"}
     assert await runs.told("a") == ["start", "unknown"]
@@ -322,7 +321,7 @@ async def test_an_unsafe_loser_that_crashed_is_still_accounted_for(runs):
         assert isinstance(halt, ResumeHalt)
         assert halt.subject == runs.key("a")
     run = await runs.holder("in_place")
-    await WorkflowControl(run).resolve("a", StatedOutcome("did_not_happen", "ann"))
+    await run._runtime.resolve("a", StatedOutcome("did_not_happen", "ann"))
     assert await run.first_completed("race", gates.task("a"), gates.task("b")) == ("b", "B")
     assert runs.starts.count("a") == 1, "the race is over: nothing starts any more"
 
@@ -378,7 +377,7 @@ async def test_tasks_finish_and_are_recorded_if_the_caller_stops_iterating(runs)
         assert done.name == "a"
         break
     gates.open()
-    await WorkflowControl(run).idle()
+    await run._runtime.idle()
     assert await runs.told("b") == ["start", "value"]
 
 

@@ -16,7 +16,6 @@ from agentbook.base.errors import (
     ToolError,
 )
 from agentbook.durable.calls.named.step_functions import Task
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.journal.reader import FoldCache, read_fold
 from agentbook.durable.journal.records import ErrorInfo, Resolution
 from agentbook.durable.journal.redaction import Redactor
@@ -179,20 +178,20 @@ async def test_the_cell_that_holds_a_run_rejects_impossible_resolutions(runs):
     running = asyncio.create_task(run.step("charge", runs.held("charge", entered, go)))
     await entered.wait()
     with raises_reason(OperationRejected, "halt_in_flight", match="still running"):
-        await WorkflowControl(run).resolve("charge", HAPPENED)
+        await run._runtime.resolve("charge", HAPPENED)
     go.set()
     await running
     with raises_reason(OperationRejected, "not_halted", match="already has a value"):
-        await WorkflowControl(run).resolve("charge", HAPPENED)
+        await run._runtime.resolve("charge", HAPPENED)
     with raises_reason(OperationRejected, "not_halted", match="no halted call"):
-        await WorkflowControl(run).resolve("other", HAPPENED)
+        await run._runtime.resolve("other", HAPPENED)
     await outcome(run.step("mail", runs.does("mail", EOFError())))
     with raises_reason(OperationRejected, "halt_too_young"):
-        await WorkflowControl(run).resolve("mail", HAPPENED, min_age=60)
-    await WorkflowControl(run).resolve("mail", HAPPENED)
-    await WorkflowControl(run).resolve("mail", dataclasses.replace(HAPPENED, by="bob"))
+        await run._runtime.resolve("mail", HAPPENED, min_age=60)
+    await run._runtime.resolve("mail", HAPPENED)
+    await run._runtime.resolve("mail", dataclasses.replace(HAPPENED, by="bob"))
     with raises_reason(OperationRejected, "already_resolved"):
-        await WorkflowControl(run).resolve("mail", NOT)
+        await run._runtime.resolve("mail", NOT)
 
 
 @pytest.mark.rule("a-memo-equals-its-journal")
@@ -247,7 +246,7 @@ async def test_a_workflow_killed_at_each_failpoint_repeats_nothing_unsafe_and_ha
                 halts += 1
                 number = NUMBERS[result.name]
                 happened = StatedOutcome("happened", "ann", value=f"receipt {number}")
-                await WorkflowControl(runs.run).resolve(result.name, happened if number in charged else NOT)
+                await runs.run._runtime.resolve(result.name, happened if number in charged else NOT)
         assert result == ["receipt 1", "receipt 2", "receipt 3", "receipt 4"]
         assert [charged.count(number) for number in (1, 2, 3)] == [1, 1, 1]
         await runs.step.audit()

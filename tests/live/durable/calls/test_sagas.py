@@ -22,7 +22,6 @@ from agentbook.base.errors import (
     ToolError,
     UsageError,
 )
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.reconcilers import did_not_happen, happened, unknown
 from agentbook.durable.journal.records import ErrorInfo, Pause, SagaCompensated, SagaFailed, StepRuling
 from agentbook.durable.journal.resolutions import StatedOutcome
@@ -110,7 +109,7 @@ async def test_a_saga_that_exits_normally_is_never_compensated(runs, trip):
     with pytest.raises(RollingBack):
         await trip.book(run)
         await run.step("more", runs.does("more"))
-    await WorkflowControl(run).compensate_remaining()
+    await run._runtime.compensate_remaining()
     assert trip.undone == []
     assert not await kinds(runs, SagaFailed)
 
@@ -179,7 +178,7 @@ async def test_a_halt_in_a_saga_compensates_nothing_and_the_saga_resumes_after_r
     halt = await outcome(trip.book(run, hotel=TimeoutError("no answer")))
     assert isinstance(halt, ResumeHalt)
     assert trip.undone == []
-    await WorkflowControl(run).resolve("hotel", StatedOutcome("happened", "ann", value="room 7"))
+    await run._runtime.resolve("hotel", StatedOutcome("happened", "ann", value="room 7"))
     assert await trip.book(run) == "booked"
     assert runs.starts == ["flight", "hotel", "car"]
     assert not await kinds(runs, SagaFailed)
@@ -245,7 +244,7 @@ async def test_a_rollback_halts_at_a_removed_step_until_an_operator_compensates_
     stopped = await without_hotel(run)
     assert "run.override('compensated', 'hotel')" in str(stopped.rollback_error)
     assert (stopped.compensated, trip.undone) == ((), [])
-    await WorkflowControl(run).record_override(StepRuling(name="hotel", was="hotel", ruling="undone", by="ann"))
+    await run._runtime.record_override(StepRuling(name="hotel", was="hotel", ruling="undone", by="ann"))
     assert (await without_hotel(run)).compensated == ("flight",)
     assert runs.starts == ["flight", "hotel", "car"]
 
@@ -390,7 +389,7 @@ async def test_an_unknown_step_stops_the_rollback_and_is_not_compensated_blindly
     assert isinstance(told.rollback_error, ResumeHalt)
     assert told.rollback_error.subject == runs.key("car")
     assert (told.unknown, told.compensated, trip.undone) == (("car",), (), [])
-    await WorkflowControl(run).resolve("car", StatedOutcome("happened", "ann", value="car 7"))
+    await run._runtime.resolve("car", StatedOutcome("happened", "ann", value="car 7"))
     aborted = await outcome(trip.book(run))
     assert aborted.compensated == ("car", "hotel", "flight")
     assert trip.undone[0] == ("car", "car 7")
@@ -405,7 +404,7 @@ async def test_a_step_that_did_not_happen_is_skipped_in_the_rollback(runs, trip)
     pause = (await kinds(runs, Pause))[-1]
     assert (pause.reason, pause.subjects, pause.seq) == ("halt", [runs.key("car")], halt.seq)
     run = await runs.holder()
-    await WorkflowControl(run).resolve("car", StatedOutcome("did_not_happen", "ann"))
+    await run._runtime.resolve("car", StatedOutcome("did_not_happen", "ann"))
     run = await runs.holder(waiting="pauses", undoing=CANCELLED)
     with pytest.raises(RollingBack):
         await trip.book(run)
@@ -486,7 +485,7 @@ async def test_a_holder_abandons_a_rollback_that_another_has_taken_over(runs, tr
     task.cancel()
     assert isinstance(await outcome(asyncio.wait_for(task, DEADLINE)), Stale)
     never.set()
-    await WorkflowControl(run).idle()
+    await run._runtime.idle()
     assert trip.undone == []
 
 
@@ -505,7 +504,7 @@ async def test_a_rollback_compensates_recorded_steps_and_starts_no_new_ones(runs
     task.cancel()
     go.set()
     assert isinstance(await outcome(task), asyncio.CancelledError)
-    await WorkflowControl(run).idle()
+    await run._runtime.idle()
     run = await runs.holder(waiting="pauses", undoing=CANCELLED)
 
     async def swallows():
@@ -580,18 +579,18 @@ async def test_each_step_of_a_saga_that_the_code_no_longer_enters_needs_an_opera
     with dies_at("after_step_attempt", "car"):
         await outcome(trip.book(await runs.holder()))
     run = await runs.holder(waiting="pauses", undoing=CANCELLED)
-    halt = await outcome(WorkflowControl(run).compensate_remaining())
+    halt = await outcome(run._runtime.compensate_remaining())
     assert isinstance(halt, ResumeHalt)
     run = await runs.holder()
-    await WorkflowControl(run).resolve("car", StatedOutcome("did_not_happen", "ann"))
+    await run._runtime.resolve("car", StatedOutcome("did_not_happen", "ann"))
     for missed in ("hotel", "flight"):
         run = await runs.holder(waiting="pauses", undoing=CANCELLED)
-        parked = await outcome(WorkflowControl(run).compensate_remaining())
+        parked = await outcome(run._runtime.compensate_remaining())
         assert f"run.override('compensated', {missed!r})" in str(parked)
         run = await runs.holder()
-        await WorkflowControl(run).record_override(StepRuling(name=missed, was=missed, ruling="undone", by="ann"))
+        await run._runtime.record_override(StepRuling(name=missed, was=missed, ruling="undone", by="ann"))
     run = await runs.holder(waiting="pauses", undoing=CANCELLED)
-    await WorkflowControl(run).compensate_remaining()
+    await run._runtime.compensate_remaining()
     assert trip.undone == []
     (failed,) = await kinds(runs, SagaFailed)
     assert failed.saga == "trip"
@@ -629,7 +628,7 @@ async def test_cancelling_a_run_ends_its_waits_without_a_pause(runs):
     await entered.wait()
     sleeping = asyncio.ensure_future(run.sleep("long", 3600))
     await asyncio.sleep(0)
-    await WorkflowControl(run).cancel()
+    await run._runtime.cancel()
     assert isinstance(await outcome(sleeping), asyncio.CancelledError)
     await outcome(flying)
     assert "pause" not in await runs.step.kinds()

@@ -29,7 +29,7 @@ from agentbook.base.errors import (
 )
 from agentbook.base.notices import AgentbookWarning
 from agentbook.base.settings import Settings
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
+from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.reconcilers import did_not_happen, happened, unknown
 from agentbook.durable.calls.replay.code_tasks import code_of
 from agentbook.durable.journal.records import ErrorInfo, Resolution, StepAttempt, StepError, StepRuling, StepValue
@@ -155,7 +155,7 @@ async def test_settings_and_step_options_define_which_errors_are_unknown(runs):
     run = await runs.holder(settings=Settings(unknown_errors=(name,)))
     assert isinstance(await outcome(run.step("b", runs.does("b", Lost()), failed_on=Lost)), Lost)
     assert isinstance(await outcome(run.step("a", runs.does("a", Lost()))), ResumeHalt)
-    await WorkflowControl(run).resolve("a", StatedOutcome("did_not_happen", "ada"))
+    await run._runtime.resolve("a", StatedOutcome("did_not_happen", "ada"))
     assert isinstance(await outcome(run.step("c", runs.does("c", KeyError()), unknown_on=KeyError)), ResumeHalt)
     assert [(await runs.told(name))[1] for name in "abc"] == ["unknown", "failed", "unknown"]
 
@@ -226,7 +226,7 @@ async def test_a_step_cancelled_between_its_intent_and_its_function_has_not_star
     async def cancels_after(record, **more):
         stored = await append(record, **more)
         if isinstance(stored, StepAttempt):
-            cutting.append(asyncio.create_task(WorkflowControl(run).cancel()))
+            cutting.append(asyncio.create_task(run._runtime.cancel()))
             await asyncio.sleep(0)
         return stored
 
@@ -259,7 +259,7 @@ async def test_cancelling_a_run_cancels_its_functions_and_records_them_as_unknow
     entered, go = asyncio.Event(), asyncio.Event()
     task = asyncio.create_task(run.step("charge", runs.held("charge", entered, go)))
     await entered.wait()
-    await WorkflowControl(run).cancel()
+    await run._runtime.cancel()
     assert isinstance(await outcome(task), asyncio.CancelledError)
     assert await runs.told("charge") == ["start", "unknown"]
     await runs.holder("pauses")
@@ -281,7 +281,7 @@ async def test_a_function_that_returns_despite_cancellation_keeps_its_value(runs
 
     task = asyncio.create_task(run.step("charge", finishes))
     await entered.wait()
-    await WorkflowControl(run).cancel()
+    await run._runtime.cancel()
     assert await outcome(task) == "done all the same"
 
 
@@ -298,7 +298,7 @@ async def test_an_error_caused_by_an_interruption_leaves_the_outcome_unknown(run
 
     task = asyncio.create_task(run.step("charge", tidies_up))
     await entered.wait()
-    await WorkflowControl(run).cancel()
+    await run._runtime.cancel()
     await outcome(task)
     assert await runs.told("charge") == ["start", "unknown"]
 
@@ -323,7 +323,7 @@ async def test_a_detached_function_is_recorded_and_is_cancelled_with_the_run(run
     await_it = asyncio.create_task(run.step("charge", runs.held("charge", entered, go)))
     await entered.wait()
     await_it.cancel()
-    await WorkflowControl(run).cancel()
+    await run._runtime.cancel()
     await cancelled(await_it)
     assert await runs.told("charge") == ["start", "unknown"]
 
@@ -334,7 +334,7 @@ async def test_a_step_in_flight_is_joined_and_cancelled_only_with_its_last_calle
     charge = runs.held("charge", entered, go)
     tasks = []
     for _ in range(2):  # two executions, as when a cell is run again
-        with code_of(WorkflowControl(run).new_try().root):
+        with code_of(run._runtime.new_try().root):
             tasks.append(asyncio.create_task(run.step("charge", charge, replay="safe")))
     await entered.wait()
     await cancelled(tasks[0])
@@ -479,7 +479,7 @@ async def test_with_other_arguments_a_name_is_another_step(runs):
     assert await run.step("charge", runs.does("charge", 2), 100, card="a") == 1
     with pytest.raises(StepMismatch):  # another cell, which has not called the first step
         await run.step("charge", runs.does("charge", 2), 200, card="a")
-    await WorkflowControl(run).record_override(StepRuling(name="charge", ruling="added", by="ada"))
+    await run._runtime.record_override(StepRuling(name="charge", ruling="added", by="ada"))
     assert await run.step("charge", runs.does("charge", 2), 200, card="a") == 2
     assert [record.name for record in await runs.step.records() if isinstance(record, StepValue)] == [
         "charge",
@@ -583,8 +583,8 @@ async def test_a_reconciler_is_asked_before_an_operator(runs, verdict, plain):
 async def test_a_resolution_in_the_cell_that_holds_the_run_is_written_under_its_claim(runs, answer):
     run = await runs.holder("in_place")
     assert isinstance(await outcome(run.step("charge", runs.does("charge", TimeoutError()))), ResumeHalt)
-    await WorkflowControl(run).resolve("charge", answer)
-    await WorkflowControl(run).resolve(runs.key("charge"), answer)
+    await run._runtime.resolve("charge", answer)
+    await run._runtime.resolve(runs.key("charge"), answer)
     for again in (False, True):
         run = await runs.holder("in_place") if again else run
         result = await outcome(run.step("charge", runs.does("charge", "ran again")))
@@ -647,8 +647,8 @@ async def test_a_halt_waits_for_calls_in_flight_and_starts_no_others(runs):
         await run.step("charge", runs.does("charge", TimeoutError()))
 
     async def release_after_the_halt():
-        while not run._pausing._halted:
-            await run._pausing.next_change()
+        while not run._runtime.pausing._halted:
+            await run._runtime.pausing.next_change()
         go.set()
 
     *results, _ = await asyncio.gather(slow_then_mail(), charge(), release_after_the_halt(), return_exceptions=True)
@@ -739,14 +739,14 @@ async def test_a_step_may_have_any_name_and_be_resolved_by_it(runs, name):
     run = await runs.holder("pauses")
     assert isinstance(await outcome(run.step(name, runs.does(name, EOFError()))), ResumeHalt)
     again = await runs.holder()
-    await WorkflowControl(again).resolve(name, HAPPENED)
+    await again._runtime.resolve(name, HAPPENED)
     assert await again.step(name, runs.does(name)) == "receipt 7"
 
 
 async def test_tool_calls_with_different_keys_never_share_a_step(runs):
     run = await runs.holder("raises", prefix="k1/")
     await run.step("x", runs.does("x", 1))
-    other = type(run)(runs.journal, dataclasses.replace(run._services, prefix="k2/"))
+    other = type(run)(WorkflowRuntime(runs.journal, dataclasses.replace(run._runtime.services, prefix="k2/")))
     assert await other.step("x", runs.does("x", 2)) == 2
 
 

@@ -17,7 +17,6 @@ from agentbook import workflow
 from agentbook.base.clock import SettableClock
 from agentbook.base.errors import ConfigError, Fenced, OperationRejected, QuestionPending, ResumeHalt, Sleeping
 from agentbook.durable.calls.named.step_functions import Task
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
 from agentbook.durable.journal.records import Answer, Question, Timer
 
@@ -94,7 +93,7 @@ async def test_an_hours_wait_in_a_cell_is_interrupted_at_once_and_survives(runs,
     run = await runs.holder("in_place", clock=clock)
     sleeping = asyncio.create_task(run.sleep("cool-off", 3600))
     await until(lambda: runs.journal.writer.fold.facts.timers)
-    await asyncio.wait_for(WorkflowControl(run).cancel(), DEADLINE)
+    await asyncio.wait_for(run._runtime.cancel(), DEADLINE)
     assert isinstance(await cancelled(sleeping), asyncio.CancelledError)
     clock.advance(timedelta(seconds=3600))
     await asyncio.wait_for((await runs.holder("in_place", clock=clock)).sleep("cool-off", 3600), DEADLINE)
@@ -313,7 +312,7 @@ async def test_a_question_with_an_invalid_schema_is_rejected_before_it_is_asked(
 
 async def test_equal_concurrent_questions_of_two_tasks_are_two_questions(runs, clock):
     run = await runs.holder("pauses", clock=clock)
-    with WorkflowControl(run).code():
+    with run._runtime.code():
         await asyncio.gather(run.ask("q", "?"), run.ask("q", "?"), return_exceptions=True)
     assert (await runs.step.kinds()).count("question") == 2
     assert (await runs.step.records())[-1].wait.questions == ["q", "q·2"]

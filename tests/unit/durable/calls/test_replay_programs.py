@@ -18,7 +18,7 @@ from agentbook.base.errors import AgentbookError, Paused, Signal
 from agentbook.base.settings import Settings
 from agentbook.book.runtime.loop_thread import LoopThread
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
-from agentbook.durable.calls.named.workflow_control import WorkflowControl
+from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, open_journal, reopen_journal
 from agentbook.durable.calls.reconcilers import did_not_happen, happened
 from agentbook.durable.calls.replay.code_tasks import UserLoop
@@ -185,7 +185,7 @@ class Process:
             self.journal.release_memory()
             return decode(world.stored[-1].data, self.paused)
         except ValueError as error:
-            await WorkflowControl(self.run).drain()
+            await self.run._runtime.drain()
             await self.journal.writer.settled()  # as a worker's commit does, before another attempt can claim
             return f"failed: {error}"
         except (AgentbookError, Signal) as error:
@@ -195,15 +195,15 @@ class Process:
     async def _work(self):
         world = self.world
         how = {"clock": world, "answers": world.answer, "last_answer": world.last_answer}
-        self.run = run = WorkflowContext(self.journal, RunServices(waiting="pauses", **how))
+        self.run = run = WorkflowContext(WorkflowRuntime(self.journal, RunServices(waiting="pauses", **how)))
 
         async def do(name, safe, *more):
             how = {"replay": "safe"} if safe else {"reconcile": world.tells}
             return await run.step(name, world.does, name, safe, *more, **how)
 
-        with WorkflowControl(run).code():
+        with run._runtime.code():
             self.result = await perform(self.program, do, self.seen, run)
-        await WorkflowControl(run).idle()
+        await run._runtime.idle()
 
 
 async def a_try(world, program, stays):

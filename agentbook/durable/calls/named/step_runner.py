@@ -1,0 +1,399 @@
+"""`StepRunner`: what happens between the code's `await` of an identified step and its result.
+
+The step itself takes the path in `call_path.py`. If it is blocked, its caller waits in place or the run pauses, and the
+step takes the path again (internals/calls.md, Waiting).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from datetime import datetime
+from typing import cast
+
+from agentbook.base.errors import (
+    AlreadyDone,
+    HaltSignal,
+    ResumeHalt,
+    RunCancelledError,
+    RunFailed,
+    RunHalted,
+    SagaAborted,
+    StepMismatch,
+)
+from agentbook.base.ids import step_key
+from agentbook.durable.calls.effect_keys import Busy
+from agentbook.durable.calls.gate import ForkDiverged
+from agentbook.durable.calls.named import agent_calls, parallel, reruns
+from agentbook.durable.calls.named.parallel import Completed
+from agentbook.durable.calls.named.questions_and_sleeps import (
+    QuestionsAndSleeps,
+)
+from agentbook.durable.calls.named.step_functions import (
+    StepCall,
+    editable,
+    named_arguments,
+)
+from agentbook.durable.calls.named.step_matching import take_back
+from agentbook.durable.calls.named.step_tasks import HeldStep, StepOutcome
+from agentbook.durable.calls.named.steps import Steps
+from agentbook.durable.calls.pausing import PauseCoordinator, UsageChecks
+from agentbook.durable.calls.replay.code_execution import (
+    CodeExecution,
+    RaisedError,
+    execution_behind,
+    execution_of,
+)
+from agentbook.durable.calls.replay.code_tasks import CodeTask, logical_time, running_steps
+from agentbook.durable.calls.tool_call_types import halt_for_other_run
+from agentbook.durable.journal.approval_requests import approval_id, approval_prompt
+from agentbook.durable.journal.records import Answer, Mismatch, Observed, StepAbandoned, StepRuling
+from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
+from agentbook.durable.journal.workflow_records import Metadata
+
+RUN_ENDINGS = (RunFailed, SagaAborted, RunCancelledError)
+"""The errors of a wait for a run that has ended."""
+
+
+class StepRunner:
+    """Runs steps for the code that awaits them: waits while they are blocked, and delivers outcomes in replay order."""
+
+    __slots__ = (
+        "_checks",
+        "_in_cell",
+        "_journal",
+        "_main",
+        "_pausing",
+        "_place",
+        "_refused",
+        "_services",
+        "_steps",
+        "_waits",
+    )
+
+    def __init__(
+        self,
+        steps: Steps,
+        pausing: PauseCoordinator,
+        waits: QuestionsAndSleeps,
+        checks: UsageChecks,
+        main: CodeExecution,
+    ) -> None:
+        self._steps = steps
+        self._pausing = pausing
+        self._waits = waits
+        self._checks = checks
+        self._main = main
+        self._journal = steps.journal
+        self._services = steps.services
+        self._place = steps.writer.place
+        self._in_cell = steps.in_cell
+        self._refused: CodeTask | None = None
+
+    async def perform(self, call: StepCall) -> object:
+        """Run an identified step, wait through any halt, and return its value or raise its error."""
+        caller = call.caller
+        assert caller is not None, "the call has been matched"
+        execution = execution_of(caller)
+
+        async def run() -> list[StepOutcome]:
+            if call.agent is not None:
+                self._services.on_agent(call.name, call.agent)
+                return [await agent_calls.outcome(self._steps, self._pausing, call, caller, self._waits.mode)]
+            return [await self._steps.run(call)]
+
+        entered = False
+        received = False
+        execution.awaited[call.name] = None
+        try:
+            async with self._pausing.active_call():
+                entered = True
+                (ended,) = await self.outcomes(caller, [call], run)
+                received = True
+                if ended.error is not None:
+                    raise ended.error
+                return self._steps.value(call)
+        except asyncio.CancelledError:
+            if call.options.replay == "safe":
+                may_be_unrecorded = not self._in_cell
+            else:
+                may_be_unrecorded = call.options.repeat and not (entered and call.agent)
+            if may_be_unrecorded and not received:
+                # A repetition must reuse the step's name, or a replay would confuse the two.
+                take_back([call], caller)
+            raise
+        finally:
+            execution.awaited.pop(call.name, None)
+
+    async def outcomes(
+        self,
+        caller: CodeTask,
+        calls: Sequence[StepCall],
+        run: Callable[[], Awaitable[list[StepOutcome]]],
+        group: tuple[str, Metadata] | None = None,
+    ) -> list[StepOutcome]:
+        """Run steps and return their outcomes in replay order. After a halt, try again once the run resumes."""
+        execution = execution_of(caller)
+        task = asyncio.current_task()
+        assert task is not None, "a coroutine runs in a task"
+        unsafe = [call.name for call in calls if call.options.replay == "unsafe"]
+        shielded = len(unsafe) == len(calls) and group is None and not (calls and calls[0].agent)
+        cancellations = task.cancelling()
+        returned = False
+        effects = [call.name for call in calls if call.has_effects]
+        execution.abandoned.started(effects, caller)
+        try:
+            follows_timeout = execution.cancelled_calls and unsafe
+            is_keyed = any(call.effect for call in calls)
+            if follows_timeout and not execution.abandoned.blocking(self._steps.facts, caller, is_keyed=is_keyed):
+                await self._waits.pin_cancelled_calls(caller)
+            if calls and self._steps.facts.fired:
+                was_shielded = shielded and not any(map(self._steps.waits_for_key, calls))
+                await self._waits.replay_timeout(calls[0].name, caller=caller, shielded=was_shielded)
+            ends = await run()
+            while await self._wait_if_blocked(caller, calls, ends, group):
+                ends = await run()
+            await self._deliver(caller, calls, ends, shielded=shielded)
+            returned = True
+            execution.abandoned.returned(effects)
+            if is_keyed:
+                execution.abandoned.abandon(self._already_done(calls))
+            return ends
+        except BaseException as error:
+            execution.abandoned.abandon(effects, is_halt=not isinstance(error, asyncio.CancelledError))
+            raise
+        finally:
+            cancelled = task.cancelling() > cancellations
+            if cancelled and calls and self._in_cell:
+                safe_step = calls[0].what if calls[0].replay == "safe" else None
+                self._waits.note_cancelled(caller, calls[0].name, safe_step)
+            caller.overdue = returned and cancelled  # the timeout ends the code's next call instead
+
+    async def in_order(
+        self, name: str, calls: list[StepCall], metadata: Metadata, caller: CodeTask
+    ) -> AsyncIterator[Completed]:
+        """Run steps, and yield their results in the order that is recorded under `name`."""
+        ends: list[StepOutcome] = []
+        yielded: set[str] = set()
+        order = parallel.in_order(self._steps, self._steps.named, name, calls, ends, metadata)
+        try:
+            while True:
+                # The call is not active between items, because the caller may stop iterating.
+                async with self._pausing.active_call():
+                    done = await anext(order, None)
+                    if done is None and await self._wait_if_blocked(caller, calls, ends, (name, metadata)):
+                        ends.clear()
+                        order = parallel.in_order(self._steps, self._steps.named, name, calls, ends, metadata)
+                        continue
+                    if done is None:
+                        await self._deliver(caller, calls, ends)
+                        execution_of(caller).abandoned.abandon(self._already_done(calls))
+                        parallel.raise_failures(self._steps, calls, ends, self._services.prefix)
+                        return
+                    if done.name in yielded:
+                        continue
+                    yielded.add(done.name)
+                    record = self._steps.facts.steps[done.name].final_record
+                    assert record is not None, "it has a value"
+                    await execution_of(caller).receive(record.seq, record.at)
+                yield Completed(done.asked.removeprefix(self._services.prefix), self._steps.value(done))
+        except asyncio.CancelledError:
+            execution_of(caller).abandoned.abandon(call.name for call in calls if call.name not in yielded)
+            raise
+
+    def _already_done(self, calls: Sequence[StepCall]) -> list[str]:
+        """Return the steps that have raised ``AlreadyDone`` in the code. An adapter's error goes to its model."""
+        steps = self._steps.facts.steps
+        names = [call.name for call in calls if not call.is_adapter_call]
+        return [name for name in names if name in steps and steps[name].is_unserved_duplicate]
+
+    async def _wait_if_blocked(
+        self,
+        caller: CodeTask,
+        calls: Sequence[StepCall],
+        ends: Sequence[StepOutcome],
+        group: tuple[str, Metadata] | None,
+    ) -> bool:
+        """Halt the run if a step has no outcome. Return True when the run resumes, or False if nothing was blocked.
+
+        If the code cannot be suspended, as in a cell, raise `ResumeHalt` or `StepMismatch` instead.
+        """
+        if len(ends) == 1 and ends[0].record is not None:
+            return False  # fast path
+        over_budget = [end.error for end in ends if isinstance(end.error, HaltSignal) and end.error.over is not None]
+        if over_budget and self._waits.mode == "pauses":
+            await self._pausing.wait(over_budget[0])
+            return True
+        if calls and calls[0].waits_for_run and await self._halt_with_other_run(ends[0].error):
+            return True
+        parallel.failures(ends)
+        halted = tuple(end.halted for end in ends if end.halted is not None)
+        refused = [end.refused for end in ends if end.refused is not None]
+        held = [end.held for end in ends if end.held is not None]
+        try:
+            if halted:
+                cause = next(end.error for end in ends if end.halted is halted[0])
+                await self.halt(halted, cause)
+            elif refused:
+                await self.refuse(refused[0], caller)
+            elif held:
+                await self._ask_about(held[0])
+            else:
+                return False
+        except (ResumeHalt, StepMismatch, ForkDiverged):
+            take_back(calls, caller, group)
+            raise
+        return True
+
+    async def halt(self, halted: tuple[Halted, ...], why: BaseException | None) -> None:
+        """Wait until an operator has resolved some calls. Raise `ResumeHalt` if the code cannot be suspended."""
+        nested = bool(running_steps(self._journal))
+        if self._waits.mode == "pauses" and not nested:
+            await self._pausing.wait(*(unpaused_halt(call, brief=True) for call in halted))
+            return
+        if self._waits.mode == "pauses":
+            for call in halted:
+                self._pausing.add_nested_halt(call)
+        raise unpaused_halt(halted[0], book=self._journal.writer.book) from why
+
+    async def _halt_with_other_run(self, error: BaseException | None) -> bool:
+        """Halt this run if the run that it awaits has an unknown outcome. Return True when this run resumes.
+
+        The code is suspended if possible, because an exception would cancel sibling tasks and run ``finally`` blocks.
+        """
+        if error is None or self._waits.mode != "pauses" or self._journal.host is None:
+            return False
+        halt = halt_for_other_run(error, self._place.run)
+        if halt is None:
+            return False
+        await self._pausing.wait(halt)
+        return True
+
+    async def _ask_about(self, held: HeldStep) -> None:
+        """Wait until the user has approved or denied a step, or has resumed a fork that has diverged."""
+        call, why = held
+        if isinstance(why, Busy):
+            await self._wait_for_key(call, why)
+            return
+        if isinstance(why, ForkDiverged):
+            if self._waits.mode != "pauses":
+                raise why
+            await self._pausing.wait(HaltSignal(self._place.run, str(why)))
+            return
+        name = call.for_gate(self._services.prefix).name
+        self._checks.not_inside("a step that needs an approval, such as", name)
+        prompt = approval_prompt(name, named_arguments(call, self._journal.writer.redactor), why.reason)
+        id_ = approval_id(step_key(self._place.run, self._place.step, call.name))
+        offer = editable(call, self._journal.writer.redactor)
+        answer = cast("Answer", await self._waits.ask(id_, prompt, bool, raw=True, step=call, editable=offer))
+        # The prompt omits captured values. If they have changed since the answer, the step is held again.
+        if self._steps.facts.questions[answer.id].digest == call.digest:
+            self._steps.decisions[call.name, call.digest] = answer
+
+    async def _wait_for_key(self, call: StepCall, busy: Busy) -> None:
+        """Wait until a step should ask for its effect key again."""
+        if busy.sleep is None:
+            return
+        # The code's own timeout takes precedence, because it would not fire in a halted run.
+        timers = execution_behind(call).timers
+        has_timeout = call.caller is not None and any(map(timers.due_for, call.caller.lineage()))
+        signal = busy.sleep if busy.halt is None or has_timeout else busy.halt
+        if self._waits.mode == "raises":
+            raise signal
+        if not self._in_cell:
+            await self._pausing.wait(signal)
+        elif busy.halt is not None:
+            raise RunHalted(self._place.run, busy.halt.cause, None)
+        else:
+            await self._services.clock.wait_until(datetime.fromisoformat(busy.sleep.until))
+
+    async def refuse(self, mismatch: StepMismatch, caller: CodeTask) -> None:
+        """Halt the run for a call that the gate has refused. Raise `mismatch` if the code cannot be suspended."""
+        if self._waits.mode != "pauses" or self._journal.host is None:
+            execution_of(caller).refusal = mismatch
+            self._refused = caller
+            if mismatch.abandoned and self._steps.facts.refused_fallbacks.get(mismatch.attempted) != mismatch.recorded:
+                await self._journal.writer.append(StepAbandoned(name=mismatch.recorded, fallback=mismatch.attempted))
+            raise mismatch
+        after = execution_of(caller).visible_errors() if mismatch.abandoned else []
+        details = Mismatch.of(mismatch).model_copy(update={"after": after})
+        await self._pausing.wait(
+            HaltSignal(self._place.run, f"{type(mismatch).__name__}: {mismatch}", mismatch=details)
+        )
+
+    async def note_override(self, override: StepRuling) -> None:
+        """Lift the latest refusal that `refuse` has raised, because the user has decided about the call."""
+        refused = self._refused
+        self._refused = None
+        if refused is None:
+            return
+        execution = execution_of(refused)
+        refusal = execution.refusal
+        execution.refusal = None
+        if refusal is None or not refusal.abandoned:
+            return
+        if (override.ruling, override.name) == ("added", refusal.attempted):
+            # so that the cell times out or fails again, and reaches the call
+            await self._waits.pin_cancelled_calls(refused)
+            errors = execution.unpinned_errors(self._steps.facts)
+            if errors:
+                await self._journal.writer.append(Observed(after=errors))
+
+    def _delivers_results(self) -> bool:
+        return not (self._journal.stopped or self._main.over)
+
+    async def _deliver(
+        self, caller: CodeTask, calls: Sequence[StepCall], ends: Sequence[StepOutcome], *, shielded: bool = False
+    ) -> None:
+        """Wait until the steps' outcomes are released to their caller, and record which errors it has observed.
+
+        If `shielded`, keep waiting even if a timeout or a sibling cancels the caller.
+        """
+        execution = execution_of(caller)
+        last = ends[0] if len(ends) == 1 else max(ends, key=lambda end: end.seq, default=StepOutcome())
+        if self._in_cell and calls and calls[0].blocks_caller:
+            execution.order.release(last.seq)  # the cell's other tasks cannot run first
+        elif last.seq:
+            keeps_waiting = self._delivers_results if shielded else None
+            await execution.receive(last.seq, last.at, keeps_waiting)
+        for call in calls:
+            if call.options.replay == "unsafe":
+                self._note_finished(execution, call)
+        failed = [end for end in ends if end.error is not None and end.seq]
+        if failed:
+            self._note_errors(execution, calls, failed)
+
+    def _note_finished(self, execution: CodeExecution, call: StepCall) -> None:
+        """Note that the code receives the outcome of an unsafe step, and report a call that only shares a result."""
+        finished = execution.matched.finished
+        is_first = call.name not in finished
+        if is_first:
+            finished[call.name] = logical_time()
+        step = self._steps.facts.steps.get(call.name)
+        if step is not None and call.effect:
+            execution.abandoned.received_by_key(self._steps.facts, step)
+            return
+        if (is_first and self._place.iteration == 0) or call.role not in (None, "tool"):
+            return
+        if step is None or step.final_record is None or step.interruption:
+            return
+        if is_first and step.final_record.iteration == self._place.iteration:
+            return  # otherwise an earlier turn of a handler has made the call
+        name = call.asked.removeprefix(self._services.prefix)
+        try:
+            reruns.note_equal_call(self._journal, call, name, has_ended=self._checks.ended)
+        except Warning as error:  # a filter may raise warnings
+            execution.withhold(self._steps.facts, call, error)
+            raise
+
+    def _note_errors(self, execution: CodeExecution, calls: Sequence[StepCall], failed: Sequence[StepOutcome]) -> None:
+        by_name = {call.name: call for call in calls}
+        for end in failed:
+            assert end.error is not None, "the step has failed"
+            call = by_name.get(end.name, calls[0])  # only the outcomes of a group have names
+            execution.mark_observed(end.seq)
+            execution.raised[id(end.error)] = RaisedError(end.error, end.seq, call)
+            is_final = isinstance(end.error, AlreadyDone) or (call.waits_for_run and isinstance(end.error, RUN_ENDINGS))
+            is_users = call.described is None or call.waits_for_run
+            if is_users and not is_final and self._services.undoing is None:
+                reruns.warn_of_old_error(self._journal, call, end.seq, has_ended=self._checks.ended)
