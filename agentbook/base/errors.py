@@ -803,10 +803,7 @@ class Sleeping(Paused):
         name: The name of the sleep.
         until: The time at which the run resumes (RFC 3339).
         seq: The sequence number of the pause record.
-        busy_key: The `BusyKey`, if the run waits for an effect key.
     """
-
-    busy_key: object = None
 
     def __init__(self, run: str, name: str, until: str) -> None:
         super().__init__(f"Run {run} is sleeping ({name}) until {until}")
@@ -824,11 +821,9 @@ class HaltSignal(Paused):
         over: The `Overrun`, if the run has reached a limit.
         mismatch: The `Mismatch`, if an unsafe call was refused.
         error: The exception, if the run's code has raised one.
-        busy_key: The `BusyKey`, if the run has waited too long for an effect key.
     """
 
     error: Exception | None = None
-    busy_key: object = None
 
     def __init__(self, run: str, cause: str, *, over: object = None, mismatch: object = None) -> None:
         super().__init__(f"Run {run} is halted: {cause}")

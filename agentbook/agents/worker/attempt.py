@@ -27,8 +27,8 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.halt_messages import DETAIL, handle_code, how_to_resume
+from agentbook.durable.calls.holds import halt_for_other_run
 from agentbook.durable.calls.replay.code_tasks import is_cancelled
-from agentbook.durable.calls.tool_call_types import halt_for_other_run
 from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.tool_results import as_written, error_info
 from agentbook.durable.runs.snapshots import BATCH_LABEL, CODE_LABEL, RunSnapshot

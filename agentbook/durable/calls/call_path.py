@@ -18,6 +18,7 @@ from typing import Generic, NamedTuple, TypeVar
 from agentbook.base.errors import Signal
 from agentbook.durable.calls import effect_keys
 from agentbook.durable.calls.effect_naming import Effect
+from agentbook.durable.calls.holds import Hold
 from agentbook.durable.journal.fenced_writer import Before, Writer
 from agentbook.durable.journal.records import Resolution
 
@@ -36,13 +37,18 @@ class FunctionResult(NamedTuple):
 class DurableCall(ABC, Generic[Outcome]):
     """One pass of an identified call through its phases. A call that had to wait makes another pass, as a new object.
 
-    A phase returns an outcome to end the pass, or None to go on to the next phase.
+    A phase returns an outcome or a `Hold` to end the pass, or None to continue with the next phase.
+
+    Attributes:
+        on_late: receives a value that this turn can no longer record (internals/calls.md, Late results). `execute`
+            sets it if the call must not be repeated.
     """
 
     writer: Writer
+    on_late: Callable[[object], None] | None = None
 
-    async def perform(self) -> Outcome:
-        """Return the call's outcome: from the journal if possible, and otherwise by executing the call.
+    async def perform(self) -> Outcome | Hold:
+        """Return the call's outcome, from the journal or by executing the call. Return a `Hold` if the call must wait.
 
         An exception of the function is part of the outcome. Only signals, cancellation and journal errors are raised.
         """
@@ -54,7 +60,7 @@ class DurableCall(ABC, Generic[Outcome]):
         if refusal is not None:
             return refusal
 
-        async def run() -> Outcome:
+        async def run() -> Outcome | Hold:
             if self.was_interrupted():
                 recovered = await self.recover()
                 if recovered is not None:
@@ -69,25 +75,27 @@ class DurableCall(ABC, Generic[Outcome]):
 
         return await self.supervise(run)
 
-    async def record_intent(self) -> Outcome | None:
+    async def record_intent(self) -> Outcome | Hold | None:
         """Take the call's effect key, if it has one, and record that the call starts."""
         effect = self.effect_to_take()
         if effect is None:
             return await self.start()
         taken = await effect_keys.begin(self.writer, effect, self.write_intent)
         if isinstance(taken, effect_keys.Busy):
-            return await self.wait_for_key(taken)
+            await self.record_wait(taken.duplicate)
+            return taken.hold
         if isinstance(taken, effect_keys.Duplicate):
             return await self.start_as_duplicate(taken)
         return await self.start()
 
-    async def record_outcome(self, result: FunctionResult) -> Outcome:
+    async def record_outcome(self, result: FunctionResult) -> Outcome | Hold:
         """Record the function's value or error."""
         if result.error is None:
             try:
                 return await self.record_value(result.value)
             except Signal:
-                self.report_late(result.value)  # the turn has ended, but the effect has happened
+                if self.on_late is not None:
+                    self.on_late(result.value)  # the turn has ended, but the effect has happened
                 raise
         outcome = await self.record_error(result.error, result)
         if outcome is None:
@@ -95,27 +103,30 @@ class DurableCall(ABC, Generic[Outcome]):
         assert outcome is not None, "a call that may still be in flight is not started again"
         return outcome
 
-    async def recover(self) -> Outcome | None:
+    async def recover(self) -> Outcome | Hold | None:
         """Find out how an interrupted call has ended. It may start again only if it did not happen."""
         return await self.settle_unknown(None)
 
-    async def settle_unknown(self, error: BaseException | None) -> Outcome | None:
+    async def settle_unknown(self, error: BaseException | None) -> Outcome | Hold | None:
         """Ask the reconciler about an unknown outcome. `error` is what the function has raised in this pass."""
         resolution = await self.reconcile(live=error is not None)
         if isinstance(resolution, str):
             return await self.report_unknown(resolution, error)
         return await self.apply_resolution(resolution)
 
-    def supervise(self, run: Callable[[], Awaitable[Outcome]]) -> Awaitable[Outcome]:
+    def supervise(self, run: Callable[[], Awaitable[Outcome | Hold]]) -> Awaitable[Outcome | Hold]:
         """Run the phases after the admission. By default they run in the caller's task, and are cancelled with it."""
         return run()
 
+    async def record_wait(self, duplicate: effect_keys.Duplicate) -> None:
+        """Record that the call waits for its effect key. By default, a waiting call has no record."""
+
     @abstractmethod
-    async def recorded_outcome(self) -> Outcome | None:
+    async def recorded_outcome(self) -> Outcome | Hold | None:
         """Return the outcome that the journal holds for the call."""
 
     @abstractmethod
-    async def admit(self) -> Outcome | None:
+    async def admit(self) -> Outcome | Hold | None:
         """Apply the gate's decision: refuse the call, replace its function with a given outcome, or let it pass."""
 
     @abstractmethod
@@ -129,10 +140,6 @@ class DurableCall(ABC, Generic[Outcome]):
     @abstractmethod
     async def write_intent(self, once: object = None, before: Before = None) -> int:
         """Append the intent, and return its sequence. The arguments are those of `effect_keys.WriteIntent`."""
-
-    @abstractmethod
-    async def wait_for_key(self, busy: effect_keys.Busy) -> Outcome:
-        """Return the outcome that makes the caller wait, because another call is using the effect key."""
 
     @abstractmethod
     async def start_as_duplicate(self, duplicate: effect_keys.Duplicate) -> Outcome | None:
@@ -151,23 +158,19 @@ class DurableCall(ABC, Generic[Outcome]):
         """Record the value that `execute` has returned."""
 
     @abstractmethod
-    async def record_error(self, error: BaseException, result: FunctionResult) -> Outcome | None:
+    async def record_error(self, error: BaseException, result: FunctionResult) -> Outcome | Hold | None:
         """Record the function's error. Return None if it leaves the effect unknown."""
-
-    @abstractmethod
-    def report_late(self, value: object) -> None:
-        """Hand over a value that this turn can no longer record (internals/calls.md, Late results)."""
 
     @abstractmethod
     async def reconcile(self, *, live: bool) -> Resolution | str:
         """Ask the call's reconciler, as `reconcilers.resolve` does."""
 
     @abstractmethod
-    async def apply_resolution(self, resolution: Resolution) -> Outcome | None:
+    async def apply_resolution(self, resolution: Resolution) -> Outcome | Hold | None:
         """Return the reconciled result, or let a call that did not happen start again."""
 
     @abstractmethod
-    async def report_unknown(self, reason: str, error: BaseException | None) -> Outcome:
+    async def report_unknown(self, reason: str, error: BaseException | None) -> Outcome | Hold:
         """Halt the run or inform the caller, as `on_unknown` says. `reason` is why the reconciler could not decide."""
 
 

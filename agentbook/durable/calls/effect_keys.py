@@ -10,17 +10,19 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
 from typing import NamedTuple
 
 from agentbook.base import codec
-from agentbook.base.errors import AlreadyDone, HaltSignal, OutcomeUnknown, Sleeping, ToolError, ValueNotJournalable
+from agentbook.base.errors import AlreadyDone, OutcomeUnknown, ToolError, ValueNotJournalable
 from agentbook.base.failpoints import failpoint
 from agentbook.base.ids import root_of
 from agentbook.base.notices import NOT_EXECUTED, notify
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.gate import Use
+from agentbook.durable.calls.holds import Hold, KeyHalt
 from agentbook.durable.journal import effect_ledger
 from agentbook.durable.journal.effect_ledger import FREE, UNDECIDED, Entry, KeyState
 from agentbook.durable.journal.fenced_writer import Writer
@@ -46,15 +48,9 @@ class Duplicate(NamedTuple):
 
 
 class Busy(NamedTuple):
-    """Another call is using the key. Nothing is recorded. Ask again at once, or after `sleep`.
+    """Another call is using the key. `duplicate` describes the call as not started, for a caller that records that."""
 
-    Attributes:
-        halt: replaces `sleep` once the owner has held the key for `Settings.key_wait_limit`.
-        duplicate: describes the call as not started, for a caller that records its wait.
-    """
-
-    sleep: Sleeping | None
-    halt: HaltSignal | None
+    hold: Hold
     duplicate: Duplicate
 
 
@@ -207,21 +203,20 @@ async def _wait(writer: Writer, effect: Effect, state: KeyState) -> Busy:
     delay = min(max(held / 4, _SHORTEST_DELAY), _LONGEST_DELAY)
     if held < _IN_PLACE_SECONDS:
         await asyncio.sleep(delay)
-        return Busy(None, None, duplicate)
+        return Busy(Hold(), duplicate)
     run = writer.place.run
-    sleep = Sleeping(run, f"for {key}", timestamp(writer.clock.now() + timedelta(seconds=delay)))
-    sleep.busy_key = key
+    hold = Hold(until=writer.clock.now() + timedelta(seconds=delay), reason=str(key), busy_key=key)
     limit = writer.connection.settings.key_wait_limit
     if held < limit or state.root == root_of(run):
-        return Busy(sleep, None, duplicate)
+        return Busy(hold, duplicate)
     where = "in an open saga" if state.status == "provisional" else "for a call in flight"
-    halt = HaltSignal(
+    halt = KeyHalt(
         run,
         f"{effect.function} was not started: run {key.owner} has held the key {key.key!r} {where} for over {limit:g} s."
         f"\nLet that run finish, or call book.get({key.owner!r}).cancel(). Then this run can continue.",
+        key,
     )
-    halt.busy_key = key
-    return Busy(sleep, halt, duplicate)
+    return Busy(replace(hold, signals=(halt,)), duplicate)
 
 
 def _unknown_duplicate(writer: Writer, effect: Effect, state: KeyState) -> Duplicate:

@@ -21,7 +21,6 @@ from agentbook.durable.calls.replay.code_timers import CodeTimers
 from agentbook.durable.calls.replay.replay_order import yield_to_loop
 from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.calls.scopes import running_tool
-from agentbook.durable.calls.tool_call_types import Blocked
 from agentbook.durable.journal.records import Commit, timestamp
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
 
@@ -78,7 +77,7 @@ class PauseCoordinator:
         if outer is not None:
             outer._timers += self._timers
         self._calls = self._rechecks = 0
-        self._blocked: list[Blocked] = []
+        self._blocked: list[Sequence[Paused]] = []
         self._nested_halts: list[Halted] = []
         self._watching: list[asyncio.Future[None]] = []
         self._pausing: asyncio.Task[None] | None = None
@@ -170,9 +169,8 @@ class PauseCoordinator:
             raise ConfigError(
                 f"Cannot wait inside step {inside[-1]!r}. Wait before or after the step, in the run's own code."
             )
-        blocked = Blocked(tuple(signals))
         rechecks = self._rechecks
-        self._blocked.append(blocked)
+        self._blocked.append(signals)
         self.changed()
         try:
             # Calls that were created together with this one may not have started yet.
@@ -202,7 +200,7 @@ class PauseCoordinator:
                 assert self._signal is not None, "the run is paused"
                 return self._signal
         finally:
-            self._blocked.remove(blocked)
+            self._blocked.remove(signals)
             self.changed()
 
     def recheck(self) -> None:
@@ -295,7 +293,7 @@ class PauseCoordinator:
     def _signals(self) -> list[Paused]:
         signals: list[Paused] = []
         for blocked in self._blocked:
-            signals.extend(blocked.signals)
+            signals.extend(blocked)
         return signals
 
     async def _fires_soon(self) -> bool:

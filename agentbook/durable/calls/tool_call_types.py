@@ -1,16 +1,11 @@
-"""The types of a tool call: the call, its outcome, and the signals of a blocked call. `tool_calls.py` runs the calls.
-
-A blocked call raises a `Paused` signal whose `seq` is 0, because no pause is recorded yet. The run pauses after the
-call's siblings have finished and are recorded, since a pause is the holder's last record.
-"""
+"""The types of a tool call: the call, and its outcome. `positional/tool_calls.py` runs the calls."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import math
 import types
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -20,23 +15,15 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.errors import (
-    HaltSignal,
     OutcomeUnknown,
-    Paused,
-    QuestionPending,
-    ResumeHalt,
-    Sleeping,
     ToolError,
     UsageError,
 )
-from agentbook.base.halt_messages import DETAIL, describe_unknown, handle_code, how_to_resolve
-from agentbook.base.ids import outside_key, root_of
+from agentbook.base.ids import outside_key
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.step_identity import without_partial
-from agentbook.durable.journal.fold import Fold
-from agentbook.durable.journal.records import ErrorInfo, Interruption, OnUnknown, Pause, Replay, ToolResult, Wait
-from agentbook.durable.journal.unknown_outcomes import cause_of_halts
+from agentbook.durable.journal.records import ErrorInfo, Interruption, OnUnknown, Replay, ToolResult
 
 T = TypeVar("T")
 
@@ -331,63 +318,12 @@ def outcome_of(name: str, record: ToolResult, how: How) -> ToolOutcome:
     return ToolOutcome(name, output=codec.decode(record.output), source=how)
 
 
-@dataclass(frozen=True, slots=True)
-class Blocked:
-    """The result of a tool call that must wait, before the pause is recorded. The call's intent stays open."""
-
-    signals: tuple[Paused, ...]
-
-
 class CodeHost(Protocol):
     """Keeps a turn's code suspended while the run waits. `gone` is True once that code must never continue."""
 
     gone: bool
 
     async def suspend(self, signal: BaseException, *, early: bool) -> None: ...
-
-
-def is_unpaused(signal: Paused) -> bool:
-    return isinstance(signal, ResumeHalt | QuestionPending | Sleeping | HaltSignal) and not signal.seq
-
-
-def halt_for_other_run(signal: BaseException, run: str) -> HaltSignal | None:
-    """Return the halt of `run` if `signal` is the `ResumeHalt` of another run, such as that of `book.once`."""
-    if not isinstance(signal, ResumeHalt) or root_of(signal.run) == root_of(run):
-        return None
-    what = f"it waits for run {signal.run}{DETAIL}{describe_unknown(signal.name, signal.cause)}"
-    advice = how_to_resolve(signal.run, signal.subject, signal.key, signal.cause)
-    return HaltSignal(run, f"{what}\n{advice} Then call {handle_code(run)}.resume().")
-
-
-def pause_of(signals: Sequence[Paused], fold: Fold) -> tuple[Pause, Paused]:
-    """Merge the signals of blocked calls into one pause record. Also return the first signal of the highest rank.
-
-    An unknown outcome outranks any other halt, a halt outranks a question, and a question outranks a sleep. Questions
-    are listed in the order in which they were asked, followed by those of sub-agents.
-    """
-    head = fold.head or 0
-    own = fold.facts.questions
-    halts = {signal.subject: signal for signal in reversed(signals) if isinstance(signal, ResumeHalt)}
-    pending = {signal.question: signal for signal in signals if isinstance(signal, QuestionPending)}
-    questions = sorted(pending, key=lambda id_: own[id_].seq if id_ in own else math.inf)
-    sleeps = sorted((signal for signal in signals if isinstance(signal, Sleeping)), key=lambda sleep: sleep.until)
-    if halts:
-        ordered = list(reversed(halts.values()))
-        subjects = [signal.subject for signal in ordered]
-        return Pause(reason="halt", subjects=subjects, cause=cause_of_halts(ordered), head=head), ordered[0]
-    halt = next((signal for signal in signals if isinstance(signal, HaltSignal)), None)
-    if halt is not None:
-        pause = Pause(reason="parked", cause=halt.cause, head=head)
-        details = {"over": halt.over, "mismatch": halt.mismatch, "busy_key": halt.busy_key}
-        return pause.model_copy(update={name: value for name, value in details.items() if value is not None}), halt
-    wait: dict[str, object] = {"until": sleeps[0].until} if sleeps else {}
-    busy_keys = [sleep.busy_key for sleep in sleeps if sleep.busy_key is not None]
-    if busy_keys:
-        wait["busy_key"] = busy_keys[0]
-    if questions:
-        wait["questions"] = questions
-        return Pause(reason="question", wait=Wait.model_validate(wait), head=head), pending[questions[0]]
-    return Pause(reason="sleep", wait=Wait.model_validate(wait), head=head), sleeps[0]
 
 
 @dataclass(frozen=True, slots=True)

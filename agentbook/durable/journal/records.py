@@ -98,12 +98,14 @@ class Wait(Part, frozen=True):
         until: a deadline (RFC 3339 UTC).
         modes: input modes that wake the run.
         questions: ids of questions whose answer wakes the run.
+        reason: what a held call waits for, if the deadline is only its next try.
         busy_key: an effect key for which the run asks again at the deadline.
     """
 
     until: str | None = None
     modes: list[str] | None = None
     questions: list[str] | None = None
+    reason: str | None = None
     busy_key: BusyKey | None = None
 
 

@@ -31,9 +31,10 @@ from agentbook.base.ids import outside_key
 from agentbook.durable.calls.call_path import ms_since
 from agentbook.durable.calls.effect_naming import effect_of_input
 from agentbook.durable.calls.gate import NewCall
+from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.positional.approvals import Admitted, Settled
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
-from agentbook.durable.calls.tool_call_types import Blocked, PreparedCall, ToolCall
+from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall
 from agentbook.durable.journal import approval_requests, replay_by_position
 from agentbook.durable.journal.error_outcomes import names_interruption
 from agentbook.durable.journal.fold import PastCall
@@ -294,19 +295,19 @@ class RemoteTurn:
         places = list(enumerate(map(_prepared, calls), first))
         identified = [self._unless_own(decision) for decision in runner.identify(places)]
         decisions = await runner.approvals.settle(places, identified)
-        if isinstance(decisions, Blocked):
+        if isinstance(decisions, Hold):
             raise await self._journal.block(decisions.signals)
         decided = [(*place, decision) for place, decision in zip(places, decisions, strict=True)]
         await self._halt_if_unresolved(decided)
         instructions: list[Instruction] = []
         signals: list[Paused] = []
         for position, call, decision in decided:
-            blocked = await self._begin(position, call, decision)
-            if blocked is None:
+            hold = await self._begin(position, call, decision)
+            if hold is None:
                 instructions.append(self._instruction(cast("PastCall", self._calls[position])))
             else:
                 instructions.append(Instruction(do="wait"))
-                signals += blocked.signals
+                signals += hold.as_signals(self._writer.place.run)
         # A pause would give the calls that are about to run an unknown outcome, so it is left to the next request.
         if signals and all(instruction.do != "run" for instruction in instructions):
             raise await self._journal.block(signals)
@@ -321,12 +322,12 @@ class RemoteTurn:
             return
         signals: list[Paused] = []
         for position, call, decision in unresolved:
-            halt = cast("Blocked", await self._journal.runner.run(position, call, decision))
+            halt = cast("Hold", await self._journal.runner.run(position, call, decision))
             signals += halt.signals
         raise await self._journal.block(signals)
 
-    async def _begin(self, position: int, call: PreparedCall, decision: Settled) -> Blocked | None:
-        """Record a call's intent, and its result if the worker must not run it. Return `Blocked` if it must wait."""
+    async def _begin(self, position: int, call: PreparedCall, decision: Settled) -> Hold | None:
+        """Record a call's intent, and its result if the worker must not run it. Return a `Hold` if it must wait."""
         runner = self._journal.runner
         if isinstance(decision, replay_by_position.Recorded):
             return None
@@ -336,7 +337,7 @@ class RemoteTurn:
             begun = await runner.begin(position, call, decision)
         if begun is None:
             self._started[position] = time.perf_counter()
-        return begun if isinstance(begun, Blocked) else None
+        return begun if isinstance(begun, Hold) else None
 
     def _unless_own(self, decision: ToolDecision) -> ToolDecision:
         """Let a worker run a call whose intent it recorded itself: a repeated request means the reply was lost."""

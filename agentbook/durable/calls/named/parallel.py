@@ -123,7 +123,7 @@ async def race(
         if tasks:
             await asyncio.wait(tasks)
         outcomes = [task.result() for task in tasks if not task.cancelled()]
-        return [outcome for outcome in outcomes if winner is None or outcome.held is None]  # a held loser never starts
+        return [outcome for outcome in outcomes if winner is None or outcome.hold is None]  # a held loser never starts
 
 
 async def in_order(

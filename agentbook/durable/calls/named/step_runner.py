@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from datetime import datetime
+from dataclasses import replace
 from typing import cast
 
 from agentbook.base.errors import (
@@ -22,8 +22,8 @@ from agentbook.base.errors import (
     StepMismatch,
 )
 from agentbook.base.ids import step_key
-from agentbook.durable.calls.effect_keys import Busy
 from agentbook.durable.calls.gate import ForkDiverged
+from agentbook.durable.calls.holds import Hold, halt_for_other_run
 from agentbook.durable.calls.named import agent_calls, parallel, reruns
 from agentbook.durable.calls.named.parallel import Completed
 from agentbook.durable.calls.named.questions_and_sleeps import (
@@ -35,7 +35,7 @@ from agentbook.durable.calls.named.step_functions import (
     named_arguments,
 )
 from agentbook.durable.calls.named.step_matching import take_back
-from agentbook.durable.calls.named.step_tasks import HeldStep, StepOutcome
+from agentbook.durable.calls.named.step_tasks import StepOutcome
 from agentbook.durable.calls.named.steps import Steps
 from agentbook.durable.calls.pausing import PauseCoordinator, UsageChecks
 from agentbook.durable.calls.replay.code_execution import (
@@ -45,7 +45,6 @@ from agentbook.durable.calls.replay.code_execution import (
     execution_of,
 )
 from agentbook.durable.calls.replay.code_tasks import CodeTask, logical_time, running_steps
-from agentbook.durable.calls.tool_call_types import halt_for_other_run
 from agentbook.durable.journal.approval_requests import approval_id, approval_prompt
 from agentbook.durable.journal.records import Answer, Mismatch, Observed, StepAbandoned, StepRuling
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
@@ -229,7 +228,7 @@ class StepRunner:
         parallel.failures(ends)
         halted = tuple(end.halted for end in ends if end.halted is not None)
         refused = [end.refused for end in ends if end.refused is not None]
-        held = [end.held for end in ends if end.held is not None]
+        held = [(end.name, end.hold) for end in ends if end.hold is not None]
         try:
             if halted:
                 cause = next(end.error for end in ends if end.halted is halted[0])
@@ -237,7 +236,9 @@ class StepRunner:
             elif refused:
                 await self.refuse(refused[0], caller)
             elif held:
-                await self._ask_about(held[0])
+                name, hold = held[0]
+                call = next((call for call in calls if call.name == name), calls[0])  # only a group's ends have names
+                await self._wait_out(call, hold)
             else:
                 return False
         except (ResumeHalt, StepMismatch, ForkDiverged):
@@ -269,43 +270,39 @@ class StepRunner:
         await self._pausing.wait(halt)
         return True
 
-    async def _ask_about(self, held: HeldStep) -> None:
-        """Wait until the user has approved or denied a step, or has resumed a fork that has diverged."""
-        call, why = held
-        if isinstance(why, Busy):
-            await self._wait_for_key(call, why)
+    async def _wait_out(self, call: StepCall, hold: Hold) -> None:
+        """Wait until a held step should be tried again. Raise if the code can neither pause nor wait in place."""
+        if hold.needs_approval:
+            await self._ask_approval(call, hold.reason)
             return
-        if isinstance(why, ForkDiverged):
-            if self._waits.mode != "pauses":
-                raise why
-            await self._pausing.wait(HaltSignal(self._place.run, str(why)))
+        if hold.is_over:
             return
+        timers = execution_behind(call).timers
+        has_timeout = call.caller is not None and any(map(timers.due_for, call.caller.lineage()))
+        if has_timeout and hold.until is not None:
+            hold = replace(hold, signals=())  # the code's own timeout would not fire in a halted run
+        signal, *others = hold.as_signals(self._place.run)
+        if self._waits.mode == "pauses":
+            await self._pausing.wait(signal, *others)
+        elif hold.error is not None or not self._in_cell:
+            raise hold.error or signal
+        elif isinstance(signal, HaltSignal):
+            raise RunHalted(self._place.run, signal.cause, None)
+        else:
+            assert hold.until is not None, "a step is held for an approval, by a halt or until a time"
+            await self._services.clock.wait_until(hold.until)
+
+    async def _ask_approval(self, call: StepCall, reason: str) -> None:
+        """Wait until the user has approved or denied a step."""
         name = call.for_gate(self._services.prefix).name
         self._checks.not_inside("a step that needs an approval, such as", name)
-        prompt = approval_prompt(name, named_arguments(call, self._journal.writer.redactor), why.reason)
+        prompt = approval_prompt(name, named_arguments(call, self._journal.writer.redactor), reason)
         id_ = approval_id(step_key(self._place.run, self._place.step, call.name))
         offer = editable(call, self._journal.writer.redactor)
         answer = cast("Answer", await self._waits.ask(id_, prompt, bool, raw=True, step=call, editable=offer))
         # The prompt omits captured values. If they have changed since the answer, the step is held again.
         if self._steps.facts.questions[answer.id].digest == call.digest:
             self._steps.decisions[call.name, call.digest] = answer
-
-    async def _wait_for_key(self, call: StepCall, busy: Busy) -> None:
-        """Wait until a step should ask for its effect key again."""
-        if busy.sleep is None:
-            return
-        # The code's own timeout takes precedence, because it would not fire in a halted run.
-        timers = execution_behind(call).timers
-        has_timeout = call.caller is not None and any(map(timers.due_for, call.caller.lineage()))
-        signal = busy.sleep if busy.halt is None or has_timeout else busy.halt
-        if self._waits.mode == "raises":
-            raise signal
-        if not self._in_cell:
-            await self._pausing.wait(signal)
-        elif busy.halt is not None:
-            raise RunHalted(self._place.run, busy.halt.cause, None)
-        else:
-            await self._services.clock.wait_until(datetime.fromisoformat(busy.sleep.until))
 
     async def refuse(self, mismatch: StepMismatch, caller: CodeTask) -> None:
         """Halt the run for a call that the gate has refused. Raise `mismatch` if the code cannot be suspended."""

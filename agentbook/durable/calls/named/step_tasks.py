@@ -13,8 +13,8 @@ from agentbook.base.errors import (
     StepMismatch,
     ToolError,
 )
-from agentbook.durable.calls import effect_keys, gate
 from agentbook.durable.calls.call_path import FunctionResult
+from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.named.step_functions import Function, OnLate, StepCall
 from agentbook.durable.calls.named.step_functions import call as call_function
 from agentbook.durable.calls.replay.code_tasks import StepScope
@@ -30,13 +30,6 @@ from agentbook.durable.journal.workflow_records import recorded_error
 log = logging.getLogger(__name__)
 
 
-class HeldStep(NamedTuple):
-    """A step that has not started, because it needs an approval or its fork has diverged."""
-
-    call: StepCall
-    why: gate.AskApproval | gate.ForkDiverged | effect_keys.Busy
-
-
 class StepOutcome(NamedTuple):
     """The outcome of a step, as its callers receive it.
 
@@ -44,7 +37,7 @@ class StepOutcome(NamedTuple):
         record: the final record, if there is one: the step's value or its resolution.
         halted: set if the outcome is unknown, and an operator must resolve the step.
         refused: set if the gate did not let the step start.
-        held: set if the step must wait for the user before it starts.
+        hold: set if the step must wait before it starts.
         seq: the sequence of the record that holds this outcome, or 0 if none is stored. `at` is its time.
         name: the step's name in the journal, if the step is one of a group.
     """
@@ -53,7 +46,7 @@ class StepOutcome(NamedTuple):
     error: BaseException | None = None
     halted: Halted | None = None
     refused: StepMismatch | None = None
-    held: HeldStep | None = None
+    hold: Hold | None = None
     seq: int = 0
     at: str = ""
     name: str = ""
@@ -95,7 +88,7 @@ class InFlightStep:
     storing_outcome = False
     callers = 0
     order = 0
-    outcome: StepOutcome | BaseException | None = None
+    outcome: StepOutcome | Hold | BaseException | None = None
     _task: asyncio.Task[None] | None = None
     _cancellable: asyncio.Task[object] | None = None
 
@@ -105,12 +98,12 @@ class InFlightStep:
         self._scope = StepScope(journal, call.name, call.caller)
         self._waiters: list[asyncio.Future[None]] = []
 
-    def start(self, work: Awaitable[StepOutcome], on_end: Callable[[InFlightStep], None]) -> None:
+    def start(self, work: Awaitable[StepOutcome | Hold], on_end: Callable[[InFlightStep], None]) -> None:
         """Start the step. `on_end` is called when the step has finished, before any waiting caller resumes."""
         # Not `create_task`: the loop's task factory is only for the tasks of the run's code.
         self._task = asyncio.Task(self._work(work, on_end), name=f"step {self.name}")
 
-    async def _work(self, work: Awaitable[StepOutcome], on_end: Callable[[InFlightStep], None]) -> None:
+    async def _work(self, work: Awaitable[StepOutcome | Hold], on_end: Callable[[InFlightStep], None]) -> None:
         try:
             self.outcome = await work
         except BaseException as error:  # noqa: BLE001 - the step's callers raise it

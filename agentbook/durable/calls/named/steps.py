@@ -40,6 +40,7 @@ from agentbook.durable.calls import effect_keys, gate, mismatches
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.call_path import DurableCall, FunctionResult, ms_since
 from agentbook.durable.calls.effect_naming import Effect
+from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.named.step_functions import (
     Function,
     OnLate,
@@ -52,7 +53,7 @@ from agentbook.durable.calls.named.step_functions import (
     shown_arguments,
     shown_input,
 )
-from agentbook.durable.calls.named.step_tasks import HeldStep, InFlightStep, StepOutcome, recorded_outcome
+from agentbook.durable.calls.named.step_tasks import InFlightStep, StepOutcome, recorded_outcome
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.reconcilers import Verdict, fence_argument, resolve, verdict_of
 from agentbook.durable.calls.replay.code_execution import execution_behind
@@ -106,11 +107,11 @@ class Steps:
         self.services = services
         self.in_cell = services.waiting == "in_place"
 
-    def run(self, call: StepCall) -> Awaitable[StepOutcome]:
+    async def run(self, call: StepCall) -> StepOutcome:
         """Take an identified step through `DurableCall.perform`."""
-        if call.agent is not None:
-            return AgentStep(self, call).perform()
-        return DurableStep(self, call).perform()
+        kind = DurableStep if call.agent is None else AgentStep
+        outcome = await kind(self, call).perform()
+        return StepOutcome(hold=outcome) if isinstance(outcome, Hold) else outcome
 
     @property
     def facts(self) -> Facts:
@@ -200,7 +201,7 @@ class Steps:
         await DurableStep(self, call).reconcile(live=False)
         return self.facts.steps[call.name].resolution
 
-    async def join(self, call: StepCall, running: InFlightStep) -> StepOutcome:
+    async def join(self, call: StepCall, running: InFlightStep) -> StepOutcome | Hold:
         """Wait for the outcome of a step in flight."""
         cancellation: asyncio.CancelledError | None = None
         running.callers += 1
@@ -217,8 +218,8 @@ class Steps:
             running.callers -= 1
         if isinstance(running.outcome, BaseException):
             raise running.outcome
-        if cancellation is not None and running.outcome.held is not None:
-            raise cancellation  # the step only waits for its key, so there is no effect to shield
+        if cancellation is not None and isinstance(running.outcome, Hold):
+            raise cancellation  # the step has not started, so there is no effect to shield
         return running.outcome
 
     async def _leave(self, call: StepCall, running: InFlightStep) -> None:
@@ -242,7 +243,7 @@ class Steps:
             elif was_idle and execution.order.empty:
                 return
 
-    def launch(self, running: InFlightStep, work: Awaitable[StepOutcome]) -> None:
+    def launch(self, running: InFlightStep, work: Awaitable[StepOutcome | Hold]) -> None:
         self.in_flight[running.name] = running
         running.start(work, self._ended)
 
@@ -295,7 +296,6 @@ class DurableStep(DurableCall[StepOutcome]):
 
     _has_intent = False
     _output: CallOutput | None = None
-    _on_late: OnLate | None = None
     _fields_before: dict[str, object] | None = None
 
     def __init__(self, steps: Steps, call: StepCall) -> None:
@@ -311,7 +311,7 @@ class DurableStep(DurableCall[StepOutcome]):
     def _facts(self) -> Facts:
         return self.writer.fold.facts
 
-    async def recorded_outcome(self) -> StepOutcome | None:
+    async def recorded_outcome(self) -> StepOutcome | Hold | None:
         call = self.call
         if call.effect and self._steps.waits_for_key(call):
             await execution_behind(call).order.replayed()  # a recorded timeout or result may cancel the wait again
@@ -346,7 +346,7 @@ class DurableStep(DurableCall[StepOutcome]):
         if is_replayed and step.marker and self._facts.is_removed(call.name):
             self.writer.append_soon(Observed(matched=call.name, args=call.digest))
 
-    async def admit(self) -> StepOutcome | None:
+    async def admit(self) -> StepOutcome | Hold | None:
         call = self.call
         facts = self._facts
         if self._services.undoing is not None or (facts.failed and facts.is_rolling_back(call.sagas)):
@@ -376,13 +376,13 @@ class DurableStep(DurableCall[StepOutcome]):
         in_doubt = code.unmatched or code.abandoned or code.refusal or code.withheld or self._facts.refused_fallbacks
         return bool(in_doubt or len(code.tasks) > 1 or self._steps.has_tool_calls)
 
-    async def _pass_gate(self) -> StepOutcome | None:
+    async def _pass_gate(self) -> StepOutcome | Hold | None:
         try:
             return self._apply_decision(await self._ask_gate())
         except InvalidInput as invalid:
             return StepOutcome(error=invalid)
         except gate.ForkDiverged as diverged:
-            return StepOutcome(held=HeldStep(self.call, diverged))
+            return Hold(signals=(HaltSignal(self.writer.place.run, str(diverged)),), error=diverged)
         except gate.UnknownToolCallError as error:
             return StepOutcome(halted=error.earlier.halted)
         except StepMismatch as mismatch:
@@ -412,7 +412,7 @@ class DurableStep(DurableCall[StepOutcome]):
         replay_state = execution.replay_state(self._journal, call.asked, call)
         return await self._journal.admit(new, replay_state)
 
-    def _apply_decision(self, decision: gate.Admission) -> StepOutcome | None:
+    def _apply_decision(self, decision: gate.Admission) -> Hold | None:
         if isinstance(decision, gate.Use):
             self._answer_with(decision)
             return None
@@ -424,7 +424,7 @@ class DurableStep(DurableCall[StepOutcome]):
             self.call = call.with_metadata(unmatched=newest)
         self._apply_approved_edits()
         if isinstance(decision, gate.AskApproval):
-            return StepOutcome(held=HeldStep(self.call, decision))
+            return Hold(reason=decision.reason, needs_approval=True)
         return None
 
     def _apply_approved_edits(self) -> None:
@@ -473,14 +473,14 @@ class DurableStep(DurableCall[StepOutcome]):
         )
         return StepOutcome(refused=detailed)
 
-    def supervise(self, run: Callable[[], Awaitable[StepOutcome]]) -> Awaitable[StepOutcome]:
+    def supervise(self, run: Callable[[], Awaitable[StepOutcome | Hold]]) -> Awaitable[StepOutcome | Hold]:
         """Give the step its own task, so that its outcome is recorded even if its caller is cancelled."""
         if self.call.role == "model" and not self.call.is_answered:
             run = partial(self._within_budget, run)
         self._steps.launch(self._running, run())
         return self._steps.join(self.call, self._running)
 
-    async def _within_budget(self, run: Callable[[], Awaitable[StepOutcome]]) -> StepOutcome:
+    async def _within_budget(self, run: Callable[[], Awaitable[StepOutcome | Hold]]) -> StepOutcome | Hold:
         """Execute a model request if the budgets cover it. Where the run cannot pause, only count the request."""
         tally = self._journal.tally
         can_wait = not (self._services.unsafe_tool or running_steps(self._journal))
@@ -493,14 +493,14 @@ class DurableStep(DurableCall[StepOutcome]):
                 outcome = await run()
         except HaltSignal as over_budget:
             return StepOutcome(error=over_budget)
-        if tally is not None and outcome.record is not None:
+        if tally is not None and isinstance(outcome, StepOutcome) and outcome.record is not None:
             tally.add(usage_in(outcome.record))
         return outcome
 
     def was_interrupted(self) -> bool:
         return self._steps.is_unknown(self.call)
 
-    async def recover(self) -> StepOutcome | None:
+    async def recover(self) -> StepOutcome | Hold | None:
         step = self._facts.steps[self.call.name]
         await self.writer.decide_pending()  # a record whose caller was cancelled may be stored by now
         if step.outcome_unknown:
@@ -527,16 +527,16 @@ class DurableStep(DurableCall[StepOutcome]):
         self._has_intent = True
         return intent.seq
 
-    async def wait_for_key(self, busy: effect_keys.Busy) -> StepOutcome:
+    async def record_wait(self, duplicate: effect_keys.Duplicate) -> None:
+        """Record the step as not started, so that a replay knows what a timeout has cancelled."""
         call = self.call
-        if not (self._steps.waits_for_key(call) or call.is_adapter_call):
-            # Record the step as not started, so that a replay knows what a timeout has cancelled.
-            use, once = busy.duplicate
-            assert use.error is not None, "it says what the call waits for"
-            self.call = call.with_metadata(source=use.source)
-            await self.write_intent(once)
-            await self._named.store_error(call.name, use.error, "not_started")
-        return StepOutcome(held=HeldStep(call, busy))
+        if self._steps.waits_for_key(call) or call.is_adapter_call:
+            return
+        use, once = duplicate
+        assert use.error is not None, "it says what the call waits for"
+        self.call = call.with_metadata(source=use.source)
+        await self.write_intent(once)
+        await self._named.store_error(call.name, use.error, "not_started")
 
     async def start_as_duplicate(self, duplicate: effect_keys.Duplicate) -> StepOutcome | None:
         use, once = duplicate
@@ -588,7 +588,7 @@ class DurableStep(DurableCall[StepOutcome]):
     async def execute(self) -> FunctionResult:
         call = self.call
         if call.options.replay == "unsafe":
-            self._on_late = self._late_result_handler()
+            self.on_late = self._late_result_handler()
         if call.mutable:
             self._fields_before = fields_of_self(call)
         if call.described is not None and call.role != "tool":
@@ -614,7 +614,7 @@ class DurableStep(DurableCall[StepOutcome]):
         with step_span(call.name, call.described, call.options.replay, redact) as span:
             started = perf_counter()
             function = substituted(function_to_call(call), call, self._services.prefix)
-            result = await self._running.call(function, call.args, call.kwargs, call.options.timeout, self._on_late)
+            result = await self._running.call(function, call.args, call.kwargs, call.options.timeout, self.on_late)
             if call.described is not None and call.role != "tool":
                 role = call.described.with_request(request).ended(result.value, result.error, ms_since(started))
                 tracing.used(span, role.usage)
@@ -737,10 +737,6 @@ class DurableStep(DurableCall[StepOutcome]):
         if interrupted and outcome == "failed" and not isinstance(error, options.failed_on or ()):
             return "unknown"  # an error caused by the interruption says nothing about the effect
         return outcome
-
-    def report_late(self, value: object) -> None:
-        if self._on_late is not None:
-            self._on_late(value)
 
     async def reconcile(self, *, live: bool) -> Resolution | str:
         step = self._facts.steps[self.call.name]

@@ -20,8 +20,9 @@ from agentbook.base import codec
 from agentbook.base.errors import AnswerStopped, JournalError, QuestionPending
 from agentbook.durable.calls import effect_keys
 from agentbook.durable.calls.gate import AskApproval, Execute, NewToolCall, Use, supplied
+from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.journal_port import JournalPort
-from agentbook.durable.calls.tool_call_types import Answers, Blocked, PreparedCall, SubmittedAnswer, ToolCall
+from agentbook.durable.calls.tool_call_types import Answers, PreparedCall, SubmittedAnswer, ToolCall
 from agentbook.durable.journal import approval_requests, replay_by_position
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import Answer
@@ -78,8 +79,8 @@ class Approvals:
 
     async def settle(
         self, places: Sequence[tuple[int, PreparedCall]], matches: Sequence[replay_by_position.ToolDecision]
-    ) -> list[Settled] | Blocked:
-        """Pass the calls that would start through the gate. Return `Blocked` while any approval is pending."""
+    ) -> list[Settled] | Hold:
+        """Pass the calls that would start through the gate. Return a `Hold` while any approval is pending."""
         batch = _Batch(places, matches)
         settled: list[Settled] = []
         pending: list[QuestionPending] = []
@@ -99,7 +100,7 @@ class Approvals:
                 await self._named.store_answer(
                     approval_requests.approval_id(match.key), True, approval_requests.BY_RULE
                 )
-        return Blocked(tuple(pending))
+        return Hold(signals=tuple(pending))
 
     async def _pass_gate(
         self, position: int, prepared: PreparedCall, match: RunNow | RunAgain, batch: _Batch

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
@@ -26,21 +26,19 @@ from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.call_path import DurableCall, FunctionResult, ms_since
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.gate import Use
+from agentbook.durable.calls.holds import Hold, halt_for_other_run, is_unpaused
 from agentbook.durable.calls.journal_port import JournalPort
 from agentbook.durable.calls.positional.approvals import Admitted, Approvals, Settled, recorded_input
 from agentbook.durable.calls.reconcilers import reconciled
 from agentbook.durable.calls.scopes import CallScope, ToolScope
 from agentbook.durable.calls.tool_call_types import (
     Binding,
-    Blocked,
     CallProgress,
     How,
     PreparedCall,
     ToolCall,
     ToolContextPort,
     ToolOutcome,
-    halt_for_other_run,
-    is_unpaused,
     outcome_of,
 )
 from agentbook.durable.journal import replay_by_position
@@ -93,7 +91,7 @@ class ToolRunner:
                 _refuse_changed_kind(prepared, past.intent)
         return decisions
 
-    async def decide(self, places: Sequence[tuple[int, PreparedCall]]) -> list[Settled] | Blocked:
+    async def decide(self, places: Sequence[tuple[int, PreparedCall]]) -> list[Settled] | Hold:
         """Match the calls with the journal, and pass those that would start through the gate."""
         return await self.approvals.settle(places, self.identify(places))
 
@@ -130,25 +128,25 @@ class ToolRunner:
 
     async def run(
         self, position: int, prepared: PreparedCall, decision: Settled, slots: asyncio.Semaphore | None = None
-    ) -> ToolOutcome | Blocked:
+    ) -> ToolOutcome | Hold:
         """Take an identified call through `DurableCall.perform`. The call holds one of `slots`."""
         while True:
             outcome = await DurableToolCall(self, position, prepared, decision, slots).perform()
-            if isinstance(outcome, ToolOutcome) or outcome.signals:
+            if isinstance(outcome, ToolOutcome) or not outcome.is_over:
                 return outcome
 
-    async def begin(self, position: int, prepared: PreparedCall, admitted: Admitted) -> ToolOutcome | Blocked | None:
+    async def begin(self, position: int, prepared: PreparedCall, admitted: Admitted) -> ToolOutcome | Hold | None:
         """Record the intent of a call that a remote worker executes. Return its outcome if it must not run."""
         call = DurableToolCall(self, position, prepared, admitted)
-        blocked = await call.record_intent()
-        if blocked is not None:
-            return blocked
+        hold = await call.record_intent()
+        if hold is not None:
+            return hold
         if call.use is None:
             return None
         return await call.record_outcome(await call.execute())
 
 
-class DurableToolCall(DurableCall[ToolOutcome | Blocked]):
+class DurableToolCall(DurableCall[ToolOutcome]):
     """The phases of a tool call, in the order of `DurableCall.perform`.
 
     Attributes:
@@ -159,7 +157,6 @@ class DurableToolCall(DurableCall[ToolOutcome | Blocked]):
     _output: CallOutput
     _started_at: float
     _ms = 0.0
-    _on_late: Callable[[object], None] | None = None
     _has_returned = False
 
     def __init__(
@@ -238,7 +235,7 @@ class DurableToolCall(DurableCall[ToolOutcome | Blocked]):
     def was_interrupted(self) -> bool:
         return not isinstance(self._decision, Admitted)
 
-    async def recover(self) -> ToolOutcome | Blocked | None:
+    async def recover(self) -> ToolOutcome | Hold | None:
         self._how = "interrupted"
         if isinstance(self._decision, replay_by_position.Interrupted):
             self._intent = self._decision.intent
@@ -294,12 +291,6 @@ class DurableToolCall(DurableCall[ToolOutcome | Blocked]):
             fields["on_unknown"] = prepared.on_unknown
         return fields
 
-    async def wait_for_key(self, busy: effect_keys.Busy) -> Blocked:
-        signal = busy.halt or busy.sleep
-        if signal is None:
-            return Blocked(())  # ask again without pausing the run
-        return Blocked((signal,))
-
     async def start_as_duplicate(self, duplicate: effect_keys.Duplicate) -> None:
         self._answer_with(duplicate.use)
         await self.write_intent(duplicate.once)
@@ -341,8 +332,10 @@ class DurableToolCall(DurableCall[ToolOutcome | Blocked]):
         inside = None
         if self._journal.inside is not None:
             inside = self._journal.inside(self._key, self._name, self._replay)
+        on_late = None
         if self._may_not_repeat:
-            self._on_late = partial(self._journal.late_result, intent)
+            on_late = partial(self._journal.late_result, intent)
+            self.on_late = lambda stored: on_late(codec.decode(cast("JsonValue", stored)))  # as `execute` returns it
         once = intent.once.outside if intent.once else ""
         return Binding(
             run=writer.place.run,
@@ -354,7 +347,7 @@ class DurableToolCall(DurableCall[ToolOutcome | Blocked]):
             inside=inside,
             book=writer.book,
             fence=lambda: writer.claimed_at,
-            on_late=self._on_late,
+            on_late=on_late,
             once=once,
         )
 
@@ -402,13 +395,13 @@ class DurableToolCall(DurableCall[ToolOutcome | Blocked]):
     async def record_value(self, value: object) -> ToolOutcome:
         return await self._store_result(output=value, **self._output.fields(cast("JsonValue", value)))
 
-    async def record_error(self, error: BaseException, result: FunctionResult) -> ToolOutcome | Blocked | None:
+    async def record_error(self, error: BaseException, result: FunctionResult) -> ToolOutcome | Hold | None:
         if isinstance(error, Paused):
             signal = halt_for_other_run(error, self.writer.place.run) or error
             if not is_unpaused(signal):
                 raise error
             if self._replay == "safe":
-                return Blocked(signal.together or (signal,))  # its intent stays open, so that it runs again
+                return Hold(signals=signal.together or (signal,))  # its intent stays open, so that it runs again
         why = self._leaves_unknown(error)
         if why is not None:
             self._why_unknown = why
@@ -427,26 +420,22 @@ class DurableToolCall(DurableCall[ToolOutcome | Blocked]):
             return why_unknown(error, self._runner.unknown_errors)
         return None
 
-    def report_late(self, value: object) -> None:
-        if self._on_late is not None:
-            self._on_late(codec.decode(cast("JsonValue", value)))
-
     async def reconcile(self, *, live: bool) -> Resolution | str:
         past = self._past
         assert past.intent is not None, "a call that was started has an intent"
         value = self._approved_input(past.intent.key)
         return await reconciled(self.writer, past, self._prepared.reconcile, value, live=live)
 
-    async def apply_resolution(self, resolution: Resolution) -> ToolOutcome | Blocked:
+    async def apply_resolution(self, resolution: Resolution) -> ToolOutcome | Hold:
         if resolution.outcome != "did_not_happen":
             return await self._store(resolved_result(self._past), "resolved")
         position = self._past.position
         decisions = await self._runner.decide([(position, self._prepared)])
-        if isinstance(decisions, Blocked):
+        if isinstance(decisions, Hold):
             return decisions
         return await self._runner.run(position, self._prepared, decisions[0])
 
-    async def report_unknown(self, reason: str, error: BaseException | None) -> ToolOutcome | Blocked:
+    async def report_unknown(self, reason: str, error: BaseException | None) -> ToolOutcome | Hold:
         past = self._past
         assert past.intent is not None, "a call that was started has an intent"
         why = self._why_unknown
@@ -455,7 +444,7 @@ class DurableToolCall(DurableCall[ToolOutcome | Blocked]):
         if self._prepared.on_unknown == "halt":
             past.abandoned = True
             halt = unpaused_halt(Halted(past, why), brief=True)
-            return Blocked((halt,))
+            return Hold(signals=(halt,))
         interrupted = Interruption(partial=list(past.partial), cause=why)
         result = ToolResult(position=past.position, intent=past.intent.seq, interrupted=interrupted, ms=self._ms)
         return await self._store(result, self._how)

@@ -37,6 +37,7 @@ from agentbook.base.usage import Spent
 from agentbook.durable.calls import gate
 from agentbook.durable.calls.call_path import ms_since
 from agentbook.durable.calls.effect_naming import effect_of_input
+from agentbook.durable.calls.holds import Hold, pause_of
 from agentbook.durable.calls.journal_port import MakeToolContext
 from agentbook.durable.calls.pausing import PauseCoordinator
 from agentbook.durable.calls.positional.approvals import Settled
@@ -49,7 +50,6 @@ from agentbook.durable.calls.step_roles import TallyPort
 from agentbook.durable.calls.tool_call_types import (
     Answers,
     Approve,
-    Blocked,
     CallProgress,
     CodeHost,
     PreparedCall,
@@ -57,7 +57,6 @@ from agentbook.durable.calls.tool_call_types import (
     ToolCall,
     ToolOutcome,
     no_answers,
-    pause_of,
 )
 from agentbook.durable.journal import replay_by_position
 from agentbook.durable.journal.checkpoints import copied
@@ -513,7 +512,7 @@ class TurnJournal:
                 await self.writer.append(self._unanswered, what="a failed request whose error the code has caught")
             self._unanswered = None
             decisions = await self.runner.decide(places)
-            while isinstance(decisions, Blocked):
+            while isinstance(decisions, Hold):
                 await self._wait_for(decisions)
                 decisions = await self.runner.decide(places)
             if len(places) == 1:
@@ -570,9 +569,9 @@ class TurnJournal:
             while True:
                 async with slots:
                     result = await self.runner.run(position, prepared, decision, slots)
-                if not isinstance(result, Blocked):
+                if not isinstance(result, Hold):
                     return result
-                while isinstance(result, Blocked):
+                while isinstance(result, Hold):
                     self._working -= 1
                     try:
                         await self._wait_for(result)
@@ -740,10 +739,10 @@ class TurnJournal:
         strongest.together = tuple(signals)
         return strongest
 
-    async def _wait_for(self, blocked: Blocked) -> None:
+    async def _wait_for(self, hold: Hold) -> None:
         """Pause for a blocked call once all other calls have finished or are blocked. Return when the run resumes."""
         assert self.shared is not None, "every open journal has a coordinator"
-        signal = await self.shared.pause_for(blocked.signals)
+        signal = await self.shared.pause_for(hold.as_signals(self.writer.place.run))
         if signal is not None:
             await self.suspend(signal)
 
