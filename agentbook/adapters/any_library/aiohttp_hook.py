@@ -1,6 +1,6 @@
 """The hook on the sessions of aiohttp, which Google's async client uses if it is installed."""
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Send one HTTP request through a block's journal, whichever library makes it."""
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ A format reads a request and a reply into the library-neutral form that views us
 events. Where each token is an event, the pieces of a text are joined, because they would take 50 times the space.
 """
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

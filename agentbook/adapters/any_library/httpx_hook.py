@@ -1,6 +1,6 @@
 """The hook on the clients of httpx and httpx2, which have the same API."""
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

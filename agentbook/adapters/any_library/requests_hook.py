@@ -1,6 +1,6 @@
 """The hook on the sessions of requests."""
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Files, batches and other objects that a provider keeps. Unlike a model's reply, they change after being recorded."""
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

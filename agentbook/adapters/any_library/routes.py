@@ -3,7 +3,7 @@
 The patterns list what to journal, not what to exempt: an unknown route may return a credential, or have an effect.
 """
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

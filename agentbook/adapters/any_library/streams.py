@@ -1,6 +1,6 @@
 """Read a streamed reply as it arrives, and join the pieces of a secret so that the journal can redact it. Pure."""
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

@@ -648,13 +648,13 @@ class CellSaga(_Proxy):
 
     async def __aenter__(self) -> Self:
         await self._block.wait_for(self._saga.__aenter__())
-        self._saga._enclose(True)  # pyright: ignore[reportPrivateUsage]
+        self._block.runtime.sagas.enter_scope(self.name)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._saga._enclose(False)  # pyright: ignore[reportPrivateUsage]
+        self._block.runtime.sagas.leave_scope(self.name)
         await self._block.wait_for(self._saga.__aexit__(kind, error, trace))
 
     do = _Proxy._forwarded(Saga.do)

@@ -5,8 +5,6 @@ A cell waits in place. Anywhere else the run pauses: it holds no claim and no wo
 and are recorded. `PauseCoordinator` writes one pause for all blocked calls.
 """
 
-# pyright: reportPrivateUsage=false
-
 from __future__ import annotations
 
 import asyncio
@@ -87,6 +85,24 @@ class PauseCoordinator:
     def active_call(self) -> ActiveCall:
         """Return the context manager that encloses a durable call. During a halt, only nested calls can enter it."""
         return ActiveCall(self)
+
+    async def enter_call(self, *, is_nested: bool) -> None:
+        """Count a call as active, once the run lets it start. A nested call is part of one that is active already."""
+        if self._outer is not None:
+            await self._outer.admitted()
+        elif not is_nested and (self._closed or self._blocked or self._signal or self._pausing):
+            await self._admit()
+        self._calls += 1
+
+    async def exit_call(self, raised: BaseException | None, *, is_nested: bool) -> None:
+        """Stop counting a call, after pausing the run for halted steps inside it. `raised` is the call's exception."""
+        try:
+            can_pause = raised is None or (isinstance(raised, Paused) and not self._signal)
+            if self._nested_halts and can_pause and not is_nested:
+                await self.wait()
+        finally:
+            self._calls -= 1
+            self.changed()
 
     async def wait(self, *signals: Paused) -> None:
         """Pause the run for a blocked call, once no other call is active. Call it inside `active_call`.
@@ -259,15 +275,6 @@ class PauseCoordinator:
                 return
             await self.journal.suspend(self._signal)
 
-    async def _pause_for_nested_halts(self, raised: BaseException | None) -> None:
-        """Pause the run for halted steps inside a call that is ending. `raised` is that call's exception."""
-        if raised is None or (isinstance(raised, Paused) and not self._signal):
-            await self.wait()
-
-    @property
-    def _delays_calls(self) -> bool:
-        return bool(self._closed or self._blocked or self._signal or self._pausing)
-
     @property
     def _busy(self) -> bool:
         if self._calls or self._in_flight or any(timers.replaying for timers in self._timers):
@@ -337,10 +344,9 @@ class ActiveCall:
 
     def __init__(self, pausing: PauseCoordinator) -> None:
         self._pausing = pausing
-        self._nested = running_steps(pausing.journal) or running_tool(pausing.journal.writer)
+        self._nested = bool(running_steps(pausing.journal) or running_tool(pausing.journal.writer))
 
     async def __aenter__(self) -> None:
-        pausing = self._pausing
         self._caller = caller = active_task.get()
         if caller is not None:
             caller.callbacks = 0
@@ -348,26 +354,16 @@ class ActiveCall:
                 raise_overdue(caller)
         active_task.set(None)  # until the call ends, the running code is the library's and not the caller's
         try:
-            if pausing._outer is not None:
-                await pausing._outer.admitted()
-            elif not self._nested and pausing._delays_calls:
-                await pausing._admit()
+            await self._pausing.enter_call(is_nested=self._nested)
         except BaseException:
             active_task.set(caller)
             raise
-        pausing._calls += 1
 
     async def __aexit__(self, kind: object, raised: BaseException | None, trace: object) -> None:
-        pausing = self._pausing
         try:
-            try:
-                if pausing._nested_halts and not self._nested:
-                    await pausing._pause_for_nested_halts(raised)
-            finally:
-                pausing._calls -= 1
-                pausing.changed()
+            await self._pausing.exit_call(raised, is_nested=self._nested)
             if not self._nested:
-                await pausing.journal.return_to_code(raised)
+                await self._pausing.journal.return_to_code(raised)
         finally:
             active_task.set(self._caller)
 

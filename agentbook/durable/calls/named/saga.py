@@ -96,15 +96,8 @@ class Saga:
     async def __aenter__(self) -> Self:
         await self._sagas.enter(self._full)
         self._inside = True
-        self._enclose(True)
+        self._sagas.enter_scope(self._full)
         return self
-
-    def _enclose(self, inside: bool) -> None:
-        """Mark the current task as inside or outside the saga. In a cell, `__aenter__` runs in another task."""
-        scope = _SagaScope(self._sagas, self._full)
-        scope.leave()
-        if inside:
-            scope.enter()
 
     @overload
     async def do(
@@ -192,7 +185,7 @@ class Saga:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._inside = False
-        self._enclose(False)
+        self._sagas.leave_scope(self._full)
         await self._sagas.leave(self._full, error)
 
 
@@ -263,6 +256,14 @@ class Sagas:
             started.update(step.sagas)
         over = {name for name, known in self.known.items() if known.over}
         return not all(saga_compensation.saga_has_ended(facts, name) for name in started - over)
+
+    def enter_scope(self, saga: str) -> None:
+        """Mark the current task as inside a saga's block. A cell calls it too, because `enter` runs in another task."""
+        self.leave_scope(saga)
+        _SagaScope(self, saga).enter()
+
+    def leave_scope(self, saga: str) -> None:
+        _SagaScope(self, saga).leave()
 
     def _enclosing(self) -> list[str]:
         facts = self.named.facts
