@@ -25,6 +25,7 @@ from agentbook.base.errors import (
 )
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.provenance import provenance_of
+from agentbook.durable.calls.replay.replay_check import ReplayCheck
 from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.journal.approval_requests import approval_id
 from agentbook.durable.journal.records import Commit, Pause
@@ -169,7 +170,7 @@ class _Check(Scope):
         fold = journal.writer.fold
         held = [call for call in self._dry_run.held if call.journal is journal]
         if journal.execution:
-            unmatched = journal.execution.replay_state(journal, "")().unmatched
+            unmatched = ReplayCheck(journal.execution, journal, "").state().unmatched
             if unmatched:
                 where = f"needs the result of the new call {held[0].name!r}" if held else "waits"
                 return f"the code {where} before it has replayed step {unmatched!r}"

@@ -259,7 +259,7 @@ class CellRun(_Proxy):
 
     def now(self) -> datetime:
         """See `WorkflowContext.now`."""
-        return self._block.execution.now
+        return self._block.execution.clock.now
 
     async def as_completed(self, name: str, *tasks: Task) -> AsyncGenerator[Completed, None]:
         """See `WorkflowContext.as_completed`."""
@@ -475,7 +475,7 @@ async def _in_block(
     except JournalError:
         raise
     except (RollingBack, Exception) as error:
-        if block.raised and agent is None and cell.undoing is None:
+        if block.errors.raised and agent is None and cell.undoing is None:
             noting = book.core.user.submit(cell.call(cell.runtime.note_escaped(error, block)))
             advice = await awaited(noting, detached(run))
             if advice:
@@ -489,7 +489,7 @@ async def _in_block(
     finally:
         run_scope.leave()
         scope.leave()
-        refusal = block.refusal
+        refusal = block.refusals.mismatch
         if refusal is not None:
             refusal.run = run
             since = timestamp(book.core.connection.clock.now())

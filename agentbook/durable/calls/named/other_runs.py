@@ -35,6 +35,7 @@ from agentbook.durable.calls.replay.code_tasks import (
     library,
     running_loop,
 )
+from agentbook.durable.calls.replay.replay_check import ReplayCheck
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal.error_outcomes import classify
 from agentbook.durable.journal.records import Observed, Role
@@ -160,7 +161,7 @@ def may_resume(other: str) -> bool:
         facts = runtime_of(execution).facts
         start = facts.steps.get(execution.matched.runs.get(other, ""))
         try_began = max(execution.since, facts.tried)
-        if start is not None and try_began < start.start_record.seq <= execution.began:
+        if start is not None and try_began < start.start_record.seq <= execution.earlier.upto:
             return False
         failed = [name for name in _waits_for(other, execution) if facts.steps[name].error]
         if failed and all(facts.seen_error(name, execution.since) for name in failed):
@@ -287,7 +288,7 @@ async def _admit_start(task: CodeTask, other: str) -> None:
         execution.matched.runs[other] = call.name
 
     async def refuse_fallback() -> None:
-        refusal = execution.refusal or execution.withheld
+        refusal = execution.refusals.error
         if refusal:
             raise refusal
         found = execution.abandoned.blocking(run.facts, task)
@@ -300,7 +301,7 @@ async def _admit_start(task: CodeTask, other: str) -> None:
         await _on_loop(run, record)
     elif (run.journal.execution is execution or run.services.prefix) and is_on_loop_of(execution):
         await record()
-    elif execution.abandoned or execution.refusal or execution.withheld:
+    elif execution.abandoned or execution.refusals.error:
         await _on_loop(run, refuse_fallback)  # a thread cannot be suspended, and a replay need not repeat its start
 
 
@@ -311,7 +312,7 @@ async def _admit_retry(execution: CodeExecution, call: StepCall) -> None:
     async with run.pausing.active_call():
         while True:
             try:
-                await run.journal.admit(new, execution.replay_state(run.journal, call.asked, call))
+                await run.journal.admit(new, ReplayCheck(execution, run.journal, call.asked, call).state)
                 return
             except StepMismatch as mismatch:
                 await run.runner.refuse(mismatch, call.caller or execution.root)
@@ -349,10 +350,10 @@ async def _pin_errors(execution: CodeExecution) -> None:
         async with run.pausing.active_call():
             for cancelled in execution.cancelled_calls:
                 await run.waits.pin_cancelled_calls(cancelled.task)
-            after = execution.unpinned_errors(run.facts)
+            after = execution.errors.unpinned(run.facts)
             if after:
                 await run.journal.writer.append(Observed(after=after))
 
-    has_work = execution.cancelled_calls or execution.unpinned_errors(run.facts)
+    has_work = execution.cancelled_calls or execution.errors.unpinned(run.facts)
     if has_work and not (run.checks.ended or run.journal.cancelled):
         await _on_loop(run, record)

@@ -120,7 +120,7 @@ class QuestionsAndSleeps:
         if not raw:
             caller.waited = logical_time()
 
-        metadata = {**caller_fields(id_, asked, caller), "after": execution.errors_to_pin(self._named.facts)}
+        metadata = {**caller_fields(id_, asked, caller), "after": execution.errors.to_pin(self._named.facts)}
         if step is not None:
             metadata["digest"] = step.digest
 
@@ -137,7 +137,7 @@ class QuestionsAndSleeps:
                     metadata["until"] = timestamp(due)
 
             self._askers.append(id_)
-            execution.awaited[id_] = None
+            execution.matched.awaited[id_] = None
             execution.unmatched.match(id_)
             try:
                 if id_ not in self._named.facts.questions:
@@ -160,14 +160,14 @@ class QuestionsAndSleeps:
                 await execution.receive(answer.seq, answer.at)
             finally:
                 self._askers.remove(id_)
-                execution.awaited.pop(id_, None)
+                execution.matched.awaited.pop(id_, None)
             return answer if raw else answer_value(answer, schema)
 
     async def _observe_cancellation(self, id_: str, caller: CodeTask, execution: CodeExecution) -> None:
         self.note_cancelled(caller, id_)
         closed = self._named.facts.closed.get(id_)
         if self.mode != "in_place" and closed is not None:
-            execution.mark_observed(closed.seq)
+            execution.errors.mark_observed(closed.seq)
             # Keep the order of a replay, in which closing takes no time.
             await execution.receive(closed.seq, closed.at)
 
@@ -293,7 +293,7 @@ class QuestionsAndSleeps:
                     self.note_cancelled(caller, timer_name)
                     raise
                 if execution.alone or self._checks.ended or self._services.undoing is not None:
-                    execution.advance_time(wake_instant(timer))
+                    execution.clock.advance(wake_instant(timer))
                     return  # no other result could have come first, so no record is needed
                 fired = await self._named.store_fired(name=timer_name)
             await execution.receive(fired.seq, fired.at)
@@ -323,13 +323,13 @@ class QuestionsAndSleeps:
         asked = self._services.prefix + check_name("timeout", name)
         path = list(caller.path)
         timer_name = self._find(self._timers, asked, str(path), execution, execution.current_task.count)
-        wake_at = timestamp(execution.code_time() + length)
+        wake_at = timestamp(execution.clock.timer_start() + length)
         async with self._pausing.active_call():
             metadata = {**caller_fields(timer_name, asked, caller), "branch": path, "limit": True}
             timer = self._named.facts.timers.get(timer_name) or await self._named.set_timer(
                 timer_name, wake_at, metadata
             )
-        return (wake_instant(timer) - execution.code_time()).total_seconds()
+        return (wake_instant(timer) - execution.clock.timer_start()).total_seconds()
 
     def _find(
         self, index: NameIndex, asked: str, args: str, execution: CodeExecution, count: Callable[[Hashable], int]
@@ -344,7 +344,9 @@ class QuestionsAndSleeps:
         counter = id(index), asked, args
         position = count(counter)
         while (
-            position < len(names) and names[position] in closed and execution.was_observed(closed[names[position]].seq)
+            position < len(names)
+            and names[position] in closed
+            and execution.errors.was_observed(closed[names[position]].seq)
         ):
             position = count(counter)  # another task has seen this one time out, so use the next
         if position < len(names):
@@ -361,7 +363,7 @@ class QuestionsAndSleeps:
     def note_cancelled(self, caller: CodeTask, name: str, step: tuple[str, str] | None = None) -> None:
         """Remember that a cell's call was cancelled. A rerun waits for it again, unless `pin_cancelled_calls` ran."""
         if self._services.waiting == "in_place":
-            execution_of(caller).cancelled_calls += (CancelledCall(name, caller, execution_of(caller).age, step),)
+            execution_of(caller).cancelled_calls += (CancelledCall(name, caller, execution_of(caller).clock.age, step),)
 
     async def pin_cancelled_calls(self, caller: CodeTask) -> None:
         """Record a cell's cancelled calls and close their questions, because the next call may depend on them."""

@@ -9,9 +9,8 @@ from __future__ import annotations
 from agentbook.durable.calls.named.step_functions import StepCall
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.replay.code_execution import execution_behind
-from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
 from agentbook.durable.journal.fold import Facts, NamedStep
-from agentbook.durable.journal.records import Question, SkipReason, StepAttempt, StepSkipped, StepValue
+from agentbook.durable.journal.records import Question, SkipReason, StepSkipped, StepValue
 
 
 def replaceable_value(call: StepCall, step: NamedStep) -> StepValue | None:
@@ -25,19 +24,14 @@ def replaceable_value(call: StepCall, step: NamedStep) -> StepValue | None:
         return None
     if call.attached or value.source:
         return None
-    is_of_earlier_block = value.seq <= execution_behind(call).began
+    is_of_earlier_block = value.seq <= execution_behind(call).earlier.upto
     return value if is_of_earlier_block else None
 
 
 def call_after(value: StepValue, call: StepCall, facts: Facts) -> str | None:
     """Describe the last unsafe call or question after `value`. It may depend on that value, which must then stay."""
-    execution = execution_behind(call)
-    if execution.last_effect is None:
-        markers = [step.marker for name, step in facts.steps.items() if step.marker and may_have_effect(facts, name)]
-        records: list[StepAttempt | Question] = [*markers, *facts.questions.values()]
-        execution.last_effect = max(records, key=lambda record: record.seq, default=None) or False
-    last = execution.last_effect
-    if not last or last.seq < value.seq:
+    last = execution_behind(call).earlier.last_effect(facts)
+    if last is None or last.seq < value.seq:
         return None
     if isinstance(last, Question):
         return f"the question {last.id!r}"
@@ -50,9 +44,7 @@ def warn_of_old_error(journal: TurnJournal, call: StepCall, seq: int, *, has_end
     facts = journal.writer.fold.facts
     if not has_ended and seq > max(execution.since, facts.tried):
         return
-    if execution.retriable is None:
-        execution.retriable = set(facts.failed_steps())
-    if call.name not in execution.retriable:
+    if not execution.earlier.can_retry(facts, call.name):
         return
     run = journal.writer.place.run
     step = facts.steps[call.name]

@@ -343,7 +343,7 @@ class Sagas:
                 "call it only there: a saga can be retried only if its unsafe steps have compensations. If it is new "
                 f"work, give it another name: it is then executed in this saga. {_NAME_SAGAS}"
             )
-            execution_behind(call).withhold(facts, call, error)
+            execution_behind(call).refusals.withhold(facts, call, error)
             raise error
 
         if step is None and saga in facts.failed and self._replaces_step(call):
@@ -398,7 +398,8 @@ class Sagas:
             aborted = await self._aborted(saga, result)
             if result.halted or result.error is not None:
                 for call in self.known[saga].steps.values():
-                    execution_behind(call).withhold(facts, call, aborted)  # a second try would repeat the effect
+                    # A second try would repeat the effect.
+                    execution_behind(call).refusals.withhold(facts, call, aborted)
                 raise aborted from self._cause(saga, error)
             for call in self.known[saga].steps.values():
                 if call.agent is not None:  # even if its caller was cancelled, an equal call is now another try

@@ -182,16 +182,16 @@ class StepMatcher:
         return call._replace(name=name, caller=task, metadata=fields)
 
     def _intent_fields(self, call: StepCall, name: str, function: str, execution: CodeExecution) -> dict[str, object]:
-        errors = execution.errors_to_pin(self._named.facts)
+        errors = execution.errors.to_pin(self._named.facts)
         step = self._named.facts.steps.get(name)
         if step is not None and step.marker is not None:
-            errors += filter(execution.was_observed, step.marker.after)  # a new intent takes the old one's place
+            errors += filter(execution.errors.was_observed, step.marker.after)  # a new intent takes the old one's place
         fields: dict[str, object] = {"after": errors}
         if not call.has_effects:
             fields["read_only"] = True
         if self._in_cell:
             fields["function"] = function
-            beside = next(iter(execution.awaited), name)
+            beside = next(iter(execution.matched.awaited), name)
             if call.described is None and beside != name:
                 fields["beside"] = beside
         return fields
@@ -334,7 +334,7 @@ class StepMatcher:
             )
         seen = ()
         if task.execution.left and call.options.replay == "unsafe":
-            seen = execution_of(task).visible_errors()
+            seen = execution_of(task).errors.observed()
         if seen and not {record.seq for record in self._named.facts.records()}.issuperset(seen):
             raise ConfigError(
                 f"Step {name!r} follows an error in a block that has ended, and a later block has retried the failed "

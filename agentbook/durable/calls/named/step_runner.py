@@ -40,7 +40,6 @@ from agentbook.durable.calls.named.steps import Steps
 from agentbook.durable.calls.pausing import PauseCoordinator, UsageChecks
 from agentbook.durable.calls.replay.code_execution import (
     CodeExecution,
-    RaisedError,
     execution_behind,
     execution_of,
 )
@@ -103,7 +102,7 @@ class StepRunner:
 
         entered = False
         received = False
-        execution.awaited[call.name] = None
+        execution.matched.awaited[call.name] = None
         try:
             async with self._pausing.active_call():
                 entered = True
@@ -122,7 +121,7 @@ class StepRunner:
                 take_back([call], caller)
             raise
         finally:
-            execution.awaited.pop(call.name, None)
+            execution.matched.awaited.pop(call.name, None)
 
     async def outcomes(
         self,
@@ -307,12 +306,12 @@ class StepRunner:
     async def refuse(self, mismatch: StepMismatch, caller: CodeTask) -> None:
         """Halt the run for a call that the gate has refused. Raise `mismatch` if the code cannot be suspended."""
         if self._waits.mode != "pauses" or self._journal.host is None:
-            execution_of(caller).refusal = mismatch
+            execution_of(caller).refusals.mismatch = mismatch
             self._refused = caller
             if mismatch.abandoned and self._steps.facts.refused_fallbacks.get(mismatch.attempted) != mismatch.recorded:
                 await self._journal.writer.append(StepAbandoned(name=mismatch.recorded, fallback=mismatch.attempted))
             raise mismatch
-        after = execution_of(caller).visible_errors() if mismatch.abandoned else []
+        after = execution_of(caller).errors.observed() if mismatch.abandoned else []
         details = Mismatch.of(mismatch).model_copy(update={"after": after})
         await self._pausing.wait(
             HaltSignal(self._place.run, f"{type(mismatch).__name__}: {mismatch}", mismatch=details)
@@ -325,14 +324,14 @@ class StepRunner:
         if refused is None:
             return
         execution = execution_of(refused)
-        refusal = execution.refusal
-        execution.refusal = None
+        refusal = execution.refusals.mismatch
+        execution.refusals.mismatch = None
         if refusal is None or not refusal.abandoned:
             return
         if (override.ruling, override.name) == ("added", refusal.attempted):
             # so that the cell times out or fails again, and reaches the call
             await self._waits.pin_cancelled_calls(refused)
-            errors = execution.unpinned_errors(self._steps.facts)
+            errors = execution.errors.unpinned(self._steps.facts)
             if errors:
                 await self._journal.writer.append(Observed(after=errors))
 
@@ -380,7 +379,7 @@ class StepRunner:
         try:
             reruns.note_equal_call(self._journal, call, name, has_ended=self._checks.ended)
         except Warning as error:  # a filter may raise warnings
-            execution.withhold(self._steps.facts, call, error)
+            execution.refusals.withhold(self._steps.facts, call, error)
             raise
 
     def _note_errors(self, execution: CodeExecution, calls: Sequence[StepCall], failed: Sequence[StepOutcome]) -> None:
@@ -388,8 +387,7 @@ class StepRunner:
         for end in failed:
             assert end.error is not None, "the step has failed"
             call = by_name.get(end.name, calls[0])  # only the outcomes of a group have names
-            execution.mark_observed(end.seq)
-            execution.raised[id(end.error)] = RaisedError(end.error, end.seq, call)
+            execution.errors.mark_raised(end.error, end.seq, call)
             is_final = isinstance(end.error, AlreadyDone) or (call.waits_for_run and isinstance(end.error, RUN_ENDINGS))
             is_users = call.described is None or call.waits_for_run
             if is_users and not is_final and self._services.undoing is None:

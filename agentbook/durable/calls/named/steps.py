@@ -58,6 +58,7 @@ from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.reconcilers import Verdict, fence_argument, resolve, verdict_of
 from agentbook.durable.calls.replay.code_execution import execution_behind
 from agentbook.durable.calls.replay.code_tasks import running_steps
+from agentbook.durable.calls.replay.replay_check import ReplayCheck
 from agentbook.durable.calls.replay.replay_order import yield_to_loop
 from agentbook.durable.calls.run_services import AgentsPort, RunServices
 from agentbook.durable.calls.step_roles import step_span
@@ -138,7 +139,7 @@ class Steps:
             if isinstance(error, JournalError):
                 advice = "Fix the value's class or the function's return annotation, and resume."
                 error.args = (f"Cannot restore the result of step {call.asked!r}. {advice} {error}",)
-            execution_behind(call).withhold(self.facts, call, error)
+            execution_behind(call).refusals.withhold(self.facts, call, error)
             raise
 
     def is_unknown(self, call: StepCall) -> bool:
@@ -373,7 +374,7 @@ class DurableStep(DurableCall[StepOutcome]):
         code = execution_behind(call)
         if call.options.replay == "safe":
             return code.unmatched.was_unsafe(self._facts, call)
-        in_doubt = code.unmatched or code.abandoned or code.refusal or code.withheld or self._facts.refused_fallbacks
+        in_doubt = code.unmatched or code.abandoned or code.refusals.error or self._facts.refused_fallbacks
         return bool(in_doubt or len(code.tasks) > 1 or self._steps.has_tool_calls)
 
     async def _pass_gate(self) -> StepOutcome | Hold | None:
@@ -409,7 +410,7 @@ class DurableStep(DurableCall[StepOutcome]):
             if not execution.unmatched.was_unsafe(self._facts, call):
                 return await self._journal.admit(new)
             new = replace(new, replay="unsafe")
-        replay_state = execution.replay_state(self._journal, call.asked, call)
+        replay_state = ReplayCheck(execution, self._journal, call.asked, call).state
         return await self._journal.admit(new, replay_state)
 
     def _apply_decision(self, decision: gate.Admission) -> Hold | None:
@@ -461,7 +462,7 @@ class DurableStep(DurableCall[StepOutcome]):
         is_lost = mismatch.abandoned and mismatch.recorded not in self._steps.in_flight
         if is_lost and step and step.outcome_unknown and step.interruption is None:
             return StepOutcome(halted=Halted(step, step.why_unknown))
-        if mismatch is execution_behind(self.call).refusal:  # it describes an earlier call
+        if mismatch is execution_behind(self.call).refusals.mismatch:  # it describes an earlier call
             return StepOutcome(refused=mismatch)
         detailed = mismatches.mismatch(
             self.writer.place.run,

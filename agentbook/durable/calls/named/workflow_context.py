@@ -81,7 +81,7 @@ class WorkflowContext:
 
         A replay sees the same value, so use this instead of `datetime.now` in workflow code.
         """
-        return self._runtime.execution.now
+        return self._runtime.execution.clock.now
 
     def key(self, name: str) -> str:
         """Return the idempotency key of a step. It is unique across runs and books, and survives retries and renames.
@@ -93,11 +93,11 @@ class WorkflowContext:
         """
         runtime = self._runtime
         for execution, _ in calling_code():
-            if execution.raised and not self._in_unsafe_step():
-                execution.has_key = True
+            if execution.errors.raised and not self._in_unsafe_step():
+                execution.errors.has_key = True
             if execution.run is not runtime:
                 continue
-            after = execution.unpinned_errors(runtime.facts)
+            after = execution.errors.unpinned(runtime.facts)
             if after:
                 runtime.loop.call_soon_threadsafe(self._pin, after, context=Context())
         asked = runtime.services.prefix + name

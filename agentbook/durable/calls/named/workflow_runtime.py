@@ -40,6 +40,7 @@ from agentbook.durable.calls.replay.code_execution import (
 )
 from agentbook.durable.calls.replay.code_tasks import CodeTask, active_task, code_of, running_loop, running_steps
 from agentbook.durable.calls.replay.code_timers import CodeTimer
+from agentbook.durable.calls.replay.replay_check import ReplayCheck
 from agentbook.durable.calls.replay.replay_order import yield_to_loop
 from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.journal.error_locations import remember_user_line
@@ -206,7 +207,7 @@ class WorkflowRuntime:
             if step is not None and not call.is_event:  # `Book.once` warns itself
                 call = self._check_for_edits(call, step, name, may_rerun=may_rerun)
         except (ConfigError, Warning) as error:  # a filter may raise warnings
-            execution_of(caller).withhold(facts, call, error)
+            execution_of(caller).refusals.withhold(facts, call, error)
             raise
         if self._lazy_sagas is not None:
             call = self._lazy_sagas.enlist(call)
@@ -336,7 +337,7 @@ class WorkflowRuntime:
             await yield_to_loop()  # let tasks that the code has just created make their first calls
         self.steps.cancel_waits_for_runs()
         await self.pausing.ended()
-        replay_state = self.main.replay_state(self.journal, "")
+        replay_state = ReplayCheck(self.main, self.journal, "").state
         while ends and not self.in_cell:
             state = replay_state()
             if state.unmatched is None:
@@ -398,7 +399,7 @@ class WorkflowRuntime:
             return  # it expired while the run was pausing, and again after the run resumed
         execution = self.main
         alone = len(execution.tasks) == len(execution.timers) == 1 and self.pausing.quiet
-        is_due = execution.caught_up or self.pausing.live or (alone and timer.sleeps)
+        is_due = execution.clock.caught_up or self.pausing.live or (alone and timer.sleeps)
         if not is_due and execution.timers.postpone(timer):
             return
         if alone:

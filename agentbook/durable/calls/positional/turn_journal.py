@@ -45,6 +45,7 @@ from agentbook.durable.calls.positional.model_concurrency import ModelSlots
 from agentbook.durable.calls.positional.tool_calls import ToolRunner
 from agentbook.durable.calls.replay.code_execution import CodeExecution
 from agentbook.durable.calls.replay.code_tasks import library
+from agentbook.durable.calls.replay.replay_check import ReplayCheck
 from agentbook.durable.calls.run_services import AgentsPort
 from agentbook.durable.calls.step_roles import TallyPort
 from agentbook.durable.calls.tool_call_types import (
@@ -260,7 +261,7 @@ class TurnJournal:
 
     def _replay_state(self, tool: str) -> Callable[[], gate.ReplayState] | None:
         if self.execution is not None:
-            return self.execution.replay_state(self, tool)
+            return ReplayCheck(self.execution, self, tool).state
         foreign = self._call_of_other_library(tool)
         if foreign is None:
             return None

@@ -32,7 +32,15 @@ class LostResult(NamedTuple):
 
 @dataclass(slots=True)
 class _Watch:
-    """A task, other than the first, that has called an unsafe step. `before` is its count of cancellations then."""
+    """A task, other than the first, that has called an unsafe step.
+
+    In ``wait_for(gather(pay(), …), 5)``, the timeout reaches the code while `pay` is still running. So the next call
+    cannot wait for `pay` to report its cancellation, and asks its task.
+
+    Attributes:
+        before: the task's count of cancellations when it called the step.
+        sibling_failed: True if a `TaskGroup` has cancelled it because another task raised an error.
+    """
 
     task: asyncio.Task[Any]
     before: int

@@ -1,25 +1,22 @@
 """`CodeExecution`: one execution of a run's code, from its first line.
 
 After a crash, or when a wait ends in another process, the code of a workflow is executed again. Every execution but the
-first is a replay. This class holds the state that a replay needs: its tasks, its matched steps and its timers.
+first is a replay. Sequential code needs little for that: each step finds its record by name. The rest of this package
+serves code that starts tasks, sets timeouts or catches errors (internals/calls.md, The parts of an execution).
 """
 
 from __future__ import annotations
 
 import asyncio
-import bisect
 import contextvars
 import functools
-import time
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Mapping
-from datetime import UTC, datetime, timedelta
-from typing import Any, Literal, NamedTuple, TypeVar, cast
+from collections.abc import Callable, Hashable, Mapping
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple, cast
 
-from agentbook.base.errors import ConfigError, StepMismatch
-from agentbook.durable.calls.gate import CAUGHT_UP, ReplayState
-from agentbook.durable.calls.journal_port import JournalPort
-from agentbook.durable.calls.replay.abandoned_calls import AbandonedCalls, LostResult, needs_override
+from agentbook.durable.calls.replay.abandoned_calls import AbandonedCalls
+from agentbook.durable.calls.replay.code_clock import CodeClock
 from agentbook.durable.calls.replay.code_tasks import (
     CellTasks,
     CodeTask,
@@ -31,23 +28,14 @@ from agentbook.durable.calls.replay.code_tasks import (
     running_loop,
 )
 from agentbook.durable.calls.replay.code_timers import CodeTimer, CodeTimers
-from agentbook.durable.calls.replay.replay_catch_up import StepLike, UnmatchedCalls, may_have_effect
+from agentbook.durable.calls.replay.earlier_records import EarlierTries, OwnRecords
+from agentbook.durable.calls.replay.received_errors import ReceivedErrors, Refusals
+from agentbook.durable.calls.replay.replay_catch_up import StepLike, UnmatchedCalls
 from agentbook.durable.calls.replay.replay_order import ReplayOrder
 from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.calls.scopes import CallScope
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.fenced_writer import Writer
-from agentbook.durable.journal.fold import Facts
-from agentbook.durable.journal.records import Question, Record, StepAttempt
-
-T = TypeVar("T")
-
-
-class TimeMark(NamedTuple):
-    """An instant at which an earlier execution started a call, or received a result."""
-
-    at: datetime
-    starts_call: bool
 
 
 class CancelledCall(NamedTuple):
@@ -62,117 +50,86 @@ class CancelledCall(NamedTuple):
     step: tuple[str, str] | None
 
 
-class RaisedError(NamedTuple):
-    """An error that the code has received from a step, and the sequence of its record."""
-
-    error: BaseException
-    seq: int
-    call: StepLike
-
-
 class CodeExecution:
     """One execution of a workflow, a cell's block, a handler or a safe tool.
 
-    Attributes:
-        run: the `WorkflowRuntime` of its code.
-        tasks: its tasks that have not ended. `root` is the first.
-        since: for a cell, the sequence at which this try started; otherwise 0.
-        now: the time of the last result that the code received.
-        over: True once the code and all its calls have ended.
-        left: True once the block of a cell has exited. Tasks that it started may still make calls.
-        counts: how often it has made each call, in any task.
-        awaited: the names of the steps and questions that its code is waiting for, oldest first.
-        cancelled_calls: the cancelled calls of a cell that are not recorded as such yet.
-        refusal: why the gate has refused one of its calls. It refuses all later unsafe calls for the same reason,
-            because code that caught the error might try a fallback.
-        withheld: the same for an unsafe step that has taken effect, but for which the code has received an error.
-        raised: the step errors that the code has received, by `id`.
-        began: the sequence of the journal's last record when it started.
-        last_effect: with `retriable`, a cache for `reruns.py`. None until it is needed.
-        has_key: True if the code has read an idempotency key after an error.
+    It tracks the code's tasks, and delivers results and timers to them in the recorded order. Each other rule of replay
+    keeps its state in a part of its own. The comments in `__init__` name a program that needs each attribute.
     """
 
     __slots__ = (
-        "_catch_up_timeout",
         "_cell",
-        "_clock",
-        "_errors",
-        "_fired",
-        "_marks",
-        "_started",
-        "_started_monotonic",
-        "_tried",
-        "_unpinned",
         "_within",
         "abandoned",
-        "awaited",
-        "began",
         "cancelled_calls",
+        "catch_up_timeout",
+        "clock",
         "counts",
-        "has_key",
-        "last_effect",
+        "earlier",
+        "errors",
         "left",
         "matched",
-        "now",
         "order",
         "over",
-        "raised",
-        "refusal",
-        "retriable",
+        "refusals",
         "root",
         "run",
         "since",
         "tasks",
         "timers",
         "unmatched",
-        "withheld",
     )
 
     def __init__(self, writer: Writer, services: RunServices, *, since: int = 0) -> None:
-        recorded = _OwnRecords(writer, services.prefix, since)
+        recorded = OwnRecords(writer, services.prefix, since)
         turn = writer.place.iteration
-        facts = writer.fold.facts
         in_cell = services.waiting == "in_place"
+
+        # The code's `WorkflowContext`. `await book.start(child)` is not passed one, but is recorded as its step.
         self.run: object = None
+        # For a cell, the sequence at which this try started; otherwise 0. A rerun repeats a step that failed before.
+        self.since = since
+        # True once the code and all its calls have ended. A timer that a leftover task sets then is an ordinary one.
+        self.over = False
+        # True once a cell's block has exited. A task from `create_task(pay(run))` may still make calls.
+        self.left = False
+
+        # The tasks that have not ended. In `gather(a(), b())`, `a` may have to wait until `b` has matched its step.
         self.root = CodeTask(self)
         self.tasks = {self.root}
-        self.since = since
-        self.began = writer.fold.upto
-        self.now = datetime.fromisoformat(writer.fold.began)
-        self.over = False
-        self.left = False
-        self.has_key = False
-        self.raised: dict[int, RaisedError] = {}
-        self.last_effect: StepAttempt | Question | Literal[False] | None = None
-        self.retriable: set[str] | None = None
-        self.timers = CodeTimers(services.clock)
-        self.matched = MatchedSteps()
-        self.unmatched = UnmatchedCalls(facts, recorded.steps, turn, in_cell=in_cell)
-        self.abandoned = AbandonedCalls()
-        self.counts: Counter[Hashable] = Counter()
-        self.awaited: dict[str, None] = {}
-        self.cancelled_calls: tuple[CancelledCall, ...] = ()
-        self.refusal: StepMismatch | None = None
-        self.withheld: ConfigError | None = None
-        self._catch_up_timeout = services.settings.catch_up_timeout
-        patience = self._catch_up_timeout / 3 if services.undoing is None else 0
-        self.order = ReplayOrder((record.seq for record in recorded.results), self._unmatched_before, patience)
-        self._clock = services.clock
-        self._started = services.clock.now()
-        self._started_monotonic = time.monotonic()
-        self._marks = tuple(sorted(recorded.marks(turn)))
-        tried = datetime.fromisoformat(facts.tried_at) if facts.tried_at else self.now
-        first_mark = self._marks[0].at if self._marks else self.now
-        self._tried = max(tried, first_mark)
-        self._fired = {name.removeprefix(services.prefix): record.seq for name, record in recorded.fired.items()}
+        # The tasks of a cell's `gather`, which the kernel's loop does not report. None outside of cells.
         self._cell: CellTasks | None = None
+        # The callers of nested steps, as in `run.step("outer", lambda: run.step("inner", f, replay="safe"))`.
         self._within: dict[str, CodeTask] = {}
-        self._errors: dict[int, None] = {}  # smaller than a set while empty, as in most suspended runs
-        self._unpinned: list[int] = []
 
-    @property
-    def age(self) -> float:
-        return time.monotonic() - self._started_monotonic
+        # `asyncio.wait([a, b], return_when=FIRST_COMPLETED)` has the same winner in every replay.
+        self.catch_up_timeout = services.settings.catch_up_timeout
+        patience = self.catch_up_timeout / 3 if services.undoing is None else 0  # a rollback never waits
+        self.order = ReplayOrder((record.seq for record in recorded.results), self._unmatched_before, patience)
+        # `async with asyncio.timeout(60): await run.ask(…)` times out in a replay exactly if it did before.
+        fired = {name.removeprefix(services.prefix): record.seq for name, record in recorded.fired.items()}
+        self.timers = CodeTimers(services.clock, fired)
+        # That timeout keeps its deadline after a crash, and `run.now()` returns the same times again.
+        self.clock = CodeClock(services.clock, writer.fold, recorded.marks(turn))
+        # The same timeout in a cell, which is seen only as a cancelled call, and recorded once a call depends on it.
+        self.cancelled_calls: tuple[CancelledCall, ...] = ()
+
+        # `for card in cards: await run.step("charge", charge, card)` finds the record of each card.
+        self.matched = MatchedSteps()
+        # `while not await run.step("poll", poll, replay="safe")` makes equal calls, and each has its own record.
+        self.counts: Counter[Hashable] = Counter()
+        # A cell that is run again after an edit, or after an error.
+        self.earlier = EarlierTries(writer.fold.upto)
+
+        # The rest keeps a program from paying twice, and `ReplayCheck` reads it before each unsafe call.
+        # A deploy renames the step "charge" to "pay".
+        self.unmatched = UnmatchedCalls(writer.fold.facts, recorded.steps, turn, in_cell=in_cell)
+        # `wait_for(gather(charge(), …), 5)` times out and drops the result, and the code sends an invoice instead.
+        self.abandoned = AbandonedCalls()
+        # `except Declined: await run.step("invoice", …)`, after which a new try must not charge the card.
+        self.errors = ReceivedErrors()
+        # `except Exception: await run.step("invoice", …)`, which also catches agentbook's own errors.
+        self.refusals = Refusals()
 
     @property
     def current_task(self) -> CodeTask:
@@ -196,39 +153,8 @@ class CodeExecution:
         return self._cell.current()
 
     def task_ended(self, task: asyncio.Task[Any], parent: CodeTask) -> None:
-        if self._cell is None:
+        if self._cell is None:  # `AbandonedCalls.task_ended` says why a cell is left out
             self.abandoned.task_ended(task, parent)
-
-    def mark_observed(self, seq: int) -> None:
-        """Record that the code has received the error, timeout or closed question at `seq`."""
-        self._errors[seq] = None
-        self._unpinned.append(seq)
-
-    def withhold(self, facts: Facts, call: StepLike, error: Exception) -> None:
-        """Note that a step could not be matched, decoded or compensated, so that no fallback starts after `error`."""
-        if self.withheld is None and call.replay == "unsafe" and may_have_effect(facts, call.name):
-            self.withheld = ConfigError(
-                f"The call was not started: it may be a fallback for step {call.asked!r}, which may have taken "
-                f"effect. Fix this error first: {error}"
-            )
-            self.withheld.__cause__ = error
-
-    def was_observed(self, seq: int) -> bool:
-        return seq in self._errors
-
-    def visible_errors(self) -> list[int]:
-        """Return the sequences of the errors that the code has received, in any task."""
-        return list(self._errors)
-
-    def unpinned_errors(self, facts: Facts) -> list[int]:
-        """Return the `visible_errors` that a new try would not raise again. Call it in any thread."""
-        return sorted(set(self._unpinned) - facts.pinned_errors)
-
-    def errors_to_pin(self, facts: Facts) -> list[int]:
-        """Return the `unpinned_errors` for the record of a new call, and forget the others."""
-        if self._unpinned:
-            self._unpinned = self.unpinned_errors(facts)
-        return list(self._unpinned)
 
     def warn(self, message: str) -> None:
         """Issue a warning, unless this execution has issued it before."""
@@ -245,6 +171,7 @@ class CodeExecution:
 
         A cancellation is ignored while `is_shielded` returns True.
         """
+        # Sequential code takes this path, which costs no iteration of the event loop.
         if self.alone and (self._cell is None or self._cell.all_known or not self.order.has_earlier(seq)):
             self.order.release(seq)
         else:
@@ -255,75 +182,16 @@ class CodeExecution:
                 if is_shielded is None or not is_shielded():
                     raise
         if at:
-            self.advance_time(datetime.fromisoformat(at))
+            self.clock.advance(datetime.fromisoformat(at))
 
     def _unmatched_before(self, seq: int) -> bool:
-        return not self.over and self._can_catch_up and self.unmatched.any_between(self.order.first_released, seq)
+        return not self.over and self.can_catch_up and self.unmatched.any_between(self.order.first_released, seq)
 
     @property
-    def _can_catch_up(self) -> bool:
+    def can_catch_up(self) -> bool:
         """True if code other than the caller can still run and match a call."""
         hidden = self._cell is not None and not self._cell.all_known
         return len(self.tasks) > 1 or self.timers.replaying or hidden
-
-    def replay_state(self, journal: JournalPort, name: str, call: StepLike | None = None) -> Callable[[], ReplayState]:
-        """Return a function that computes the current `ReplayState`, which the gate polls before an unsafe call.
-
-        `name` is the call's name in the code, or empty for the end of the code. `call` is None unless it is a step.
-        """
-        clock = asyncio.get_running_loop().time
-        deadlines: dict[int | None, float] = {}
-
-        def has_time(progress: int | None) -> bool:
-            if self.order.held_calls:
-                deadlines.clear()
-            return clock() < deadlines.setdefault(progress, clock() + self._catch_up_timeout)
-
-        def state() -> ReplayState:
-            refusal = self.refusal or (name and self.withheld)
-            if refusal:
-                return ReplayState(refusal=refusal)
-            lost = self._lost_result(journal.writer, name, call) if name else None
-            if lost is not None:
-                if lost.may_arrive and has_time(None):
-                    return ReplayState(name, unmatched=lost.step)
-                return ReplayState(name, abandoned=lost.step)
-            step = self._unmatched_step(journal.writer, name, call)
-            tool = journal.unmatched_tool(name) if call and journal.execution is self else None
-            if step is None and tool is None:
-                return CAUGHT_UP
-            remaining = len(self.unmatched) + self.order.remaining - journal.position
-            # The tasks in which a handler makes its tool calls are not tracked.
-            can_catch_up = self._can_catch_up or (call is None and bool(name)) or tool is not None
-            return ReplayState(name, unmatched=step or tool, stalled=not (has_time(remaining) and can_catch_up))
-
-        return state
-
-    def _lost_result(self, writer: Writer, name: str, call: StepLike | None) -> LostResult | None:
-        """Return an unsafe step whose result the code lacks, so that the call `name` may be a fallback for it."""
-        facts = writer.fold.facts
-        is_keyed = bool(call and call.effect)
-        refused_for = facts.refused_fallbacks.get(name)
-        follows_error = bool(self._errors or facts.failed)
-        if refused_for and follows_error and not is_keyed and needs_override(facts, refused_for):
-            return LostResult(refused_for, may_arrive=False)
-        own = facts.steps.get(call.name) if call else None
-        if own and own.outcome_unknown:
-            return None  # it has started, and its reconciler must be asked
-        caller = call.caller if call and call.caller else self.root
-        lost = self.abandoned.blocking(facts, caller, is_keyed=is_keyed)
-        if lost is not None or not self.since:
-            return lost
-        unresolved = self.unmatched.unresolved(writer.fold)
-        return None if unresolved is None else LostResult(unresolved, may_arrive=self._can_catch_up)
-
-    def _unmatched_step(self, writer: Writer, name: str, call: StepLike | None) -> str | None:
-        """Return a recorded step that the code must call before the call `name`."""
-        if not self.unmatched:
-            return None
-        excused_before = writer.fold.facts.excused_before(name, self.began)
-        markers = self.unmatched.relevant_to(writer, name, call, self.order.first_released)
-        return next((marker.name for marker in markers if marker.seq > excused_before), None)
 
     def set_timer(
         self,
@@ -336,10 +204,10 @@ class CodeExecution:
     ) -> CodeTimer:
         """Set a timer of the code. One that fired in an earlier execution fires at the same place in the order."""
         name = task.next_timer_name()
-        seq = self._fired.pop(name, None)
+        seq = self.timers.take_firing(name)
         context = contextvars.copy_context() if context is None else context
         sleeps = is_sleep(work)
-        due = self.code_time(around_calls=not sleeps) + timedelta(seconds=when - loop.time())
+        due = self.clock.timer_start(around_calls=not sleeps) + timedelta(seconds=when - loop.time())
         timer = CodeTimer(name, due, when, functools.partial(context.run, work, *args), loop)
         timer.owner = task
         timer.sleeps = sleeps
@@ -356,28 +224,8 @@ class CodeExecution:
 
     def _fire(self, timer: CodeTimer, seq: int) -> None:
         if not timer.cancelled() and isinstance(timer.owner, CodeTask):
-            self.mark_observed(seq)
+            self.errors.mark_observed(seq)  # the code may react to a timeout with a fallback, as to an error
         timer.fire()
-
-    def advance_time(self, instant: datetime) -> None:
-        self.now = max(self.now, instant)
-
-    @property
-    def caught_up(self) -> bool:
-        """True once this execution's deterministic time has reached the point at which earlier executions stopped."""
-        reached = max(self.now, self._tried)
-        return not self._marks or reached >= min(self._started, self._marks[-1].at)
-
-    def code_time(self, *, around_calls: bool = True) -> datetime:
-        """Return the start time of a new timer: now, or in a replay the time when the code first got this far.
-
-        `around_calls` is True for a timeout, which was set right before the next call started.
-        """
-        if self.caught_up:
-            return self._clock.now()
-        reached = max(self.now, self._tried)
-        following = self._marks[bisect.bisect_right(self._marks, TimeMark(reached, True))]
-        return following.at if following.starts_call and around_calls else reached
 
 
 def execution_of(task: CodeTask) -> CodeExecution:
@@ -412,62 +260,6 @@ def is_replayed_code() -> bool:
     return False
 
 
-class _OwnRecords:
-    """The records of one execution: of a workflow's code, or of a tool call, whose key prefixes their names.
-
-    Attributes:
-        steps: its steps, by name.
-        fired: its own timers that fire again, by name.
-        results: every record that it may receive as a result.
-    """
-
-    def __init__(self, writer: Writer, prefix: str, since: int) -> None:
-        self._facts = facts = writer.fold.facts
-        self._prefix = prefix
-        self._keys = f"{writer.place.run}.{writer.place.step}."
-        turn = writer.place.iteration
-        self.steps = self._own(facts.steps)
-        self.fired = {
-            name: record for name, record in self._own(facts.fired).items() if facts.replays_timeout(record, turn)
-        }
-        outcomes = [step.final_record or facts.seen_error(name, since) for name, step in self.steps.items()]
-        self.results: list[Record] = [
-            *(record for record in outcomes if record is not None),
-            *(record for record in self._own(facts.closed).values() if facts.replays_timeout(record, turn)),
-            *self._own(facts.answers).values(),
-            *self._own(facts.slept).values(),
-            *self.fired.values(),
-        ]
-
-    def _own(self, named: Mapping[str, T]) -> dict[str, T]:
-        return {name: value for name, value in named.items() if self._owns(name)}
-
-    def _owns(self, name: str) -> bool:
-        name = name.removeprefix(f"approve:{self._keys}@").removeprefix(f"{self._keys}@")  # named after a step's key
-        if self._prefix:
-            return name.startswith(self._prefix)
-        return not name.startswith((self._keys, "approve:"))
-
-    def marks(self, turn: int) -> Iterator[TimeMark]:
-        """Yield the instants at which earlier executions of a turn started calls and received results."""
-        facts = self._facts
-        questions = self._own(facts.questions).values()
-        timers = self._own(facts.timers).values()
-        starts = (*(step.marker for step in self.steps.values()), *questions, *timers)
-        marks: list[TimeMark] = []
-        for starts_call, records in ((True, starts), (False, self.results)):
-            for record in records:
-                if record is not None and record.iteration == turn:
-                    marks.append(TimeMark(datetime.fromisoformat(record.at), starts_call))
-        if not marks:
-            return
-        yield from marks
-        yield from (TimeMark(datetime.fromisoformat(timer.wake_at), False) for timer in timers if not timer.limit)
-        is_open = any(question.id not in facts.answers and question.id not in facts.closed for question in questions)
-        if is_open or any(step.open_child or step.waits_for_key for step in self.steps.values()):
-            yield TimeMark(datetime.max.replace(tzinfo=UTC), False)
-
-
 class StepRequest(NamedTuple):
     """How an execution asked for a step.
 
@@ -486,18 +278,26 @@ class MatchedSteps:
     """The state that `StepMatcher` keeps for one execution of a run's code.
 
     Attributes:
-        requests: how it asked for each step, by name in the journal.
-        first_callers: the task that made a safe call first.
+        requests: how it asked for each step, by name in the journal. ``run.step("pay", refund, 5)`` after
+            ``run.step("pay", charge, 5)`` is an error, instead of returning the result of `charge`.
+        first_callers: the task that made a safe call first. Five tasks that each call
+            ``run.step("ask", ask, replay="safe")`` get five answers, and each gets its own again in a replay.
         objects: the journal name and the mutable values of the latest call with each name and digest.
-        finished: the unsafe steps whose outcomes the code has received, with the `logical_time` of that.
-        runs: the step that records the start of each other run, by the id of that run.
+            ``for client in clients: await run.step("send", client.send)`` is rejected if the calls look the same.
+        finished: the unsafe steps whose outcomes the code has received, with the `logical_time` of that. In a retry
+            loop, an equal call is another try only once the code has seen the previous one fail.
+        awaited: the steps and questions that the code is waiting for, oldest first. A cell's step records the first:
+            after ``asyncio.wait([quote], timeout=1)``, it may have been chosen because `quote` was late.
+        runs: the step that records the start of each other run, by the id of that run. If the wait for
+            ``book.start(child)`` times out, that step counts as abandoned.
     """
 
-    __slots__ = ("finished", "first_callers", "objects", "requests", "runs")
+    __slots__ = ("awaited", "finished", "first_callers", "objects", "requests", "runs")
 
     def __init__(self) -> None:
         self.requests: dict[str, StepRequest] = {}
         self.first_callers: dict[Hashable, CodeTask] = {}
         self.objects: dict[tuple[str, str], tuple[str, Mapping[str, object]]] = {}
         self.finished: dict[str, int] = {}
+        self.awaited: dict[str, None] = {}
         self.runs: dict[str, str] = {}

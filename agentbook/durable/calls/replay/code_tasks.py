@@ -85,13 +85,18 @@ class CodeTask:
         parent: the task that started it; None for the root.
         path: its place in the tree: ``(2, 1)`` is the first child of the root's second child.
         children: how many tasks it has started.
-        fan_outs: the fan-out of each of the outermost tasks in `path`.
-        started: the `logical_time` of its start. `waited` is that of its latest durable sleep or question.
-        asyncio_task: the task that it represents, while that runs and if it is known.
-        callbacks: how many callbacks it has scheduled since its last durable call.
-        overdue: True if it was cancelled during an unsafe step, which ran to its end regardless.
-        unsafe_steps: the names of the unsafe steps of its latest call.
-        after_block: True if it uses a cell's run outside of its block, which has ended.
+        fan_outs: the fan-out of each of the outermost tasks in `path`. Views draw the tasks of one side by side.
+        started: the `logical_time` of its start, up to which it shares its parent's counts.
+        waited: the `logical_time` of its latest durable sleep or question. In
+            ``while True: await run.step("bill", bill); await run.sleep(…)`` the second bill must not be skipped.
+        asyncio_task: the task that it represents, while that runs and if it is known. It tells of cancellations.
+        callbacks: how many callbacks it has scheduled since its last durable call. Without a limit on them,
+            ``while not done: await asyncio.sleep(0)`` would keep every result from the other tasks.
+        overdue: True if it was cancelled during an unsafe step, which ran to its end regardless. In
+            ``async with asyncio.timeout(1): await pay(); await ship()`` the timeout then cancels `ship`.
+        unsafe_steps: the names of the unsafe steps of its latest call, which are abandoned if a cell stops waiting.
+        after_block: True if it uses a cell's run outside of its block, which has ended. There, a second
+            ``await run.step("charge", …)`` could be a rerun of the cell or a new charge, so it is rejected.
     """
 
     __slots__ = (
@@ -124,10 +129,10 @@ class CodeTask:
         self.overdue = self.after_block = False
         self.children = self.waited = 0
         self.fan_outs: tuple[FanOut, ...] = ()
-        self._fan_out: FanOut | None = None
+        self._fan_out: FanOut | None = None  # that of its children, until all of them have ended
         self._ended_children = 0
         self.unsafe_steps: Iterable[str] = ()
-        self._timers = 0
+        self._timers = 0  # counted per task, so that a timer's name does not depend on the order of tasks
         # For each call, the history of its count as (logical time, count): children read it and copy nothing.
         self._counts: dict[Hashable, list[tuple[int, int]]] = {}
 
@@ -149,6 +154,7 @@ class CodeTask:
         self.asyncio_task = None
         self.execution.tasks.discard(self)
         self.parent._ended_children += 1
+        # The parent takes over the waits and counts, so that `await create_task(f())` is like `await f()`.
         self.parent.waited = max(self.parent.waited, self.waited)
         self.execution.task_ended(task, self.parent)
         for call, history in self._counts.items():
@@ -268,7 +274,7 @@ class CellTasks:
         self.loop = asyncio.get_running_loop()
         self.all_known = True
         self._root = root
-        self._first = asyncio.current_task()
+        self._first = asyncio.current_task()  # the one that executes the block
         # Only a replay needs `all_known`, and a web service has thousands of tasks.
         self._earlier = WeakSet(asyncio.all_tasks()) if replays else None
         self._tasks: WeakKeyDictionary[asyncio.Task[Any], CodeTask] = WeakKeyDictionary()
@@ -277,6 +283,7 @@ class CellTasks:
         """Return the task that is running. One that makes its first call becomes a child of the root."""
         running = asyncio.current_task()
         if running is None or running is self._first:
+            # A task that is new since the block started may be about to ask for an earlier result.
             self.all_known = self._earlier is None or self._earlier.issuperset(asyncio.all_tasks())
             return self._root
         self.all_known = False

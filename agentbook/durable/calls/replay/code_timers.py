@@ -26,6 +26,7 @@ class CodeTimer(asyncio.TimerHandle):
 
     Attributes:
         name: identifies it within its run, and is the same in every execution.
+        due: its deadline on the book's clock, which holds across processes. `when()` holds only on this event loop.
         owner: the task that set it.
         sleeps: True if it ends a plain sleep, False for a timeout.
     """
@@ -61,18 +62,25 @@ class CodeTimers:
         changed: called when a timer has fired or was cancelled.
     """
 
-    __slots__ = ("_armed", "_clock", "_held", "_loop", "changed", "expired")
+    __slots__ = ("_armed", "_clock", "_firings", "_held", "_loop", "changed", "expired")
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, firings: dict[str, int]) -> None:
+        """`firings` has the sequence at which each timer fired in an earlier execution, by the timer's name."""
         self.expired: Callable[[CodeTimer], object] = CodeTimer.fire
         self.changed: Callable[[], object] = lambda: None
         self._clock = clock
+        self._firings = firings
         self._held = False
+        # The event loop's timer for each one, or None if the replay order fires it.
         self._armed: dict[CodeTimer, asyncio.TimerHandle | None] = {}
         self._loop: UserLoop | None = None
 
     def __len__(self) -> int:
         return len(self._armed)
+
+    def take_firing(self, name: str) -> int | None:
+        """Return the sequence at which a new timer fired in an earlier execution, or None if it did not."""
+        return self._firings.pop(name, None)
 
     def add(self, loop: UserLoop, timer: CodeTimer, *, recorded: bool) -> None:
         """Add a timer. If its firing is `recorded`, the replay order fires it instead of the clock."""

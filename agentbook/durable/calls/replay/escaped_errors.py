@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import cast
 
-from agentbook.durable.calls.replay.code_execution import CodeExecution, RaisedError
+from agentbook.durable.calls.replay.code_execution import CodeExecution
+from agentbook.durable.calls.replay.received_errors import RaisedError
 from agentbook.durable.calls.replay.replay_catch_up import StepLike, may_have_effect
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Facts, NamedStep
@@ -47,7 +48,7 @@ def _handlers(facts: Facts, execution: CodeExecution, call: StepLike, error: int
 
 def _only_alerted(facts: Facts, execution: CodeExecution, handlers: list[int] | None) -> bool:
     """Return whether the `handlers` of an error cannot have undone anything, because the run has no other effect."""
-    if handlers is None or execution.has_key:
+    if handlers is None or execution.errors.has_key:
         return False
     if not handlers:
         return True
@@ -79,8 +80,8 @@ def _step_errors(execution: CodeExecution, error: BaseException | None, depth: i
     """Follow groups and ``raise … from``, but no `__context__`: a fallback may have paid, and then hit a bug."""
     if error is None or depth == 0:
         return
-    if id(error) in execution.raised:
-        yield execution.raised[id(error)]
+    if id(error) in execution.errors.raised:
+        yield execution.errors.raised[id(error)]
     elif isinstance(error, BaseExceptionGroup):
         for inner in cast("BaseExceptionGroup[BaseException]", error).exceptions:  # pyright: ignore[reportUnnecessaryCast]
             yield from _step_errors(execution, inner, depth - 1)

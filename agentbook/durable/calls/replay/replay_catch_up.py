@@ -62,6 +62,7 @@ class UnmatchedCalls:
         self._started = {
             marker.name: marker for marker in markers if marker.iteration == turn and _counts(facts, marker.name)
         }
+        # These three serve cells, which wait only for related steps.
         self._unknown = [name for name in self._started if steps[name].outcome_unknown]
         self._matched: set[str | None] = set()
         self._index: _CellIndex | None = None
@@ -114,7 +115,7 @@ class UnmatchedCalls:
     ) -> Iterator[StepAttempt]:
         """Yield the steps that an unsafe call, or the end of the code, must wait for, unless it is declared ``added``.
 
-        `name` and `call` are as for `CodeExecution.replay_state`. `first` is the sequence of the first replayed record.
+        `name` and `call` are as for `ReplayCheck`. `first` is the sequence of the first replayed record.
         """
         if not self._started:
             return
@@ -148,10 +149,14 @@ class _CellIndex:
     """Finds the steps that are related to a cell's call, without reading all the steps of the run for each call."""
 
     def __init__(self, facts: Facts, markers: Iterable[StepAttempt]) -> None:
-        self.overrides = len(facts.rulings)
+        self.overrides = len(facts.rulings)  # another override may rename a step, which makes the index stale
+        # The user edits a step's arguments or its name, and runs the cell again.
         self._by_feature: defaultdict[object, list[StepAttempt]] = defaultdict(list)
+        # `asyncio.wait([quote], timeout=1)` chose the list price, and a rerun gets the quote at once.
         self._beside: defaultdict[str | None, list[str]] = defaultdict(list)
+        # A charge failed, the next cell sent an invoice, and the user runs the first cell again.
         self._failed: defaultdict[str, list[NamedStep]] = defaultdict(list)
+        # The same for a safe step, which has succeeded since.
         self._failed_reads: list[NamedStep] = []
         for marker in markers:
             step = facts.steps[marker.name]

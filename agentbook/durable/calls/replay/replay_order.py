@@ -44,10 +44,12 @@ class ReplayOrder:
     """The results that the tasks of one execution wait for.
 
     Attributes:
-        callbacks: how many callbacks the code has scheduled; `UserLoop` counts them.
-        cell_loop: the kernel's loop, if the code is a cell.
+        callbacks: how many callbacks the code has scheduled; `UserLoop` counts them. While the number grows, the
+            code is still reacting to the last result, such as by passing it through a queue to another task.
+        cell_loop: the kernel's loop, if the code is a cell. Its tasks run there, in another thread than this object.
         held_calls: how many calls are in `hold`. Meanwhile the replay is not stalled, although it makes no progress.
-        first_released: the sequence of the earliest record that was released; None before the first.
+        first_released: the sequence of the earliest record that was released; None before the first. A cell replays
+            only a part of its run, and does not wait for the steps that other cells made before that record.
     """
 
     __slots__ = (
@@ -73,13 +75,14 @@ class ReplayOrder:
         self.held_calls = 0
         self.cell_loop: asyncio.AbstractEventLoop | None = None
         self.first_released: int | None = None
-        self._recorded = sorted(recorded)
+        self._recorded = sorted(recorded)  # a heap, from which `has_earlier` drops the released results
         self._unmatched_before = unmatched_before
         self._patience = patience
         self._unreleased = set(self._recorded)
+        # A heap by sequence. The number of the call orders tasks that wait for one result, such as equal steps.
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
         self._calls = 0
-        self._releasing: asyncio.Task[None] | None = None
+        self._releasing: asyncio.Task[None] | None = None  # exists only while a task waits
 
     @property
     def remaining(self) -> int:
