@@ -21,6 +21,7 @@ from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, JournalUnavailable, RunEnded, Signal, Stale
 from agentbook.base.ids import CELL_CODE, new_claim_id
 from agentbook.base.settings import Settings
+from agentbook.durable.calls.code_modes import IN_CELL
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
@@ -49,7 +50,7 @@ class EndedCell:
     def __init__(self, snapshot: RunSnapshot, journal: TurnJournal, status: str, connection: Connection) -> None:
         self.run = snapshot.run
         self.snapshot = snapshot
-        self.runtime = WorkflowRuntime(journal, RunServices(waiting="in_place", ended=status))
+        self.runtime = WorkflowRuntime(journal, RunServices(mode=IN_CELL, ended=status))
         self._journal = journal
         self._connection = connection
         self._status = status
@@ -253,7 +254,7 @@ class _CellTurn(Turn):
         answers = AwaitedAnswers(self.connection, self.run, self.step)
         return replace(
             super()._build_services(),
-            waiting="in_place",
+            mode=IN_CELL,
             deliver_early=answers.deliver_early,
             answers=answers,
             last_answer=answers.last,

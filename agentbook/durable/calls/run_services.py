@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Literal, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from agentbook.base.clock import Clock, SystemClock
 from agentbook.base.settings import Settings
+from agentbook.durable.calls.code_modes import ON_WORKER, CodeMode
 from agentbook.durable.calls.tool_call_types import Answers, no_answers
 from agentbook.durable.journal.records import ErrorInfo, Question
 from agentbook.durable.journal.saga_compensation import RollbackSummary
@@ -76,17 +77,12 @@ class TurnPort(Protocol):
         ...
 
 
-WaitMode = Literal["in_place", "pauses", "raises"]
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunServices:
     """The services and options that the holder of a run passes to its `WorkflowRuntime`.
 
     Attributes:
-        waiting: how a blocked call waits. ``in_place`` (a cell): nothing pauses, a halt or a question stops only its
-            own call, and a cancelled caller leaves its function running. ``pauses`` (a workflow or handler): the run
-            pauses after its other calls have finished. ``raises`` (a tool): the call raises its signal.
+        mode: how the code waits, halts and retries.
         answers: looks up the answer to a question. `answer_so_far` does so without waiting.
         last_answer: closes a question to further answers, and returns the one that arrived before.
         deliver_early: turns an answer that was kept for a recorded question into its answer.
@@ -99,7 +95,7 @@ class RunServices:
         ended: the run's final status, if it has ended.
     """
 
-    waiting: WaitMode = "pauses"
+    mode: CodeMode = ON_WORKER
     clock: Clock = field(default_factory=SystemClock)
     settings: Settings = field(default_factory=Settings)
     answers: Answers = no_answers

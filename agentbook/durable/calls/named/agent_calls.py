@@ -8,6 +8,7 @@ from agentbook.base import codec
 from agentbook.base.errors import ConfigError, HaltSignal, LimitReached, Paused, ResumeHalt, RunHalted
 from agentbook.base.ids import outside_key
 from agentbook.base.wrappers import wrap_foreign
+from agentbook.durable.calls.code_modes import CodeMode
 from agentbook.durable.calls.named.step_functions import StepCall, StepOptions, step_call
 from agentbook.durable.calls.named.step_matching import take_back
 from agentbook.durable.calls.named.step_tasks import StepOutcome
@@ -16,7 +17,7 @@ from agentbook.durable.calls.pausing import PauseCoordinator
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.calls.replay.code_execution import execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask
-from agentbook.durable.calls.run_services import AgentLike, WaitMode
+from agentbook.durable.calls.run_services import AgentLike
 from agentbook.durable.journal.records import Overrun
 
 CANCELLED_BY_CELL = "cancelled by the cell"
@@ -51,7 +52,7 @@ def _agent_signature(agent: str, input: object) -> None:  # noqa: A002 - as in `
 
 
 async def outcome(
-    steps: Steps, pausing: PauseCoordinator, call: StepCall, caller: CodeTask, waiting: WaitMode
+    steps: Steps, pausing: PauseCoordinator, call: StepCall, caller: CodeTask, mode: CodeMode
 ) -> StepOutcome:
     """Run a call's agent to its end, through all its waits. Call it inside `active_call`.
 
@@ -70,13 +71,13 @@ async def outcome(
                 return ended
             signals = signal.together or (signal,)
             halt = next((reason for reason in signals if isinstance(reason, ResumeHalt | HaltSignal)), None)
-            if waiting == "pauses":
+            if mode.pauses:
                 await pausing.wait(*signals)
-            elif waiting == "in_place" and halt is None:
+            elif mode.waits_in_place and halt is None:
                 await asyncio.sleep(_POLL)
             else:
                 take_back([call], caller)
-                if waiting == "in_place" and halt is not None:
+                if mode.waits_in_place and halt is not None:
                     raise _error_for_cell(halt, pausing.journal.writer.book)
                 raise halt or signal
     except asyncio.CancelledError as cancelled:

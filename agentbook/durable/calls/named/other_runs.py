@@ -71,7 +71,7 @@ def check_generated_id() -> None:
     """Raise UsageError in a workflow's thread: its start is not recorded, so each replay would start another run."""
     for execution in map(execution_of, _callers()):
         run = runtime_of(execution)
-        if run.journal.execution is execution and not (run.in_cell or is_on_loop_of(execution)):
+        if run.journal.execution is execution and not (run.services.mode.has_own_loop or is_on_loop_of(execution)):
             raise UsageError(
                 f"A thread of run {run.id} cannot start a run without an id, because every replay would start another "
                 "one. Pass run_id=, or start the run inside a step."
@@ -108,6 +108,7 @@ async def recorded_wait(
         blocks_caller: as `StepCall.blocks_caller`.
     """
     value: object = _NO_VALUE
+    records_value = not run.services.mode.runs_in_blocks  # another block may wait for a later answer of a conversation
 
     async def outcome(_: str) -> object:
         nonlocal value
@@ -117,7 +118,7 @@ async def recorded_wait(
             if halted.halt is None:
                 raise
             raise halted.halt from None
-        return None if run.in_cell else value  # another cell may wait for a later answer of a conversation
+        return value if records_value else None
 
     async def in_step() -> None:
         nonlocal value
@@ -127,7 +128,7 @@ async def recorded_wait(
         )
         call = call._replace(function=outcome, returns=None, attached=True)
         recorded = await run.runner.perform(call._replace(waits_for_run=True, blocks_caller=blocks_caller))
-        if not run.in_cell:
+        if records_value:
             value = recorded
 
     note_outcome(other, is_known=True)
@@ -216,7 +217,7 @@ async def replaying_failure(
         step = run.identify(name, WithRole(fail, Role(kind="internal")), (), {}, StepOptions(read_only=True))
         await run.runner.perform(step)
 
-    call = step_call(name, fail, (), {}, prefix=run.services.prefix, in_cell=run.in_cell)
+    call = step_call(name, fail, (), {}, prefix=run.services.prefix, in_cell=run.services.mode.captures_globals)
     facts = run.facts
     recorded_error = partial(facts.seen_error, call.name, execution.since)
 
@@ -297,7 +298,7 @@ async def _admit_start(task: CodeTask, other: str) -> None:
                 run.id, found.step, OTHER_RUN, abandoned=True, step=run.facts.steps.get(found.step)
             )
 
-    if run.in_cell:
+    if run.services.mode.has_own_loop:
         await _on_loop(run, record)
     elif (run.journal.execution is execution or run.services.prefix) and is_on_loop_of(execution):
         await record()

@@ -492,7 +492,7 @@ class Sagas:
 
     async def _waited_for(self, result: RollbackResult) -> bool:
         """Pause the run for a blocked rollback. Return True if it may continue, and always False in a cell."""
-        if self.services.waiting == "in_place":
+        if self.services.mode.waits_in_place:
             return False
         if result.halted:
             await self.halt(result.halted, None)
@@ -503,7 +503,7 @@ class Sagas:
         if result.error is None or result.failed is None:
             return False
         signal = compensation_halt(self.id, result.failed, result.error)
-        if self.services.waiting != "pauses":
+        if not self.services.mode.pauses:
             raise signal from result.error
         await self.pausing.wait(signal)
         return True

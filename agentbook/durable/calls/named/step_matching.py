@@ -20,6 +20,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from agentbook.base import codec
 from agentbook.base.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.base.errors import ConfigError
+from agentbook.durable.calls.code_modes import CodeMode
 from agentbook.durable.calls.named.step_functions import StepCall, check_returns
 from agentbook.durable.calls.replay.code_execution import CodeExecution, MatchedSteps, StepRequest, execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask
@@ -105,13 +106,13 @@ class StepMatcher:
         keys_taken: the names whose idempotency keys the code has read outside of their steps.
     """
 
-    __slots__ = ("_classes", "_in_cell", "_index", "_named", "_prefix", "keys_taken")
+    __slots__ = ("_classes", "_index", "_mode", "_named", "_prefix", "keys_taken")
 
-    def __init__(self, named: NamedRecords, prefix: str, *, in_cell: bool) -> None:
+    def __init__(self, named: NamedRecords, prefix: str, mode: CodeMode) -> None:
         self.keys_taken: set[str] = set()
         self._named = named
         self._prefix = prefix
-        self._in_cell = in_cell
+        self._mode = mode
         self._classes: dict[str, list[Classes]] = {}
         self._index = NameIndex(())
         self.read_journal()
@@ -189,7 +190,7 @@ class StepMatcher:
         fields: dict[str, object] = {"after": errors}
         if not call.has_effects:
             fields["read_only"] = True
-        if self._in_cell:
+        if self._mode.runs_in_blocks:
             fields["function"] = function
             beside = next(iter(execution.matched.awaited), name)
             if call.described is None and beside != name:
@@ -204,7 +205,7 @@ class StepMatcher:
         execution = execution_of(task)
         finished = execution.matched.finished.get(name)
         if finished is None:
-            if self._in_cell and _has_only_objects(call):
+            if self._mode.runs_in_blocks and _has_only_objects(call):
                 execution.warn(
                     f"Step {self._shown(call)!r} returns its recorded result, but its arguments cannot be compared. "
                     "Pass an id with them."

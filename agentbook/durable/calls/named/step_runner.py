@@ -58,7 +58,6 @@ class StepRunner:
 
     __slots__ = (
         "_checks",
-        "_in_cell",
         "_journal",
         "_main",
         "_pausing",
@@ -85,7 +84,6 @@ class StepRunner:
         self._journal = steps.journal
         self._services = steps.services
         self._place = steps.writer.place
-        self._in_cell = steps.in_cell
         self._refused: CodeTask | None = None
 
     async def perform(self, call: StepCall) -> object:
@@ -113,7 +111,7 @@ class StepRunner:
                 return self._steps.value(call)
         except asyncio.CancelledError:
             if call.options.replay == "safe":
-                may_be_unrecorded = not self._in_cell
+                may_be_unrecorded = not self._services.mode.detaches_steps
             else:
                 may_be_unrecorded = call.options.repeat and not (entered and call.agent)
             if may_be_unrecorded and not received:
@@ -162,7 +160,7 @@ class StepRunner:
             raise
         finally:
             cancelled = task.cancelling() > cancellations
-            if cancelled and calls and self._in_cell:
+            if cancelled and calls:
                 safe_step = calls[0].what if calls[0].replay == "safe" else None
                 self._waits.note_cancelled(caller, calls[0].name, safe_step)
             caller.overdue = returned and cancelled  # the timeout ends the code's next call instead
@@ -219,7 +217,7 @@ class StepRunner:
         if len(ends) == 1 and ends[0].record is not None:
             return False  # fast path
         over_budget = [end.error for end in ends if isinstance(end.error, HaltSignal) and end.error.over is not None]
-        if over_budget and self._waits.mode == "pauses":
+        if over_budget and self._waits.mode.pauses:
             await self._pausing.wait(over_budget[0])
             return True
         if calls and calls[0].waits_for_run and await self._halt_with_other_run(ends[0].error):
@@ -248,10 +246,10 @@ class StepRunner:
     async def halt(self, halted: tuple[Halted, ...], why: BaseException | None) -> None:
         """Wait until an operator has resolved some calls. Raise `ResumeHalt` if the code cannot be suspended."""
         nested = bool(running_steps(self._journal))
-        if self._waits.mode == "pauses" and not nested:
+        if self._waits.mode.pauses and not nested:
             await self._pausing.wait(*(unpaused_halt(call, brief=True) for call in halted))
             return
-        if self._waits.mode == "pauses":
+        if self._waits.mode.pauses:
             for call in halted:
                 self._pausing.add_nested_halt(call)
         raise unpaused_halt(halted[0], book=self._journal.writer.book) from why
@@ -261,7 +259,7 @@ class StepRunner:
 
         The code is suspended if possible, because an exception would cancel sibling tasks and run ``finally`` blocks.
         """
-        if error is None or self._waits.mode != "pauses" or self._journal.host is None:
+        if error is None or not self._waits.mode.pauses or self._journal.host is None:
             return False
         halt = halt_for_other_run(error, self._place.run)
         if halt is None:
@@ -281,9 +279,9 @@ class StepRunner:
         if has_timeout and hold.until is not None:
             hold = replace(hold, signals=())  # the code's own timeout would not fire in a halted run
         signal, *others = hold.as_signals(self._place.run)
-        if self._waits.mode == "pauses":
+        if self._waits.mode.pauses:
             await self._pausing.wait(signal, *others)
-        elif hold.error is not None or not self._in_cell:
+        elif hold.error is not None or not self._waits.mode.waits_in_place:
             raise hold.error or signal
         elif isinstance(signal, HaltSignal):
             raise RunHalted(self._place.run, signal.cause, None)
@@ -305,7 +303,7 @@ class StepRunner:
 
     async def refuse(self, mismatch: StepMismatch, caller: CodeTask) -> None:
         """Halt the run for a call that the gate has refused. Raise `mismatch` if the code cannot be suspended."""
-        if self._waits.mode != "pauses" or self._journal.host is None:
+        if not self._waits.mode.pauses or self._journal.host is None:
             execution_of(caller).refusals.mismatch = mismatch
             self._refused = caller
             if mismatch.abandoned and self._steps.facts.refused_fallbacks.get(mismatch.attempted) != mismatch.recorded:
@@ -347,7 +345,7 @@ class StepRunner:
         """
         execution = execution_of(caller)
         last = ends[0] if len(ends) == 1 else max(ends, key=lambda end: end.seq, default=StepOutcome())
-        if self._in_cell and calls and calls[0].blocks_caller:
+        if self._services.mode.has_own_loop and calls and calls[0].blocks_caller:
             execution.order.release(last.seq)  # the cell's other tasks cannot run first
         elif last.seq:
             keeps_waiting = self._delivers_results if shielded else None

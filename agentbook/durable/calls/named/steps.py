@@ -95,7 +95,7 @@ class Steps:
         decisions: the user's answers about held steps, by their names and digests.
     """
 
-    __slots__ = ("decisions", "in_cell", "in_flight", "journal", "named", "on_end", "services", "writer")
+    __slots__ = ("decisions", "in_flight", "journal", "named", "on_end", "services", "writer")
 
     on_end: Callable[[], None]
 
@@ -106,7 +106,6 @@ class Steps:
         self.writer = journal.writer
         self.named = named
         self.services = services
-        self.in_cell = services.waiting == "in_place"
 
     async def run(self, call: StepCall) -> StepOutcome:
         """Take an identified step through `DurableCall.perform`."""
@@ -225,8 +224,8 @@ class Steps:
 
     async def _leave(self, call: StepCall, running: InFlightStep) -> None:
         """Cancel a step if its last caller was cancelled, and wait until its outcome is recorded."""
-        # In a cell, an interrupted caller leaves its step running. For an agent, see `cancel_agent`.
-        continues = (self.in_cell and not call.attached) or call.agent is not None or running.storing_outcome
+        is_detached = self.services.mode.detaches_steps and not call.attached
+        continues = is_detached or call.agent is not None or running.storing_outcome  # see `cancel_agent`
         if running.callers == 1 and not continues:
             running.cancel()
             await running.wait_ended()  # a second cancellation ends this wait, if the function ignores the first
@@ -400,7 +399,7 @@ class DurableStep(DurableCall[StepOutcome]):
             return gate.Use(error=ToolError("Denied", denial_text(answer)), source="denial")
         if answer is not None and verdict(answer.value) == "supplied":
             return gate.supplied(answer)
-        if self._steps.in_cell and self._facts.rulings:
+        if self._steps.services.mode.runs_in_blocks and self._facts.rulings:
             await self.writer.decide_pending()  # `_limit_overrides` of the previous block may still be writing
         new = self._steps.for_gate(call)
         if answer is not None:
@@ -432,7 +431,7 @@ class DurableStep(DurableCall[StepOutcome]):
         answer = self._steps.decisions.get((self.call.name, self.call.digest))
         changes = changed_arguments(answer)
         if changes:
-            self.call = edited(self.call, changes, in_cell=self._steps.in_cell)
+            self.call = edited(self.call, changes, in_cell=self._steps.services.mode.captures_globals)
 
     def _answer_with(self, use: gate.Use) -> None:
         """Replace the step's function with one that only delivers a given outcome."""
@@ -594,7 +593,7 @@ class DurableStep(DurableCall[StepOutcome]):
             self._fields_before = fields_of_self(call)
         if call.described is not None and call.role != "tool":
             return await self._call_in_span()
-        with CallOutput(self.writer.redactor, in_cell=self._steps.in_cell) as output:
+        with CallOutput(self.writer.redactor, in_cell=self._steps.services.mode.shows_output) as output:
             self._output = output
             return await self._call_in_span()
 

@@ -77,7 +77,6 @@ class WorkflowRuntime:
         "_lazy_sagas",
         "checks",
         "id",
-        "in_cell",
         "journal",
         "loop",
         "main",
@@ -100,15 +99,14 @@ class WorkflowRuntime:
         self.checks = UsageChecks(journal, services)
         self.named = NamedRecords(journal.writer)
         self.steps = Steps(journal, self.named, services)
-        self.in_cell = services.waiting == "in_place"
-        self.matcher = StepMatcher(self.named, services.prefix, in_cell=self.in_cell)
+        self.matcher = StepMatcher(self.named, services.prefix, services.mode)
         self.main = CodeExecution(journal.writer, services)
         self.main.run = self
         self.main.timers.expired = self._expired
         outer = journal.shared if services.prefix else None
         self.pausing = PauseCoordinator(journal, self.steps.in_flight, self.main.timers, outer)
         self.steps.on_end = self.main.timers.changed = self.pausing.changed
-        if services.waiting == "pauses" and not services.prefix:
+        if services.mode.pauses and not services.prefix:
             journal.shared = self.pausing
             journal.execution = self.main
         self.waits = QuestionsAndSleeps(journal, self.named, services, self.pausing, self.checks, self.caller)
@@ -153,7 +151,7 @@ class WorkflowRuntime:
 
     def caller(self) -> CodeTask:
         """Return the task that is making a call. Call it before entering `active_call`."""
-        if not self.in_cell and running_loop() is not self.loop:
+        if not self.services.mode.has_own_loop and running_loop() is not self.loop:
             raise ConfigError(
                 f"Cannot make a call of run {self.id} on another event loop, such as that of asyncio.run or run_sync "
                 "in a thread. Await it in the run's own code."
@@ -176,7 +174,8 @@ class WorkflowRuntime:
         may_rerun: bool = True,
     ) -> StepCall:
         """Validate a step, and find its name in the journal."""
-        call = step_call(name, fn, args, kwargs, options, prefix=self.services.prefix, in_cell=self.in_cell)
+        with_globals = self.services.mode.captures_globals
+        call = step_call(name, fn, args, kwargs, options, prefix=self.services.prefix, in_cell=with_globals)
         if saga is not None or is_event:
             call = call._replace(saga=saga, is_event=is_event)
         if call.options.replay == "unsafe":
@@ -238,7 +237,7 @@ class WorkflowRuntime:
         """Let a cell's safe step run again if its function was edited. Warn if a value of other code must stay."""
         is_open = not self.checks.ended and self.services.undoing is None
         value = None
-        if self.in_cell and is_open and may_rerun:
+        if self.services.mode.accepts_edits and is_open and may_rerun:
             value = reruns.replaceable_value(call, step)
         why = ""
         if value is not None:
@@ -338,7 +337,7 @@ class WorkflowRuntime:
         self.steps.cancel_waits_for_runs()
         await self.pausing.ended()
         replay_state = ReplayCheck(self.main, self.journal, "").state
-        while ends and not self.in_cell:
+        while ends and not self.services.mode.runs_in_blocks:
             state = replay_state()
             if state.unmatched is None:
                 break

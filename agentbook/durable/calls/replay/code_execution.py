@@ -83,7 +83,6 @@ class CodeExecution:
     def __init__(self, writer: Writer, services: RunServices, *, since: int = 0) -> None:
         recorded = OwnRecords(writer, services.prefix, since)
         turn = writer.place.iteration
-        in_cell = services.waiting == "in_place"
 
         # The code's `WorkflowContext`. `await book.start(child)` is not passed one, but is recorded as its step.
         self.run: object = None
@@ -123,7 +122,7 @@ class CodeExecution:
 
         # The rest keeps a program from paying twice, and `ReplayCheck` reads it before each unsafe call.
         # A deploy renames the step "charge" to "pay".
-        self.unmatched = UnmatchedCalls(writer.fold.facts, recorded.steps, turn, in_cell=in_cell)
+        self.unmatched = UnmatchedCalls(writer.fold.facts, recorded.steps, turn, services.mode)
         # `wait_for(gather(charge(), …), 5)` times out and drops the result, and the code sends an invoice instead.
         self.abandoned = AbandonedCalls()
         # `except Declined: await run.step("invoice", …)`, after which a new try must not charge the card.

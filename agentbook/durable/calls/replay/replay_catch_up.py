@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from operator import attrgetter
 from typing import Protocol
 
+from agentbook.durable.calls.code_modes import CodeMode
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.replay.code_tasks import CodeTask
 from agentbook.durable.calls.step_identity import identity
@@ -54,11 +55,11 @@ class StepLike(Protocol):
 class UnmatchedCalls:
     """The started unsafe steps of the current turn that one execution has not matched, by name in the journal."""
 
-    __slots__ = ("_in_cell", "_index", "_matched", "_started", "_unknown")
+    __slots__ = ("_index", "_matched", "_mode", "_started", "_unknown")
 
-    def __init__(self, facts: Facts, steps: Mapping[str, NamedStep], turn: int, *, in_cell: bool) -> None:
+    def __init__(self, facts: Facts, steps: Mapping[str, NamedStep], turn: int, mode: CodeMode) -> None:
         markers = sorted((step.marker for step in steps.values() if step.marker), key=_SEQ)
-        self._in_cell = in_cell
+        self._mode = mode
         self._started = {
             marker.name: marker for marker in markers if marker.iteration == turn and _counts(facts, marker.name)
         }
@@ -75,7 +76,7 @@ class UnmatchedCalls:
 
     def match(self, name: str) -> None:
         self._started.pop(name, None)
-        if self._in_cell and self._started:
+        if self._mode.runs_in_blocks and self._started:
             self._matched.add(name)
 
     def unresolved(self, fold: Fold) -> str | None:
@@ -93,7 +94,7 @@ class UnmatchedCalls:
 
     def any_between(self, first: int | None, seq: int) -> bool:
         """Return whether an unmatched step started before sequence `seq` and, in a cell, after sequence `first`."""
-        after = (first or seq) if self._in_cell else 0
+        after = (first or seq) if self._mode.runs_in_blocks else 0
         markers = self._started.values()
         for marker in markers:
             if marker.seq > after or marker.beside in self._matched:
@@ -106,7 +107,7 @@ class UnmatchedCalls:
         A deploy may have added the idempotency key that makes the step safe, and the recorded call had none. A cell is
         exempt: there the user has just declared that very step safe.
         """
-        if not self._started or self._in_cell or call.name in facts.steps or call.described is not None:
+        if not self._started or self._mode.accepts_edits or call.name in facts.steps or call.described is not None:
             return False
         return any(facts.steps[name].asked == call.asked for name in self._started)
 
@@ -121,7 +122,7 @@ class UnmatchedCalls:
             return
         facts = writer.fold.facts
         is_retry = call is not None and any(call.name in override.steps for override in facts.rulings)
-        markers = self._related(facts, call, first) if self._in_cell and call else self._started.values()
+        markers = self._related(facts, call, first) if self._mode.runs_in_blocks and call else self._started.values()
         for marker in markers:
             if (not name or is_retry) and facts.follows_retried_error(marker):
                 continue  # it followed an error that the user has retried: the code may take another path now

@@ -195,7 +195,7 @@ class Process:
     async def _work(self):
         world = self.world
         how = {"clock": world, "answers": world.answer, "last_answer": world.last_answer}
-        self.run = run = WorkflowContext(WorkflowRuntime(self.journal, RunServices(waiting="pauses", **how)))
+        self.run = run = WorkflowContext(WorkflowRuntime(self.journal, RunServices(**how)))
 
         async def do(name, safe, *more):
             how = {"replay": "safe"} if safe else {"reconcile": world.tells}
