@@ -363,7 +363,7 @@ class AgentSession:
     @property
     def is_fork(self) -> bool:
         """True in a fork and in a row of an evaluation, where no effect may happen without an approval."""
-        return self._journal.fork is not None
+        return self._journal.services.fork is not None
 
     @property
     def is_batch_row(self) -> bool:
@@ -373,12 +373,12 @@ class AgentSession:
 
     def pretends(self, tool: str) -> bool:
         """Return True if a fork or an evaluation replaces the result of this tool."""
-        return isinstance(self._journal.fork, ForkInterceptor) and self._journal.fork.pretends(tool)
+        return isinstance(self._journal.services.fork, ForkInterceptor) and self._journal.services.fork.pretends(tool)
 
     @property
     def is_started_agent(self) -> bool:
         """True if a book has started this agent as a `SessionAgent`."""
-        return self._parent is None and self._journal.tally is not None
+        return self._parent is None and self._journal.services.tally() is not None
 
     @property
     def on_book_loop(self) -> bool:
@@ -392,7 +392,7 @@ class AgentSession:
 
     def describe(self, agent: object, model: str, settings: object = None) -> None:
         """Identify the code that produces the next replies, so that a replay with changed code gives a warning."""
-        if self._journal.tally is None:  # a started agent has this in its snapshot
+        if self._journal.services.tally() is None:  # a started agent has this in its snapshot
             self._made_by = provenance_of(agent, model_id=model, settings=settings)
 
     async def begin(self, prompt: str, identity: object = None, *, continues: Callable[[], bool] = bool) -> None:
@@ -415,11 +415,11 @@ class AgentSession:
             name, _ = await self._perform(partial(self._prompt_step, prompt, fingerprint, continues))
         if not (self.owns_run and name == as_steps.OWN):
             self._scope = f"{name}/"
-        self.shares_run = not (self.owns_run or self._parent or self._journal.tally)
+        self.shares_run = not (self.owns_run or self._parent or self._journal.services.tally())
         await self._on_run_loop(self._read_turns)
 
     def _prompt_step(self, prompt: str, fingerprint: str, continues: Callable[[], bool]) -> StepCall:
-        is_started = self._journal.tally is not None
+        is_started = self._journal.services.tally() is not None
         steps = self._facts.steps.values()
         shows_prompt = bool(prompt) and not self._prefix and not is_started
         role = Role(kind="prompt" if shows_prompt else "internal", agent=self.agent)
@@ -817,7 +817,9 @@ class AgentSession:
 
     async def check_unjournaled(self, call: AdapterCall) -> str | None:
         """Admit a call that runs outside of `tool`. Returns as `approval`. Raises UsageError if a fork holds it."""
-        if self._journal.fork and await self._on_run_loop(fork_decision, self._run, "", call, within="no journal"):
+        if self._journal.services.fork and await self._on_run_loop(
+            fork_decision, self._run, "", call, within="no journal"
+        ):
             raise UsageError(as_steps.UNJOURNALED.format(tool=call.name, run=self.run_id))
         if self.was_asked(call) or await self._on_run_loop(self._repetition, call):
             return await self.approval(call)

@@ -135,7 +135,7 @@ class EarlierExecutions:
 
     def turns_in_original(self, model: str, sent: Callable[[], object]) -> list[int]:
         """In a fork of a run of its own, return the turns in which the original made this request."""
-        fork = self._session._journal.fork
+        fork = self._session._journal.services.fork
         if not (self._session.owns_run and isinstance(fork, ForkInterceptor)):
             return []
         work = WithRole(bool, Role(kind="model", name=model, form=ADAPTER), sent=sent)

@@ -44,8 +44,8 @@ GUARDS = (
     ),
     Guard(
         "fence: the tail is read before a model call",
-        "durable/calls/positional/turn_journal.py",
-        "if use is None:\n            await self.writer.confirm_held()\n",
+        "durable/calls/positional/model_calls.py",
+        "if use is None:\n            await self._writer.confirm_held()\n",
         "pass\n",
         "live/durable/journal/test_handle.py::test_a_fenced_holder_does_not_spend_a_model_call",
     ),

@@ -5,6 +5,7 @@ import contextlib
 import dataclasses
 import itertools
 
+from agentbook.durable.calls.journal_services import WITHOUT_WORKER
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, open_journal
 from agentbook.durable.journal.check import check
 from agentbook.durable.journal.fenced_writer import Place, Writer
@@ -31,13 +32,15 @@ class Step:
         """The same step seen through another connection."""
         return Step(connection, self.run)
 
-    async def open(self, iteration=0, attempt=1, dispatch=1, limits=LIMITS, cache=None, **more):
+    async def open(
+        self, iteration=0, attempt=1, dispatch=1, limits=LIMITS, cache=None, services=WITHOUT_WORKER, **more
+    ):
         holding = JournalRequest(
             place=Place(self.run, "agent", iteration, attempt),
             dispatch=dispatch,
             **({"delivery": 1, "worker": "kernel 1", "code": "c", "head": None} | more),
         )
-        return await open_journal(self.connection, holding, limits, cache=cache)
+        return await open_journal(self.connection, holding, limits, cache=cache, services=lambda _: services)
 
     def writer(self, claim, deadline=DEADLINE):
         """A writer that has read nothing: it expects an empty subject."""

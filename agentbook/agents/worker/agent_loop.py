@@ -80,7 +80,6 @@ async def agent_turn(turn: Turn, agent: Agent, sub_agents: SubAgents) -> None:
     turn.redactor.learn(agent.secrets)
     may_have_inputs = await turn.claim_and_check_inputs()
     journal = await turn.journal()
-    journal.tool_names = agent.toolbox
     if turn.saga and None in journal.writer.fold.facts.failed:
         await _fail_saga(turn, journal.writer.fold.facts.failed[None].cause)
         return
@@ -170,7 +169,7 @@ async def _run_tools_and_end(
 
     failed = has_saga_failed if turn.saga else None
     first_position = journal.position
-    outcomes = await journal.tools(prepared, limit=agent.max_concurrency, failed=failed)
+    outcomes = await journal.tools(prepared, limit=agent.max_concurrency, failed=failed, offered=agent.toolbox)
     if turn.saga:
         cause = _failure_of_saga(agent, journal.writer.fold, turn.attempt)
         if cause is not None:
@@ -245,7 +244,7 @@ async def _halt_for_missing_tools(
     fold = journal.writer.fold
     known = {spec.name for spec in request.tools}
     missing = {place: call.name for place, call in enumerate(calls, journal.position) if call.name not in known}
-    if not missing or not journal.replayed:
+    if not missing or not journal.counts.replayed:
         return
     ended = {call.position for call in fold.attempt(turn.attempt).tool_calls() if call.result is not None}
     needed = {name for place, name in missing.items() if place not in ended}
@@ -438,7 +437,7 @@ async def reply_to(
     model = answering(model)
     seed = f"{journal.writer.place.run}.{journal.writer.place.iteration}"
     while True:
-        failed = journal.failed_requests()
+        failed = journal.requests.failures()
         due = following(model, failed, seed)
         if due is None:
             raise exhausted_error(failed)

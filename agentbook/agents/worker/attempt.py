@@ -84,7 +84,7 @@ async def _call(turn: Turn, handler: Callable[[Turn], Awaitable[None]]) -> None:
     try:
         await turn.run_code(handler)
     except BaseException as error:
-        if turn.code is not None and turn.code.suspended and isinstance(error, Paused):
+        if turn.code.suspended and isinstance(error, Paused):
             raise  # nothing is in flight, and the code will resume from here
         try:
             if not is_cancelled() and _needs_outcomes(turn, error):

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from agentbook.agents.worker.event_loops import Loops, enter_run
+from agentbook.agents.worker.originals import Original
 from agentbook.agents.worker.registry import sub_agents_of
 from agentbook.agents.worker.run_warnings import report_warnings
 from agentbook.agents.worker.time_limits import grace_period, has_unsafe_call
@@ -22,6 +23,7 @@ from agentbook.base.errors import CancelSignal, JournalUnavailable, RunEnded, Si
 from agentbook.base.ids import CELL_CODE, new_claim_id
 from agentbook.base.settings import Settings
 from agentbook.durable.calls.code_modes import IN_CELL
+from agentbook.durable.calls.journal_services import JournalServices
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
@@ -148,7 +150,7 @@ class HeldCell:
 
     @property
     def has_warnings(self) -> bool:
-        return bool(self._journal.skipped or self._journal.writer.fold.redacted)
+        return bool(self._journal.counts.skipped or self._journal.writer.fold.redacted)
 
     async def report_warnings(self) -> None:
         await self.stopped()
@@ -261,6 +263,9 @@ class _CellTurn(Turn):
             answer_so_far=answers.so_far,
         )
 
+    def _journal_services(self, original: Original | None, writer: Writer) -> JournalServices:
+        return replace(super()._journal_services(original, writer), host=None)  # the cell's code is never suspended
+
 
 async def claim_cell(loops: Loops, settings: Settings, worker: str, snapshot: RunSnapshot) -> HeldCell:
     step = snapshot.step
@@ -291,8 +296,7 @@ async def ended_cell(loops: Loops, snapshot: RunSnapshot) -> EndedCell:
     place = Place(snapshot.run, snapshot.step_name, 0, step.attempt)
     deadline = loops.user.settings.append_deadline
     writer = Writer(loops.user, place, new_claim_id(), fold, deadline=deadline, redactor=loops.redactor)
-    journal = TurnJournal(writer)
-    if snapshot.what == "agent":
-        journal.tally = Tally(snapshot.run, None, fold, fold.below, None)
+    tally = Tally(snapshot.run, None, fold, fold.below, None) if snapshot.what == "agent" else None
+    journal = TurnJournal(writer, JournalServices(tally=lambda: tally))
     status = snapshot.status if snapshot.ended else "completed"
     return EndedCell(snapshot, journal, status, loops.user)

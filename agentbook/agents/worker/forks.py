@@ -122,8 +122,8 @@ def fork_id(original: str, request: str) -> str:
 def reviewer_note(journal: TurnJournal, key: str) -> str:
     """Return the note about a tool call's edited arguments, also if a fork has copied the call."""
     changes = changed_arguments(journal.writer.fold.facts.answers.get(approval_id(key)))
-    if not changes and isinstance(journal.fork, ForkInterceptor):
-        changes = journal.fork.copied_changes(key)
+    if not changes and isinstance(journal.services.fork, ForkInterceptor):
+        changes = journal.services.fork.copied_changes(key)
     return note_about(changes)
 
 

@@ -19,7 +19,7 @@ from agentbook.base import codec
 from agentbook.base.errors import AgentbookError, RunNotFound, Signal
 from agentbook.base.ids import new_claim_id, root_of
 from agentbook.base.notices import notify
-from agentbook.durable.calls.positional.turn_journal import LateResult
+from agentbook.durable.calls.journal_services import LateResult
 from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer
 from agentbook.durable.journal.fold import Fold, PastCall
 from agentbook.durable.journal.reader import FoldCache, read_fold

@@ -34,10 +34,9 @@ async def report_warnings(journal: TurnJournal) -> None:
 
 
 async def _report_skipped(journal: TurnJournal) -> None:
-    skipped = journal.skipped
+    skipped = journal.counts.take_skipped()
     if not skipped:
         return
-    journal.skipped = ()
     writer = journal.writer
     run = writer.place.run
     prevented = [record for record in skipped if record.reason == "prevented"]

@@ -19,7 +19,7 @@ from agentbook.durable.runs.snapshots import StopRequest
 
 def original_stop(journal: TurnJournal) -> OriginalStop | None:
     """In a fork, return the stop that ended this turn of its original."""
-    return journal.fork.stop if isinstance(journal.fork, ForkInterceptor) else None
+    return journal.services.fork.stop if isinstance(journal.services.fork, ForkInterceptor) else None
 
 
 async def record_stop(turn: Turn, stop: StopRequest | None = None) -> Stopped:
@@ -54,8 +54,7 @@ async def end_stopped(turn: Turn) -> None:
         await turn.fail(ToolError("Stopped", message), retriable=False)
         return
     unknown_calls = [start_of(earlier.call) for earlier in await turn.earlier_calls() if earlier.status == "unknown"]
-    journal.unknown_below = [start.name for start in unknown_calls if start.run != turn.run]
-    turn.answered = True
+    turn.mark_stopped_answer([start.name for start in unknown_calls if start.run != turn.run])
     try:
         await turn.continue_(until_input=True)
     except InputsQueued:

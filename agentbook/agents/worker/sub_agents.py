@@ -35,7 +35,7 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.ids import child_id, depth_of, root_of
-from agentbook.durable.calls.positional.model_concurrency import ModelSlots
+from agentbook.durable.calls.model_concurrency import ModelSlots
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.run_services import AgentLike
 from agentbook.durable.calls.tool_call_types import ToolCall, ToolFunction
@@ -96,13 +96,13 @@ class SubAgentTurn(Turn):
 
     @property
     def in_unsafe_call(self) -> bool:
-        works = not (self.ended or self.code is None or self.code.over or self.code.suspended)
+        works = self.code.unfinished and not (self.ended or self.code.suspended)
         return works and any(writer.fold.has_unsafe_in_flight() for writer in self.writers())
 
     async def close_interrupted_calls(self) -> None:
         """Record cancelled calls, and let suspended code clean up. Never writes after the turn's last record."""
         if self.ended:
-            if self.code is not None and self.code.suspended and not self.code.over:
+            if self.code.suspended and not self.code.over:
                 await self.cancel_waiting(CancelSignal(f"run {self.run} was cancelled"))
         elif self._journal is not None:
             # This turn's own cancellation must not reach the parent, which would take it for its own.
@@ -305,14 +305,14 @@ class SubAgents:
         turn = self._open.get(child.run)
         if turn is None or turn.ended or turn.claim is None:  # unclaimed: it halted while it was claiming
             fresh = await self._new_turn(journal, child, agent)
-            if turn is None or not await turn.resume(fresh.task, lambda _: None):
+            if turn is None or not await turn.resume(fresh.task):
                 turn = self._open[child.run] = fresh
         run_turn = self._turns.back if child.rolling_back else self._turns.forward
         sub_agents = cast("SubAgents", turn.sub_agents)
         try:
             await attempt(turn, lambda own: run_turn(own, agent, sub_agents))
         except Paused as signal:
-            await turn.publish_pause(rest=turn.code is not None and turn.code.suspended)
+            await turn.publish_pause(rest=turn.code.suspended)
             self._waits[child.run] = signal
             raise _for_parent(signal) from None
         except (Committed, RestartLimit):

@@ -46,7 +46,6 @@ from agentbook.base.settings import Settings
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.calls.replay.code_tasks import is_cancelled
-from agentbook.durable.calls.tool_call_types import CallProgress
 from agentbook.durable.journal.fenced_writer import HOST, Place, Writer, fenced_by
 from agentbook.durable.journal.records import Record
 from agentbook.durable.runs import storage
@@ -143,7 +142,6 @@ class TaskDelivery:
         self._publishing: asyncio.Task[None] | None = None
         self._since = now_of(loops.service)
         self._stopwatch = Stopwatch(loops.service)
-        self._position = 0
         self._changed = ""
         self._turn: Turn | None = None
         self._work: asyncio.Task[None] | None = None
@@ -511,7 +509,6 @@ class TaskDelivery:
             self._next_turn = None
             self._work = None  # an interruption now stops the next turn before its claim
             self._changed = ""
-            self._position = 0
 
     async def _continue_here(self, current: Versioned, event: StepEvent) -> bool:
         """Move the run to its next turn and publish the event. Return False if the event needs an engine."""
@@ -549,14 +546,13 @@ class TaskDelivery:
     async def _execute_turn(self, current: Versioned) -> None:
         task = await self._task(current.snapshot)
         turn = self._loops.waiting.pop(self.run, None)
-        if turn is None or not await turn.resume(task, self._observe):
+        if turn is None or not await turn.resume(task):
             turn = Turn(
                 self._loops.user,
                 task,
                 cache=self._loops.cache,
                 redactor=self._loops.redactor,
                 held_elsewhere=lambda: self._held_elsewhere(self._loops.user),
-                observe=self._observe,
                 make_sub_agents=sub_agents_of,
             )
         turn.continue_here = partial(self._continue_here, current)
@@ -597,7 +593,7 @@ class TaskDelivery:
                     await turn.record_known()
             raise self._signal from None
         except Paused:
-            suspended = turn.code is not None and turn.code.suspended
+            suspended = turn.code.suspended
             if suspended:
                 self._loops.waiting[self.run] = turn
             await turn.publish_pause(rest=suspended)
@@ -640,9 +636,6 @@ class TaskDelivery:
             forced=dispatch.forced,
             book=self._loops.book,
         )
-
-    def _observe(self, moment: CallProgress) -> None:
-        self._position = moment.position
 
     async def _heartbeats(self, every: float) -> None:
         while True:
@@ -689,8 +682,7 @@ class TaskDelivery:
     def _delays_next_turn(self, turn: Turn) -> bool:
         """Return True if a handler has not returned after `continue_`. The next turn must not wait for it."""
         is_handler = not isinstance(self._code, BaseAgent)
-        is_executing = turn.code is not None and not turn.code.over
-        return is_handler and is_executing and turn.ended and self.dispatch.iteration > turn.iteration
+        return is_handler and turn.code.unfinished and turn.ended and self.dispatch.iteration > turn.iteration
 
     async def _tail(self) -> Record | None:
         if self._claim() is None:
@@ -717,7 +709,7 @@ class TaskDelivery:
         answer = Holder(
             worker=self._worker,
             claim=self._claim() or "",
-            position=self._position,
+            position=self._turn.latest_position,
             since=self._since,
             dispatch=self.dispatch.dispatch,
         )

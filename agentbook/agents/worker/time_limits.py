@@ -55,7 +55,7 @@ async def in_time(turn: Turn, work: Callable[[], Coroutine[object, object, None]
         await work()
         return
     deadline, name = limit
-    if turn.code is None and deadline <= turn.connection.clock.now():
+    if not turn.code.started and deadline <= turn.connection.clock.now():
         await turn.journal()  # the limit expired in the queue, so start nothing
         await _end_turn(turn, turn.task.snapshot, name)
     working = asyncio.create_task(work())

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -20,7 +20,7 @@ from pydantic import JsonValue
 
 from agentbook.agents.worker.forks import ForkInterceptor, ask_before_each, load_original
 from agentbook.agents.worker.late_results import record_late_result
-from agentbook.agents.worker.originals import input_place
+from agentbook.agents.worker.originals import Original, input_place
 from agentbook.agents.worker.run_warnings import report_warnings
 from agentbook.agents.worker.usage_tally import Tally, spent_below
 from agentbook.agents.worker.user_code import UserCode
@@ -42,15 +42,15 @@ from agentbook.base.errors import (
 )
 from agentbook.base.failpoints import failpoint
 from agentbook.durable.calls.gate import Interceptor, refuse_new_call
+from agentbook.durable.calls.journal_services import JournalServices
+from agentbook.durable.calls.model_concurrency import ModelSlots
 from agentbook.durable.calls.named.tool_context import ToolContext
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.positional.approvals import answer_for_stop
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, open_journal, reopen_journal
-from agentbook.durable.calls.positional.model_concurrency import ModelSlots
 from agentbook.durable.calls.positional.turn_journal import SubAgentsPort, TurnJournal
 from agentbook.durable.calls.replay.code_tasks import library
 from agentbook.durable.calls.run_services import NO_SERVICES, AgentsPort, RunServices
-from agentbook.durable.calls.tool_call_types import CallProgress
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.reader import FoldCache
 from agentbook.durable.journal.records import Commit, ErrorInfo, Pause, Replay, Wait, decode
@@ -125,7 +125,7 @@ class Turn:
         outcome: The type of that event; empty until then.
         continue_here: Offered the event first. Returns True if the holder has applied and published it itself.
         halted_by: The signal with which `halt` halted the run, or None.
-        code: The user's code, once it runs.
+        code: The user's code.
     """
 
     __slots__ = (
@@ -133,7 +133,6 @@ class Turn:
         "_held_elsewhere",
         "_journal",
         "_make_sub_agents",
-        "_observe",
         "_parent_writer",
         "_paused",
         "_placement",
@@ -144,6 +143,7 @@ class Turn:
         "_state",
         "_streamed",
         "_tally",
+        "_unknown_below",
         "_workflow",
         "answered",
         "attempt",
@@ -174,14 +174,12 @@ class Turn:
         cache: FoldCache,
         redactor: Redactor,
         held_elsewhere: Callable[[], Awaitable[bool]] | None = None,
-        observe: Callable[[CallProgress], None] | None = None,
         make_sub_agents: Callable[[Turn], SubAgentsPort] | None = None,
     ) -> None:
         """Create a turn that has not claimed its journal yet.
 
         Args:
             held_elsewhere: Returns whether a live worker holds the run. Called if another claim precedes this one.
-            observe: Called when a call starts or ends.
             make_sub_agents: Sets `sub_agents` when a workflow, handler or cell first calls an agent.
         """
         place = task.request.place
@@ -194,7 +192,7 @@ class Turn:
         self.continue_here: Callable[[StepEvent], Awaitable[bool]] | None = None
         self.traced = tracing.TurnSpan()
         self.sub_agents: SubAgentsPort | None = None
-        self.code: UserCode | None = None
+        self.code = UserCode(self._go_on_early)
         self._parent_writer: Writer | None = None
         self.connection = connection
         self.slots = ModelSlots(connection.settings.model_concurrency)
@@ -202,7 +200,6 @@ class Turn:
         self.cache = cache
         self.redactor = LocalRedactor(redactor.of_book)
         self._held_elsewhere = held_elsewhere
-        self._observe = observe
         self._journal: TurnJournal | None = None
         self._preview: PreviewSender | None = self._new_preview()
         self._state = task.snapshot.step.state
@@ -215,6 +212,7 @@ class Turn:
         self.input = task.input
         self.woken = task.woken
         self.answered = False
+        self._unknown_below: Sequence[str] = ()
         self.halted_by: HaltSignal | None = None
         self._placement: Placement | None = None
         self._tally: Tally | None = None
@@ -232,6 +230,10 @@ class Turn:
     @property
     def unwritten(self) -> str:
         return "" if self._journal is None else self._journal.writer.unwritten
+
+    @property
+    def latest_position(self) -> int:
+        return 0 if self._journal is None else self._journal.counts.latest
 
     @property
     def undoing(self) -> ErrorInfo | None:
@@ -265,13 +267,8 @@ class Turn:
             )
         fork = self.task.snapshot.fork
         original = None if fork is None else await load_original(self.connection, self.run, fork)
-        journal = await self._open_journal()
-        journal.observe = self._observe
-        journal.host = self.code
+        journal = await self._open_journal(original)
         journal.writer.host = self.task.request.book
-        if fork is not None and original is not None:
-            journal.fork = ForkInterceptor(fork, original, journal.writer)
-        self._equip(journal)
         self._journal = journal
         self._state = journal.writer.fold.state  # user code receives only decoded copies
         if self._signal is not None:
@@ -295,9 +292,9 @@ class Turn:
         finally:
             checking.cancel()
         is_recorded = bool(self._placement_in(journal).placed)
-        return is_stored or is_recorded or journal.fork is not None
+        return is_stored or is_recorded or journal.services.fork is not None
 
-    async def _open_journal(self) -> TurnJournal:
+    async def _open_journal(self, original: Original | None) -> TurnJournal:
         try:
             return await open_journal(
                 self.connection,
@@ -307,6 +304,7 @@ class Turn:
                 redactor=self.redactor,
                 held=self._held_elsewhere,
                 parent=self._parent_writer,
+                services=partial(self._journal_services, original),
             )
         except (Committed, RestartLimit, ResumeHalt) as settled:
             # The turn has already ended, but its holder may have died before publishing the event.
@@ -322,17 +320,17 @@ class Turn:
         self._paused = fold.upto, reason
         self._journal.release_memory()
         self.task = replace(self.task, snapshot=_NO_RUN)
-        self._observe = self._journal.observe = self._held_elsewhere = self._preview = self.continue_here = None
+        self._held_elsewhere = self._preview = self.continue_here = None
 
     def unlink(self) -> None:
         """Break the reference cycles of a committed turn, so that it is freed without the garbage collector."""
-        if self._journal is not None and self._workflow is None and self.code is not None and self.code.over:
+        if self._journal is not None and self._workflow is None and self.code.over:
             self._journal.unlink()
             self.code.on_early = lambda: None
             self._services = NO_SERVICES
-            self._observe = self._held_elsewhere = self.sub_agents = self.continue_here = None
+            self._held_elsewhere = self.sub_agents = self.continue_here = None
 
-    async def resume(self, task: TurnTask, observe: Callable[[CallProgress], None]) -> bool:
+    async def resume(self, task: TurnTask) -> bool:
         """Resume code that is suspended in this process, for the next dispatch of its turn.
 
         Returns False if a replay is needed, because the code has changed or the journal has unexpected records.
@@ -342,7 +340,7 @@ class Turn:
         journal = self._journal
         async with self._ending:
             upto, reason = self._paused
-            if journal is None or self.code is None or not self.code.suspended or reason in ("", "parked"):
+            if journal is None or not self.code.suspended or reason in ("", "parked"):
                 return False
             if task.stop or task.snapshot.rolling_back or self.connection.settings.replay_waits:
                 return False
@@ -354,7 +352,6 @@ class Turn:
             except Signal:
                 return False  # the replay gets the same signal and handles it
             self.task = task
-            journal.observe = observe
             self._preview = self._new_preview()
             self._signal = None
             self.ended = False
@@ -365,7 +362,7 @@ class Turn:
 
     async def cancel_waiting(self, signal: CancelSignal) -> None:
         """Cancel the suspended code of a cancelled run, so that its `finally` blocks execute."""
-        if self._journal is not None and self.code is not None:
+        if self._journal is not None and self.code.started:
             self._journal.resume()
             self._journal.writer.ended_by = signal
             self.stop(signal)
@@ -377,21 +374,28 @@ class Turn:
     def _new_preview(self) -> PreviewSender:
         return PreviewSender(self.connection, self.connection.names.tokens(self.run, self.step))
 
-    def _equip(self, journal: TurnJournal) -> None:
+    def _journal_services(self, original: Original | None, writer: Writer) -> JournalServices:
         self._services = self._build_services()
-        journal.answers = self._services.answers
-        journal.slots = self.slots
-        journal.inside = self._within_tool
-        journal.record_late = partial(record_late_result, self.connection, asyncio.get_running_loop())
-        journal.earlier_calls = self.earlier_calls
-        stepping = ask_before_each if self.task.snapshot.stepping else None
-        own = tuple(filter(None, (journal.fork, stepping)))
-        journal.holds = own
-        if self.task.stop is None:
-            # Looked up for each call, because a recording may be named while the run is executing.
-            journal.interceptors = lambda: _with_recording(own)
-        else:
-            journal.interceptors = lambda: (refuse_new_call, *own)
+        snapshot = self.task.snapshot
+        fork = None
+        if snapshot.fork is not None and original is not None:
+            fork = ForkInterceptor(snapshot.fork, original, writer)
+        stepping = ask_before_each if snapshot.stepping else None
+        holds = tuple(filter(None, (fork, stepping)))
+        # A recording is looked up for each call, because it may be named while the run is executing.
+        interceptors = partial(_with_recording if self.task.stop is None else _after_refusal, holds)
+        return JournalServices(
+            host=self.code,
+            answers=self._services.answers,
+            inside=self._within_tool,
+            slots=self.slots,
+            tally=lambda: self._tally,
+            interceptors=interceptors,
+            fork=fork,
+            holds=holds,
+            earlier_calls=self.earlier_calls,
+            record_late=partial(record_late_result, self.connection, asyncio.get_running_loop()),
+        )
 
     async def earlier_calls(self) -> list[EarlierCall]:
         async with self._searching:  # one search at a time: each fills the cache for the next
@@ -592,10 +596,10 @@ class Turn:
         claimed = after = position = upto = 0
         if journal is not None:
             fold = journal.writer.fold
-            position = journal.current_position
+            position = journal.positions.current
             if fold.holder is not None:
                 claimed = fold.holder.seq
-            failed = journal.failed_requests()
+            failed = journal.requests.failures()
             after = failed[-1].seq if failed else claimed
             if name:
                 upto = fold.upto
@@ -622,16 +626,14 @@ class Turn:
         return "" if self._journal is None else self._streamed.since(self._journal.writer.fold.upto)
 
     async def run_code(self, handler: Callable[[Turn], Awaitable[None]]) -> None:
-        if self.code is None:
-            self.code = UserCode(handler(self), self._go_on_early)
-            if self._journal is not None:  # a sub-agent's is claimed before its code runs
-                self._journal.host = self.code
+        if not self.code.started:
+            self.code.start(handler(self))
         # A workflow's steps are cancelled, but its own code is abandoned as if the process had died.
         await self.code.until_left(self._ends_code)
 
     def hold_code(self) -> None:
         """Keep a workflow's code from seeing a cancellation until `_ends_code` has decided to deliver it."""
-        if self._workflow is not None and self.code is not None:
+        if self._workflow is not None:
             self.code.hold()
 
     async def _ends_code(self) -> bool:
@@ -672,6 +674,11 @@ class Turn:
         """
         self._state = codec.encode(state, "state")
 
+    def mark_stopped_answer(self, unknown_below: Sequence[str]) -> None:
+        """Count the turn as a final answer, which reports these calls of its sub-agents as unknown."""
+        self.answered = True
+        self._unknown_below = unknown_below
+
     def checkpoint_serialized(self, state: JsonValue) -> None:
         self._state = state
 
@@ -695,7 +702,9 @@ class Turn:
         journal.check()
         copied = await self._send_as_before(self.iteration, journal.position)
         # A new message to a fork belongs after the fork's point.
-        is_early = isinstance(journal.fork, ForkInterceptor) and journal.fork.is_before_point(self.iteration)
+        is_early = isinstance(journal.services.fork, ForkInterceptor) and journal.services.fork.is_before_point(
+            self.iteration
+        )
         if is_early and not copied and (mode, *more) == ("steer",):
             return []
         placement = self._placement_in(journal)
@@ -707,9 +716,9 @@ class Turn:
 
         Returns those ids.
         """
-        if self._journal is None or not isinstance(self._journal.fork, ForkInterceptor):
+        if self._journal is None or not isinstance(self._journal.services.fork, ForkInterceptor):
             return []
-        fork = self._journal.fork
+        fork = self._journal.services.fork
         diverged = self._journal.writer.fold.spent.model_calls > 0
         messages = fork.inputs(input_place(iteration, position, before), diverged=diverged)
         for message in messages:
@@ -915,7 +924,7 @@ class Turn:
             own = self.task.snapshot.budget
             limits = budget if own is None else own.over(budget)
             below = await spent_below(self.connection, fold)
-            self._tally = journal.tally = Tally(self.run, limits, fold, below, self._tally_above())
+            self._tally = Tally(self.run, limits, fold, below, self._tally_above())
         return self._tally
 
     def _tally_above(self) -> Tally | None:
@@ -979,7 +988,14 @@ class Turn:
             changed = self._tally.below
         reason = "answered" if self.answered else None
         return await journal.commit(
-            action, state=self._state, output=output, wait=wait, inputs=placed, below=changed, reason=reason
+            action,
+            state=self._state,
+            output=output,
+            wait=wait,
+            inputs=placed,
+            below=changed,
+            reason=reason,
+            unknown_below=self._unknown_below,
         )
 
     async def _wait(
@@ -999,6 +1015,10 @@ class Turn:
             if is_due or modes is None:
                 return None
         return Wait(until=wake_at, modes=modes)
+
+
+def _after_refusal(interceptors: tuple[Interceptor, ...]) -> tuple[Interceptor, ...]:
+    return refuse_new_call, *interceptors
 
 
 def _with_recording(interceptors: tuple[Interceptor, ...]) -> tuple[Interceptor, ...]:

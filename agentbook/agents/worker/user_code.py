@@ -31,15 +31,27 @@ class UserCode:
         "over",
     )
 
-    def __init__(self, work: Awaitable[None], on_early: Callable[[], object]) -> None:
+    def __init__(self, on_early: Callable[[], object]) -> None:
         self.gone = self.over = self._awaited = False
         self.on_early = on_early
         self._early: object = None
         self._error: BaseException | None = None
         self._waiters: list[asyncio.Future[None]] = []
-        self._left: asyncio.Future[BaseException | None] | None = asyncio.get_running_loop().create_future()
-        self._task = asyncio.create_task(self._run(work))
+        self._left: asyncio.Future[BaseException | None] | None = None
+        self._task: asyncio.Task[None] | None = None
         self._pinned = False
+
+    def start(self, work: Awaitable[None]) -> None:
+        self._left = asyncio.get_running_loop().create_future()
+        self._task = asyncio.create_task(self._run(work))
+
+    @property
+    def started(self) -> bool:
+        return self._task is not None
+
+    @property
+    def unfinished(self) -> bool:
+        return self.started and not self.over
 
     @property
     def suspended(self) -> bool:
@@ -101,6 +113,7 @@ class UserCode:
 
     async def cancel(self) -> None:
         """Cancel the code of a cancelled run, so that its `finally` blocks execute."""
+        assert self._task is not None, "the code has started"
         self._pin(True)  # it may refuse to end, and still be there when its loop closes
         self._task.add_done_callback(lambda _: self._pin(False))
         self._task.cancel()

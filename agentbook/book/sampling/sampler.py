@@ -220,7 +220,7 @@ class Sampling:
         return WorkflowFunction("agentbook-sample", sample)
 
     async def _draw(self, run: WorkflowContext, variants: range, digest: str) -> list[list[Any]]:
-        self._slots = run._runtime.journal.slots  # pyright: ignore[reportPrivateUsage] - hidden from users
+        self._slots = run._runtime.journal.services.slots  # pyright: ignore[reportPrivateUsage] - hidden from users
         step = model_step(self._ask, self.model.name, sent=self._sent)
         # The variants alternate, so that a model which drifts over time affects all of them alike.
         tasks: list[Task] = []

@@ -2,28 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Sequence
 from typing import Protocol
 
 from agentbook.base.errors import Paused, Signal
 from agentbook.durable.calls import gate
-from agentbook.durable.calls.tool_call_types import Answers, CallProgress, CodeHost, ToolContextPort
+from agentbook.durable.calls.call_progress import CallCounts, Positions
+from agentbook.durable.calls.journal_services import JournalServices
 from agentbook.durable.journal.fenced_writer import Writer
-from agentbook.durable.journal.records import Replay, StepAttempt, ToolIntent
-
-MakeToolContext = Callable[[str, str, Replay], ToolContextPort]
+from agentbook.durable.journal.records import StepAttempt, ToolIntent
 
 
 class JournalPort(Protocol):
-    """What tool calls, approvals, waits and executions use of a `TurnJournal`, which documents each member."""
+    """What calls, approvals, waits and executions use of a `TurnJournal`, which documents each member."""
 
     writer: Writer
-    answers: Answers
-    inside: MakeToolContext | None
-    host: CodeHost | None
-    holds: tuple[gate.Interceptor, ...]
+    services: JournalServices
+    positions: Positions
+    counts: CallCounts
     stopped: bool
-    tool_names: Collection[str] | None
 
     @property
     def execution(self) -> object: ...
@@ -35,10 +32,9 @@ class JournalPort(Protocol):
     def cancelled(self) -> bool: ...
 
     async def admit(self, call: gate.NewCall) -> gate.Admission: ...
+    async def admit_without_approval(self, call: gate.NewCall) -> gate.Use | None: ...
     async def admitted(self) -> None: ...
     async def block(self, signals: Sequence[Paused]) -> Paused: ...
     async def return_to_code(self, raised: BaseException | None) -> None: ...
     def suspend(self, signal: Signal, *, early: bool = False) -> Awaitable[None]: ...
     def late_result(self, start: ToolIntent | StepAttempt, value: object) -> None: ...
-    def report(self, progress: CallProgress) -> None: ...
-    def unmatched_tool(self, step: str) -> str | None: ...

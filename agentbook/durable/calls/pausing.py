@@ -143,7 +143,7 @@ class PauseCoordinator:
     @property
     def is_active(self) -> bool:
         """True while the worker is not stopping the run, so a cancellation can only come from the code itself."""
-        host = self.journal.host
+        host = self.journal.services.host
         if host is None or host.gone:
             return False
         return not self._closed and not self.journal.stopped

@@ -37,8 +37,8 @@ from agentbook.base.errors import (
     RunEnded,
     Settled,
 )
+from agentbook.durable.calls.journal_services import LateResult
 from agentbook.durable.calls.positional.claiming import JournalRequest, check_delivery
-from agentbook.durable.calls.positional.turn_journal import LateResult
 from agentbook.durable.journal.fenced_writer import Place, Writer
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.payloads import filled

@@ -462,7 +462,7 @@ class RemoteTurn:
                     f"Call {earlier} has no result yet, so no later call can start. Number the calls of each task 0, "
                     "1, 2 …, and send concurrent calls as one list."
                 )
-        self._journal.seek(position, count)
+        self._journal.positions.seek(position, count)
         self._made = max(self._made, position + count)
 
     async def records(self, start: int) -> tuple[list[Record], int]:

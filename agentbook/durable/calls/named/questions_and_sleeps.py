@@ -221,9 +221,9 @@ class QuestionsAndSleeps:
 
     def _from_original(self, kind: CallKind, name: str, prompt: str | None = None) -> Use | None:
         """In a fork, return the outcome of the original's matching question or sleep, if it has one."""
-        if self._journal.fork is None:
+        if self._journal.services.fork is None:
             return None
-        decision = self._journal.fork(NewCall(kind, name, "safe", prompt, name, within=self._services.prefix))
+        decision = self._journal.services.fork(NewCall(kind, name, "safe", prompt, name, within=self._services.prefix))
         return decision if isinstance(decision, Use) else None
 
     async def _write(self, id_: str, writing: Coroutine[object, object, T]) -> T:

@@ -85,7 +85,7 @@ def _note_skipped(journal: TurnJournal, call: StepCall, reason: SkipReason) -> N
         return  # code that ignores its cancellation may try for ever
     record = StepSkipped(name=call.name, reason=reason, replay=call.replay, number=number)
     if number == 1:
-        journal.skipped += (record,)
+        journal.counts.step_skipped(record)
     # A cancelled run may have paused and given up its claim, so `report_warnings` writes its records.
     if not journal.cancelled and record.identity not in writer.fold.facts.skipped:
         writer.append_soon(record)

@@ -259,7 +259,7 @@ class StepRunner:
 
         The code is suspended if possible, because an exception would cancel sibling tasks and run ``finally`` blocks.
         """
-        if error is None or not self._waits.mode.pauses or self._journal.host is None:
+        if error is None or not self._waits.mode.pauses or self._journal.services.host is None:
             return False
         halt = halt_for_other_run(error, self._place.run)
         if halt is None:
@@ -303,7 +303,7 @@ class StepRunner:
 
     async def refuse(self, mismatch: StepMismatch, caller: CodeTask) -> None:
         """Halt the run for a call that the gate has refused. Raise `mismatch` if the code cannot be suspended."""
-        if not self._waits.mode.pauses or self._journal.host is None:
+        if not self._waits.mode.pauses or self._journal.services.host is None:
             execution_of(caller).refusals.mismatch = mismatch
             self._refused = caller
             if mismatch.abandoned and self._steps.facts.refused_fallbacks.get(mismatch.attempted) != mismatch.recorded:

@@ -326,8 +326,7 @@ class DurableStep(DurableCall[StepOutcome]):
         if facts.rulings and not self._services.ended:
             self._limit_overrides(is_replayed=recorded is not None)
         if recorded is not None:
-            self._journal.replayed += 1
-            tracing.answered("replayed", {"agentbook.call": call.name})
+            self._journal.counts.step_replayed(call.name)
         return recorded
 
     def _read_outcome(self) -> StepOutcome | None:
@@ -368,7 +367,7 @@ class DurableStep(DurableCall[StepOutcome]):
     def _gate_has_facts(self) -> bool:
         """Return False if the gate would certainly admit the call. Skipping the gate makes a step 10% faster."""
         call = self.call
-        if call.decision or self._journal.interceptors() or self.writer.before_call:
+        if call.decision or self._journal.services.interceptors() or self.writer.before_call:
             return True
         code = execution_behind(call)
         if call.options.replay == "safe":
@@ -482,7 +481,7 @@ class DurableStep(DurableCall[StepOutcome]):
 
     async def _within_budget(self, run: Callable[[], Awaitable[StepOutcome | Hold]]) -> StepOutcome | Hold:
         """Execute a model request if the budgets cover it. Where the run cannot pause, only count the request."""
-        tally = self._journal.tally
+        tally = self._journal.services.tally()
         can_wait = not (self._services.unsafe_tool or running_steps(self._journal))
         described = self.call.described
         is_model_call = described is None or not is_auxiliary(described.role.usage)
@@ -633,7 +632,7 @@ class DurableStep(DurableCall[StepOutcome]):
         self.call = call.with_metadata(role=role, **self.writer.fold.request_fields(request))
         is_cancelled = self._running.cancelled and result.started and result.error is not None
         if is_cancelled and role.kind == "model" and call.options.replay == "safe" and not call.is_answered:
-            self._journal.note_cancelled_request(role.name, request, role.ms, name=call.name, role=role)
+            self._journal.requests.note_cancelled(role.name, request, role.ms, name=call.name, role=role)
 
     def _role_failpoint(self, role: Role, **by_kind: str) -> None:
         """Trigger the failpoint that an `Agent` would trigger for the same model request or tool call."""
@@ -666,7 +665,7 @@ class DurableStep(DurableCall[StepOutcome]):
             error.args = (f"{NOT_STORED}: {error}{DETAIL}{advice}",)
             await self._named.store_error(call.name, error, "unknown")
             return StepOutcome(error=error, halted=self._steps.halted(call))
-        self._journal.ran += 1
+        self._journal.counts.step_ran()
         return StepOutcome(record, seq=record.seq, at=record.at)
 
     def _value_fields(self, stored: JsonValue) -> dict[str, object]:

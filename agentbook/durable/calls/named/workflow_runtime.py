@@ -103,12 +103,11 @@ class WorkflowRuntime:
         self.main = CodeExecution(journal.writer, services)
         self.main.run = self
         self.main.timers.expired = self._expired
-        outer = journal.shared if services.prefix else None
+        outer = journal.pauses if services.prefix else None
         self.pausing = PauseCoordinator(journal, self.steps.in_flight, self.main.timers, outer)
         self.steps.on_end = self.main.timers.changed = self.pausing.changed
         if services.mode.pauses and not services.prefix:
-            journal.shared = self.pausing
-            journal.execution = self.main
+            journal.join_workflow(self.pausing, self.main, self._check_unsafe_tool)
         self.waits = QuestionsAndSleeps(journal, self.named, services, self.pausing, self.checks, self.caller)
         self.runner = StepRunner(self.steps, self.pausing, self.waits, self.checks, self.main)
         self._changes = ChangeWarnings()
@@ -139,9 +138,11 @@ class WorkflowRuntime:
                 self.runner.perform,
                 self.runner.halt,
             )
-            if not self.services.prefix:
-                self.journal.check_unsafe_tool = self._lazy_sagas.check_outside
         return self._lazy_sagas
+
+    def _check_unsafe_tool(self, tool: str) -> None:
+        if self._lazy_sagas is not None:
+            self._lazy_sagas.check_outside(tool)
 
     @property
     def execution(self) -> CodeExecution:

@@ -150,7 +150,7 @@ class Approvals:
         return _admitted(key, intent, decision)
 
     async def _done_before(self, prepared: PreparedCall) -> effect_keys.Duplicate | None:
-        if prepared.effect is None or self._journal.holds:
+        if prepared.effect is None or self._journal.services.holds:
             return None
         with suppress(Exception):  # a call without a valid key fails after its approval
             return await effect_keys.if_done(self._journal.writer, prepared.effect(prepared.call.input))
@@ -191,7 +191,7 @@ class Approvals:
         known = self._named.facts.answers.get(id_)
         if known is not None:
             return known
-        submitted = await self._journal.answers(id_)
+        submitted = await self._journal.services.answers(id_)
         if submitted is None:
             return None
         return await self._named.store_answer(id_, submitted.value, submitted.by, submitted.reason)

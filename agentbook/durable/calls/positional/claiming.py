@@ -13,7 +13,7 @@ from agentbook.base.errors import Committed, RestartLimit, Stale
 from agentbook.base.failpoints import failpoint
 from agentbook.base.halt_messages import handle_code
 from agentbook.base.ids import new_claim_id
-from agentbook.durable.calls.pausing import PauseCoordinator
+from agentbook.durable.calls.journal_services import WITHOUT_WORKER, JournalServices
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.reconcilers import reconciled
 from agentbook.durable.calls.tool_call_types import Reconcile
@@ -97,6 +97,7 @@ async def open_journal(
     redactor: Redactor | None = None,
     held: Callable[[], Awaitable[bool]] | None = None,
     parent: Writer | None = None,
+    services: Callable[[Writer], JournalServices] = lambda _: WITHOUT_WORKER,
 ) -> TurnJournal:
     """Claim a run's journal for one delivery.
 
@@ -104,6 +105,7 @@ async def open_journal(
         cache: the folds of journals that this worker has recently written.
         held: returns whether a live holder has the run. It is asked before retrying if another claim came first.
         parent: for a sub-agent, the writer of its parent run.
+        services: returns the journal's collaborators, once the claim is stored.
 
     Raises:
         Fenced: a later delivery of this dispatch has claimed the run, or a live holder's claim came first.
@@ -150,7 +152,7 @@ async def open_journal(
                 raise await writer.fenced_signal() from None
             continue
         failpoint("after_claim", place.iteration)
-        return await _begin_turn(writer, request, limits)
+        return await _begin_turn(writer, request, limits, services)
 
 
 async def _never_held() -> bool:
@@ -175,14 +177,14 @@ async def _book_of_new_journal(writer: Writer, request: JournalRequest) -> str:
     return began_in or await writer.connection.book_id()
 
 
-async def _begin_turn(writer: Writer, request: JournalRequest, limits: Limits) -> TurnJournal:
+async def _begin_turn(
+    writer: Writer, request: JournalRequest, limits: Limits, services: Callable[[Writer], JournalServices]
+) -> TurnJournal:
     """Deal with what earlier holders have left in a claimed journal, and return the journal."""
     if not _has_open_sub_agent(writer.fold):
         # An open sub-agent records its progress in its own journal, so consecutive claims here prove nothing.
         await _enforce_restart_limit(writer, limits.restart_limit)
-    unknown_errors = writer.connection.settings.unknown_errors
-    journal = TurnJournal(writer, max_calls=limits.max_calls, unknown_errors=unknown_errors)
-    journal.shared = PauseCoordinator(journal)
+    journal = TurnJournal(writer, services(writer), max_calls=limits.max_calls)
     if request.on_open is not None:
         request.on_open(journal)
     await _close_earlier_attempts(writer, request)

@@ -304,7 +304,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         """Call the tool. The result's value is serialized, because a failure to do so counts as the tool's error."""
         past = self._past  # the fold is dropped while a tool waits
         binding = self._binding()
-        self._journal.report(CallProgress(self._position, "tool", self._name, "started"))
+        self._journal.counts.report(CallProgress(self._position, "tool", self._name, "started"))
         self._started_at = time.perf_counter()
         self._output = CallOutput(self.writer.redactor)
         try:
@@ -330,8 +330,8 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         intent = self._past.intent
         assert intent is not None, "the call has started"
         inside = None
-        if self._journal.inside is not None:
-            inside = self._journal.inside(self._key, self._name, self._replay)
+        if self._journal.services.inside is not None:
+            inside = self._journal.services.inside(self._key, self._name, self._replay)
         on_late = None
         if self._may_not_repeat:
             on_late = partial(self._journal.late_result, intent)
@@ -460,7 +460,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
 
     def _report(self, record: ToolResult, how: How) -> ToolOutcome:
         outcome = outcome_of(self._name, record, how)
-        self._journal.report(CallProgress(self._position, "tool", self._name, how))
+        self._journal.counts.report(CallProgress(self._position, "tool", self._name, how))
         return outcome
 
 

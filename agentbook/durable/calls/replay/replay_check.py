@@ -48,7 +48,7 @@ class ReplayCheck:
 
         step = self._unmatched_step()
         # A changed handler may make a step of what it has recorded as a tool call.
-        tool = journal.unmatched_tool(name) if self._call and journal.execution is execution else None
+        tool = journal.positions.unmatched_tool(name) if self._call and journal.execution is execution else None
         if step is None and tool is None:
             return CAUGHT_UP
         remaining = len(execution.unmatched) + execution.order.remaining - journal.position

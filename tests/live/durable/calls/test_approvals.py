@@ -16,6 +16,7 @@ from agentbook.base.errors import (
     RunWaiting,
     UsageError,
 )
+from agentbook.durable.calls.journal_services import JournalServices
 from agentbook.durable.calls.tool_call_types import PreparedCall, SubmittedAnswer
 from agentbook.durable.journal.records import Answer, Pause, Question, ToolIntent, ToolResult
 
@@ -240,9 +241,7 @@ class Made(list):
 
 
 async def opened(step, answers=None, **more):
-    journal = await step.open(**more)
-    journal.answers = Answers(answers or {})
-    return journal
+    return await step.open(services=JournalServices(answers=Answers(answers or {})), **more)
 
 
 @pytest.mark.anyio

@@ -13,6 +13,7 @@ import agentbook
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.base.errors import JournalError, OutcomeUnknown, RunHalted, ToolError
 from agentbook.durable.calls.gate import AskApproval, Halt, Use, WaitForReplay
+from agentbook.durable.calls.journal_services import JournalServices
 from agentbook.durable.calls.reconcilers import did_not_happen, happened
 
 
@@ -203,8 +204,7 @@ async def test_a_call_that_starts_again_passes_the_gate_again(connection, replay
 
     step = Step(connection)
     await outcome((await step.open()).tool(ToolCall("pay"), replay, _dies))
-    journal = await step.open(dispatch=2)
-    journal.interceptors = lambda: (lambda _: Use("supplied"),)
+    journal = await step.open(dispatch=2, services=JournalServices(interceptors=lambda: (lambda _: Use("supplied"),)))
     assert (
         await journal.tool(ToolCall("pay"), replay, lambda _: "executed", reconcile=not_found)
     ).value() == "supplied"
@@ -217,8 +217,8 @@ async def test_no_reconciler_is_asked_about_a_tool_call_that_an_interceptor_answ
     async def found(value, key):
         return happened("reconciled")
 
-    journal = await Step(connection).open()
-    journal.interceptors = lambda: (lambda _: Use(error=OutcomeUnknown("as recorded")),)
+    services = JournalServices(interceptors=lambda: (lambda _: Use(error=OutcomeUnknown("as recorded")),))
+    journal = await Step(connection).open(services=services)
     assert (await journal.tool(ToolCall("pay"), "unsafe", _dies, reconcile=found)).interrupted is not None
 
 

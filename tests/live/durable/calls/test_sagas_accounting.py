@@ -195,7 +195,7 @@ def test_a_rollback_cancels_an_agent_that_is_storing_its_pause(book, world, monk
     async def slow_to_confirm(journal, signals):
         signal = await block(journal, signals)
         stored.set()
-        await asyncio.to_thread(wait_until, journal.host._task.cancelling)
+        await asyncio.to_thread(wait_until, journal.services.host._task.cancelling)
         return signal
 
     async def declined_during_the_pause():

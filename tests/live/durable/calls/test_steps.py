@@ -767,7 +767,7 @@ async def test_the_journal_counts_executed_and_replayed_steps(runs):
     await run.step("a", runs.does("a"))
     await outcome(run.step("b", runs.does("b", EOFError())))
     await outcome(run.step("c", runs.does("c", ValueError())))
-    assert (runs.journal.ran, runs.journal.replayed) == (1, 1)
+    assert (runs.journal.counts.ran, runs.journal.counts.replayed) == (1, 1)
 
 
 async def test_an_error_record_holds_the_exception_without_secrets(runs):

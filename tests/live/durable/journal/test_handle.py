@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 
 import pytest
+from support.compose_runs import until
 from support.journal_steps import Step, outcome, through_proxy
 from support.reasons import raises_reason
 
@@ -186,7 +187,7 @@ async def test_redelivery_replays_records_and_repeats_no_call(step, effects):
     again = await step.open(delivery=2)
     assert await turn(again) == live
     assert (effects.requests, sorted(effects.starts)) == (2, ["a", "b"])
-    assert (again.replayed, again.ran) == (4, 0)
+    assert (again.counts.replayed, again.counts.ran) == (4, 0)
     assert len(await step.records()) == len(before) + 1
 
 
@@ -289,19 +290,12 @@ async def test_started_safe_call_reruns_with_the_same_intent_and_key(step, effec
 
 @pytest.mark.rule("recorded-work-is-not-repeated")
 async def test_interrupted_batch_reruns_the_safe_call_and_leaves_the_unsafe_one_unknown(step, effects):
-    finished = asyncio.Event()
-
     async def dies_after_the_first(call):
-        await finished.wait()
+        await until(lambda: journal.counts.ran == 1)
         await effects.die(call)
 
     async def finishes(call):
         return await effects.run(call)
-
-    class Watch:
-        def __call__(self, moment):
-            if moment.name == "first" and moment.how == "ran":
-                finished.set()
 
     def executions(run):
         return [
@@ -311,7 +305,6 @@ async def test_interrupted_batch_reruns_the_safe_call_and_leaves_the_unsafe_one_
         ]
 
     journal = await step.open()
-    journal.observe = Watch()
     await outcome(journal.tools(executions(dies_after_the_first)))
     results = await (await step.open(delivery=2)).tools(executions(effects.run))
     assert [result.source for result in results] == ["replayed", "re-ran", "interrupted"]
@@ -356,12 +349,10 @@ async def test_positions_do_not_depend_on_completion_order(step, effects):
         return await effects.run(call)
 
     journal = await step.open()
-    both = asyncio.Event()
-    journal.observe = lambda moment: both.set() if journal.ran == 2 else None
     running = asyncio.create_task(journal.tools(effects.executions("a", "b", "c", replay="safe", run=run)))
     gates["a"].set()
     gates["c"].set()
-    await both.wait()
+    await until(lambda: journal.counts.ran == 2)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     results = await (await step.open(delivery=2)).tools(effects.executions("a", "b", "c", replay="safe"))

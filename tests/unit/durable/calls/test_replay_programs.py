@@ -17,6 +17,7 @@ from agentbook.agents.worker.user_code import UserCode
 from agentbook.base.errors import AgentbookError, Paused, Signal
 from agentbook.base.settings import Settings
 from agentbook.book.runtime.loop_thread import LoopThread
+from agentbook.durable.calls.journal_services import JournalServices
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, open_journal, reopen_journal
@@ -172,8 +173,10 @@ class Process:
         world, asks = self.world, self.asks()
         world.seen = self.seen
         if self.code is None:
-            self.journal = await open_journal(world, asks, Limits(restart_limit=None))
-            self.journal.host = self.code = UserCode(self._work(), self.early.set)
+            self.code = UserCode(self.early.set)
+            services = JournalServices(host=self.code)
+            self.journal = await open_journal(world, asks, Limits(restart_limit=None), services=lambda _: services)
+            self.code.start(self._work())
         else:
             self.early.clear()
             assert await self.reopens(), "only people have written"
@@ -380,7 +383,8 @@ async def leave_code(closed):
         finally:
             closed.append(True)
 
-    code = UserCode(waits(), lambda: None)
+    code = UserCode(lambda: None)
+    code.start(waits())
     with suppress(Signal):
         await code.until_left(asyncio.Event().wait)
     code.leave()
@@ -407,7 +411,8 @@ def test_abandoned_code_is_not_closed_when_it_becomes_unreachable():
 
 def test_finished_code_is_released(loop):
     async def ends():
-        code = UserCode(asyncio.sleep(0), lambda: None)
+        code = UserCode(lambda: None)
+        code.start(asyncio.sleep(0))
         await code.until_left(asyncio.Event().wait)
         return weakref.ref(code)
 

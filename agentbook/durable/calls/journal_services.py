@@ -1,0 +1,65 @@
+"""`JournalServices`: what the holder of a run provides to the calls of its `TurnJournal`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from agentbook.durable.calls import gate
+from agentbook.durable.calls.model_concurrency import ModelSlots
+from agentbook.durable.calls.step_roles import TallyPort
+from agentbook.durable.calls.tool_call_types import Answers, CodeHost, ToolContextPort, no_answers
+from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.journal.records import Replay, StepAttempt, ToolIntent
+from agentbook.durable.journal.repeated_calls import EarlierCall
+
+MakeToolContext = Callable[[str, str, Replay], ToolContextPort]
+
+_UNLIMITED = ModelSlots({})
+
+
+class LateResult(NamedTuple):
+    """The return value of an unsafe call that arrived too late for its turn to record it.
+
+    Attributes:
+        start: the intent of the call.
+        in_flight: returns whether that turn is still recording the call's outcome.
+    """
+
+    start: ToolIntent | StepAttempt
+    value: object
+    writer: Writer
+    in_flight: Callable[[], bool]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JournalServices:
+    """The collaborators of a `TurnJournal`. With the defaults, it works without a worker.
+
+    Attributes:
+        host: keeps the code suspended while the run waits. If None, signals are raised through the code instead.
+        answers: looks up the answer to a request for approval.
+        inside: creates the context of a running tool from the call's key, the tool's name and its replay policy.
+        slots: limits the concurrent requests to each model.
+        tally: returns what checks model steps against the budget, or None if there can be no budget.
+        interceptors: returns the interceptors that the gate asks about a new call.
+        fork: the interceptor of a fork. It also decides about questions and sleeps.
+        holds: the interceptors that hold calls for an approval: the `fork`, and that of ``step=True``.
+        earlier_calls: returns the calls in this run's tree that a new call could repeat.
+        record_late: records a late result in the background.
+    """
+
+    host: CodeHost | None = None
+    answers: Answers = no_answers
+    inside: MakeToolContext | None = None
+    slots: ModelSlots = _UNLIMITED
+    tally: Callable[[], TallyPort | None] = lambda: None
+    interceptors: Callable[[], tuple[gate.Interceptor, ...]] = tuple
+    fork: gate.Interceptor | None = None
+    holds: tuple[gate.Interceptor, ...] = ()
+    earlier_calls: Callable[[], Awaitable[list[EarlierCall]]] | None = None
+    record_late: Callable[[LateResult], None] | None = None
+
+
+WITHOUT_WORKER = JournalServices()
