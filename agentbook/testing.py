@@ -15,6 +15,7 @@ from agentbook.base.wrappers import ForeignAgent, wrap_foreign
 from agentbook.book import LoadedRun, Run, load
 from agentbook.book.monitoring.audit import audit
 from agentbook.book.recordings.replayer import differences
+from agentbook.book.run import as_loaded
 from agentbook.book.runtime.loop_thread import call_on_user_loop
 
 __all__ = ["assert_replays", "audit"]
@@ -49,7 +50,7 @@ def assert_replays(
     what = wrap_foreign(what)
     if not isinstance(run, Run | LoadedRun):
         run = load(Path(run))
-    recorded = run._loaded()  # pyright: ignore[reportPrivateUsage]
+    recorded = as_loaded(run)
     drifts = call_on_user_loop(partial(differences, recorded, what, strict=strict))
     if drifts:  # not `assert`, to which pytest would add its own introspection
         raise AssertionError(

@@ -78,7 +78,8 @@ from agentbook.base.usage import AUXILIARY, read_usage
 from agentbook.base.wrappers import reducers, register_wrapper
 from agentbook.book.book import Book, current, current_or_open, open_books
 from agentbook.book.cells.block_display import RequestCounts, show_block
-from agentbook.book.cells.run_blocks import CellBlock, CellRun, enclosing_run, entering_other_run, visit
+from agentbook.book.cells.run_blocks import CellRun, visit
+from agentbook.book.waiting.enclosing_runs import CellBlock, enclosing_run, entering_other_run
 from agentbook.durable.calls import gate, mismatches
 from agentbook.durable.calls.approval_edits import schema_of, with_changes, with_note
 from agentbook.durable.calls.effect_naming import Once, check_once, properties_of, typed_by_function, typed_by_schema

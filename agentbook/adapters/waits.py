@@ -33,7 +33,7 @@ class UserWaits:
     async def wait(self, run: Run, question: str, answer: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `answer`, and ask the user meanwhile."""
         task = cast("asyncio.Task[Any]", asyncio.current_task())
-        asking = ask_user(run.book, run.id, question, self._front_end)
+        asking = ask_user(run.book.core, run.id, question, self._front_end)
         prompt = self._front_end.context.copy().run(run.book.core.service.submit, asking)
         self._tasks.add(task)
         try:

@@ -14,7 +14,7 @@ import typer
 
 from agentbook.base.errors import UsageError
 from agentbook.base.settings import Settings
-from agentbook.book.book import settle_copy
+from agentbook.book.lifecycle import settle_copy
 from agentbook.cli.output import Folder, Url, refuse_no_book, say, settings_for, url_for
 from agentbook.durable.runs import backups
 from agentbook.jetstream.client.connection import Connection, connect, parse

@@ -28,11 +28,12 @@ from agentbook.base.errors import (
 from agentbook.base.notices import one_message, printable
 from agentbook.base.times import parse_duration
 from agentbook.book import Book, Input, Run, RunInfo
-from agentbook.book.book import DEFAULT_LIMIT
 from agentbook.book.commands import operations
 from agentbook.book.commands.effects import unsettled_keys
 from agentbook.book.commands.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
 from agentbook.book.commands.typed_answers import TypedText
+from agentbook.book.forks import forking
+from agentbook.book.listings import DEFAULT_LIMIT
 from agentbook.book.reading.export import load
 from agentbook.book.run import execute, next_steps
 from agentbook.cli.output import (
@@ -178,7 +179,7 @@ def resume(
 ) -> None:
     """Resume runs that no live process holds. Exit 1 if one of them is damaged, or fails to resume with --all."""
     if options.selects_all(all, one_run=bool(runs) or force):
-        report = book.core.service.call(operations.resume_all, book, options)
+        report = book.core.service.call(operations.resume_all, book.core, options)
         if json:
             as_json(report)
         else:
@@ -217,7 +218,7 @@ def fork(
         name = original.info.type
     definition = one_definition(code, name) if code else code
     change = options.change(definition)
-    result = book.core.service.call(operations.fork, book, original, change, elsewhere=True)
+    result = book.core.service.call(forking.fork, book.core, original, change, elsewhere=True)
     say(result.text)
     if code is not None:
         _watch(Run(book, result.value[0], is_fork=True))  # a fork's handle reports held calls even without a terminal
@@ -252,7 +253,7 @@ def cancel(run: Run, reason: Why = None) -> None:
 def purge(book: Book, run: RunId, yes: Yes = False) -> None:
     """Delete an ended run permanently, with its records, values and events."""
     if yes or typer.confirm(f"Delete all data of run {run}?", abort=True):
-        say(book.core.service.call(operations.purge, book, run).text)
+        say(book.core.service.call(operations.purge, book.core, run).text)
 
 
 def resolve(run: Run, call: Call, *, options: TypedOutcome) -> None:
@@ -474,7 +475,7 @@ _EffectKey = Annotated[str, typer.Argument(metavar="KEY", help="As shown by `eff
 
 def resolve_key(book: Book, key: _EffectKey, *, options: TypedOutcome) -> None:
     """Record the outcome of an effect key that is unknown, even if its run has ended."""
-    say(book.core.service.call(operations.resolve_key, book, key, **options.keywords()).text)
+    say(book.core.service.call(operations.resolve_key, book.core, key, **options.keywords()).text)
 
 
 def release(book: Book, key: _EffectKey) -> None:

@@ -24,7 +24,7 @@ from agentbook.base import system
 from agentbook.base.errors import ConfigError, JournalUnavailable
 from agentbook.book import Book
 from agentbook.book import open as open_book
-from agentbook.book.book import lingering
+from agentbook.book.lifecycle import lingering
 from agentbook.book.runtime.code_loading import load_source
 from agentbook.cli.output import (
     BAD_NEWS,
@@ -212,11 +212,11 @@ def close(book: Book, stops: Stops) -> None:
     """Close the book and wait for its results to be recorded, unless a second stop is requested."""
     book.core.worker.grace = 0  # `finish_turns` was the grace period
     book.close()
-    if book in lingering and stops.times < 2:
+    if book.core in lingering and stops.times < 2:
         say("waiting for the server to store the remaining results; stop again to discard them")
-    while book in lingering and stops.times < 2:
+    while book.core in lingering and stops.times < 2:
         time.sleep(_TICK_SECONDS)
-    if not lingering.pop(book, None):
+    if not lingering.pop(book.core, None):
         return
     runs = book.core.unrecorded
     if runs:

@@ -25,7 +25,7 @@ from agentbook.base.wrappers import ForeignAgent
 from agentbook.book import Book, Run
 from agentbook.book.commands import operations
 from agentbook.book.reading.outcome import until_done_or_asking
-from agentbook.book.run import execute
+from agentbook.book.run import as_loaded, execute
 from agentbook.book.starting import check_startable
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import fork, send_json
@@ -254,7 +254,7 @@ class Explorer:
             if worker is not first and not problem:
                 self._finish(run, worker)
         executed = CallCounts(name for (name,) in self.logged(run_id, "executed"))
-        loaded = run._loaded()  # pyright: ignore[reportPrivateUsage] - the book is deleted afterwards
+        loaded = as_loaded(run)  # the book is deleted afterwards
         trial = Trial(fault, reached, executed, loaded.status, loaded, run.timeline)
         return replace(trial, problem=self._violation(trial) or problem)
 

@@ -246,7 +246,7 @@ class _Thread:
 
         while True:
             yield list(chat.begin(state))
-            async with aclosing(event_stream.events(self._book, self.run, settled, codec.plain)) as batches:
+            async with aclosing(event_stream.events(self._book.core, self.run, settled, codec.plain)) as batches:
                 async for batch in batches:
                     updates: list[ui.BaseEvent] = []
                     for event in batch:

@@ -16,7 +16,7 @@ from agentbook.book.commands import operations
 from agentbook.book.commands.options import ResumeFilters
 from agentbook.book.commands.typed_answers import TypedText
 from agentbook.book.monitoring import metrics
-from agentbook.book.reading.export import exported
+from agentbook.book.reading.export import exported, read_tree
 from agentbook.durable.runs.snapshots import Status
 from agentbook.gateway import bodies, resources, tokens
 from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, MayTalk, TheBook, one_per_app, require
@@ -111,7 +111,7 @@ async def list_runs(
 async def resume_all_runs(body: ResumeFilters, book: TheBook, caller: MayRun) -> operations.ResumeReport:
     """Resume every stopped run that matches the filters. No unknown outcome, approval or question is settled."""
     require(caller, "run", "*")
-    return await book.core.service.acall(operations.resume_all(book, body, remote=True))
+    return await book.core.service.acall(operations.resume_all(book.core, body, remote=True))
 
 
 @router.get("/runs/{run}", tags=["runs"])
@@ -179,7 +179,7 @@ async def fork_run(run: RunId, body: bodies.ForkRequest, response: Response, boo
 @router.delete("/runs/{run}", tags=["runs"], status_code=204, responses=refusals({409: "It has not ended."}))
 async def delete_run(run: RunId, book: TheBook, _: MayRun) -> None:
     """Delete an ended run permanently. Its id stays reserved for at least 30 days."""
-    await book.core.service.acall(operations.purge(book, run))
+    await book.core.service.acall(operations.purge(book.core, run))
 
 
 @router.post(
@@ -219,7 +219,7 @@ async def get_input(
 )
 async def withdraw_input(run: RunId, step: Step, request_id: str, book: TheBook, _: MayTalk) -> None:
     """Withdraw an input that the run has not read."""
-    result = await book.core.service.acall(operations.withdraw(book, run, request_id, step))
+    result = await book.core.service.acall(operations.withdraw(book.core, run, request_id, step))
     if not result.ok:
         raise Refused(409, "placed", result.text, "Send another input that corrects it.")
 
@@ -335,7 +335,7 @@ async def get_costs(run: ReadableRun) -> bodies.RunCosts:
 )
 async def export_run(run: ReadableRun) -> Response:
     """Download a run and its sub-agents as JSON Lines, for `agentbook.load`."""
-    tree = await run.book.core.service.acall(run._tree())  # pyright: ignore[reportPrivateUsage] - of one package
+    tree = await run.book.core.service.acall(read_tree(run.book.core.connection, run.id))
     headers = {"Content-Disposition": f'attachment; filename="{run.id}.jsonl"'}
     return Response(await run_in_threadpool(exported, tree), headers=headers, media_type="application/octet-stream")
 

@@ -19,9 +19,10 @@ from agentbook.base import codec
 from agentbook.base.errors import ConfigError, InvalidInput, NotFound, RunNotFound, UsageError
 from agentbook.base.ids import check_any_run_id, root_of
 from agentbook.book import Book, Input, Run
-from agentbook.book.book import RunList, listed
 from agentbook.book.commands import operations
 from agentbook.book.commands.typed_answers import json_or_text
+from agentbook.book.forks import forking
+from agentbook.book.listings import RunList, listed
 from agentbook.book.reading import outcome
 from agentbook.durable.journal.payloads import filled_to_show, unspilled
 from agentbook.durable.journal.reader import read_journal
@@ -80,7 +81,7 @@ async def fork(book: Book, run: str, request: bodies.ForkRequest) -> bool:
     """Start a fork as `Run.fork` does. Return False if it already existed."""
     options = {name: getattr(request, name) for name in request.model_fields_set - {"agent", "budget"}}
     change = ForkChange(**options, code=request.agent, budget=_budget(request.budget))
-    result = await execute(book, run, operations.fork, change, elsewhere=True)
+    result = await execute(book, run, forking.fork, change, elsewhere=True)
     _, is_new = result.value
     return is_new
 
@@ -100,7 +101,7 @@ async def handle(book: Book, run: str) -> Run:
 
 async def execute(book: Book, run: str, command: operations.Command[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     await handle(book, run)
-    return await book.core.service.acall(command(book, run, *args, **kwargs))
+    return await book.core.service.acall(command(book.core, run, *args, **kwargs))
 
 
 async def _load(connection: Connection, run: str) -> storage.Versioned:

@@ -125,7 +125,7 @@ router.add_api_route(_JOURNAL, follow_journal, route_class_override=_IfFollowing
 
 
 async def _records(book: Book, run: str, first: int) -> Chunks:
-    async with aclosing(event_stream.records(book, run, first)) as batches:
+    async with aclosing(event_stream.records(book.core, run, first)) as batches:
         async for batch in batches:
             ready: list[bytes] = []
             for record in batch:
@@ -164,7 +164,7 @@ async def _events(book: Book, run: str, after: tuple[int, int]) -> Chunks:
     """Yield a run's events after the event id `after`: a record's sequence, and the event's index since that record."""
     seq = 0
     nth = 0
-    async with aclosing(event_stream.events(book, run, read=codec.plain)) as batches:
+    async with aclosing(event_stream.events(book.core, run, read=codec.plain)) as batches:
         async for batch in batches:
             ready: list[bytes] = []
             for event in batch:

@@ -18,7 +18,8 @@ from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.runnables import declared_in
 from agentbook.base.errors import AgentbookError
 from agentbook.book import Book, Run
-from agentbook.book.book import listed, open_books
+from agentbook.book.book import open_books
+from agentbook.book.listings import listed
 from agentbook.crashlab import failpoints
 from agentbook.durable.runs.filters import STATUSES, RunFilter
 

@@ -32,13 +32,15 @@ from agentbook.base.errors import AgentbookError, ConfigError, RunNotFound
 from agentbook.base.ids import text_token
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run
-from agentbook.book.book import DEFAULT_LIMIT, open_books
+from agentbook.book.book import open_books
 from agentbook.book.commands import operations
 from agentbook.book.commands.options import ResumeFilters, TypedFork
 from agentbook.book.commands.typed_answers import json_or_text
+from agentbook.book.forks import forking
 from agentbook.book.forks.compare import compare_named
+from agentbook.book.listings import DEFAULT_LIMIT
 from agentbook.book.recordings.recording import Models
-from agentbook.book.run import execute
+from agentbook.book.run import execute, snapshot_of
 from agentbook.book.runtime.loop_thread import detached, interrupted
 from agentbook.book.runtime.notebook_origin import here, whose
 from agentbook.crashlab import Exploration, explore, failpoints, parse_fault
@@ -472,7 +474,7 @@ class RunMagics(AgentbookMagics):
             echo(f"This cell has already forked run {run.id}. For another fork, add --again.")
         else:
             name = args.id or fork_id(run.id, request.id_for(run.id, again=args.again))
-            result = execute(run, operations.fork, replace(change, run_id=name))
+            result = execute(run, forking.fork, replace(change, run_id=name))
             request.record(run.id, name)
             fork = Run(run.book, name, is_new=result.value[1], is_fork=True)
             echo(result.text)
@@ -525,7 +527,7 @@ def _is_abandoned(run: Run) -> bool:
 
 def _report_missing_worker(run: Run) -> None:
     book = run.book
-    snapshot = run._snapshot()  # pyright: ignore[reportPrivateUsage] - of one package
+    snapshot = snapshot_of(run)
     if snapshot.status != "running" or snapshot.driver != "worker" or run.id in book.core.worker.known.runs:
         return
     if book.core.service.call(ask_owner, book.core.connection, snapshot) != "gone":

@@ -146,7 +146,7 @@ class TurnCell:
             raise _Unfinished(
                 f"Run {name} has already called {unsafe or 'another run'}, and a new run may do that again. {advice}"
             )
-        book.core.service.call(operations.cancel, book, name, "replaced by a new run", revision=current.seq)
+        book.core.service.call(operations.cancel, book.core, name, "replaced by a new run", revision=current.seq)
 
     def new_run(self, agent: BaseAgent | None = None) -> Run:
         """Start a new run, which replaces this cell's run. `agent` is the agent's latest definition.

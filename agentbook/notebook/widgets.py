@@ -25,7 +25,7 @@ from agentbook.agents.authoring.reloading import outdated_tools
 from agentbook.base import system
 from agentbook.base.errors import RunNotFound, UsageError
 from agentbook.book import Book, Run
-from agentbook.book.book import WaitingList
+from agentbook.book.listings import WaitingList
 from agentbook.book.live.chat_actions import act, act_on_book, sample
 from agentbook.book.live.followers import LiveRuns, report
 from agentbook.book.live.fork_actions import compare_tries, edit_or_fork
@@ -36,7 +36,6 @@ from agentbook.book.live.presenters import (
     read_now,
 )
 from agentbook.book.reading.export import LoadedRun
-from agentbook.book.runtime.book_state import BookBase
 from agentbook.book.runtime.definitions import variables_named
 from agentbook.book.waiting import front_end
 from agentbook.durable.journal.records import timestamp
@@ -359,7 +358,7 @@ class CardWidget(LiveWidget):
             self._keep_saved()
 
 
-_views: WeakKeyDictionary[BookBase, dict[str, RunViews]] = WeakKeyDictionary()
+_views: WeakKeyDictionary[Book, dict[str, RunViews]] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ from agentbook.durable.runs import inputs
 
 
 def start(book, name, run="r"):
-    book.core.service.call(book._start, first_snapshot(fleet.INPUTS[name], run, "go", book=book.core.id))
+    book.core.service.call(book._starter.create, first_snapshot(fleet.INPUTS[name], run, "go", book=book.core.id))
     return book.get(run)
 
 

@@ -188,7 +188,7 @@ async def test_a_task_that_comes_again_under_the_same_number_fences_nobody(books
 
 @pytest.mark.rule("outages-are-waited-out")
 async def test_a_closed_book_stores_its_results_when_it_can(own_server, books, monkeypatch):
-    monkeypatch.setattr("agentbook.book.book._STOP_SECONDS", 0.5)
+    monkeypatch.setattr("agentbook.book.lifecycle._STOP_SECONDS", 0.5)
     monkeypatch.setattr("agentbook.agents.worker.worker._STOP_SECONDS", 0.3)
     book = await books()
     work = {"a": (order, LARGE), "b": (clerk, "go")}
@@ -203,7 +203,7 @@ async def test_a_closed_book_stores_its_results_when_it_can(own_server, books, m
         book.close()
         # The outage outlasts every time limit of the stop, which would otherwise also stop the engine.
         await asyncio.sleep(book.core.worker.grace + 1.5)
-        assert not book._engine_task.done()
+        assert not book._lifecycle._engine_task.done()
     own_server.start()
     await until(book.core.service.loop.is_closed)
     book = await books()

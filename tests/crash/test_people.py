@@ -23,7 +23,7 @@ def of(run, *kinds):
 
 
 def start(book, agent):
-    book.core.service.call(book._start, first_snapshot(agent, "r", "go", book=book.core.id))
+    book.core.service.call(book._starter.create, first_snapshot(agent, "r", "go", book=book.core.id))
     return book.get("r")
 
 

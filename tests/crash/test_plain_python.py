@@ -52,7 +52,7 @@ def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_ha
     programs = {f"r{number}": a_program(rng, *kinds[number % 2]) for number in range(RUNS)}
     with open_book(settings=settings) as book:
         for run, program in programs.items():
-            book.core.service.call(book._start, first_snapshot(made_up, run, program, book=book.core.id))
+            book.core.service.call(book._starter.create, first_snapshot(made_up, run, program, book=book.core.id))
 
         struck = 0
 

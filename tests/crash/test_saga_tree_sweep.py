@@ -28,7 +28,9 @@ UNDONE = ["d", "c", "b", "a"]
 
 
 def start(book, code, name):
-    book.core.service.call(book._start, first_snapshot(code, name, "go", book=book.core.id, saga=code is sagas.tree))
+    book.core.service.call(
+        book._starter.create, first_snapshot(code, name, "go", book=book.core.id, saga=code is sagas.tree)
+    )
     return book.get(name)
 
 

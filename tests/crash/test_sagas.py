@@ -16,7 +16,9 @@ WHAT = {"flow": sagas.flow, "agent": sagas.agent}
 
 
 def start(book, name):
-    book.core.service.call(book._start, first_snapshot(WHAT[name], "r", "go", book=book.core.id, saga=name == "agent"))
+    book.core.service.call(
+        book._starter.create, first_snapshot(WHAT[name], "r", "go", book=book.core.id, saga=name == "agent")
+    )
     return book.get("r")
 
 

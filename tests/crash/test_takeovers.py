@@ -16,6 +16,7 @@ from support.fleet_runs import at_rest, attacher, claims, events, standing, star
 from support.processes import wait_until
 
 from agentbook import crashlab
+from agentbook.book.run import snapshot_of
 from agentbook.crashlab import Fault
 from agentbook.durable.journal.records import Commit
 from agentbook.jetstream.client.streams import HISTORY, JOURNAL, TASKS
@@ -94,13 +95,13 @@ def test_whoever_dies_or_stalls_between_taking_a_run_over_and_dispatching_it_is_
     dead, new_book, ledger, kind
 ):
     run = dead.get("r")
-    number = run._snapshot().step.dispatch
+    number = snapshot_of(run).step.dispatch
     with attacher(dead.settings, Fault("after_save", kind)) as child, ExitStack() as ends:
         ends.callback(child.kill)
         assert child.stdout.readline() == "ready\n"
         child.stdin.write("\n")
         child.stdin.flush()
-        wait_until(lambda: run._snapshot().step.dispatch == number + 1)
+        wait_until(lambda: snapshot_of(run).step.dispatch == number + 1)
         if kind == "crash":
             assert child.wait(DEADLINE) == -signal.SIGKILL
         assert not standing(dead, run).sent, "it was dispatched"
@@ -166,7 +167,7 @@ def test_a_commit_whose_holder_died_before_it_said_so_wins_its_race_with_the_tim
             monkeypatch.setattr("agentbook.base.failpoints._hook", stall_after_save)
             clock.set(timed_out)
             assert saved.wait(DEADLINE)  # the engine has saved the second attempt and told nobody
-            assert run._snapshot().step.attempt == 2
+            assert snapshot_of(run).step.attempt == 2
             assert commits(run) == []
         fleet_ledger.with_name("go").touch()
         assert victim.wait(DEADLINE) == -signal.SIGKILL

@@ -99,7 +99,7 @@ def test_a_stalled_holder_that_wakes_starts_nothing_more_in_its_tree(new_book, f
 
 
 def start(book, name):
-    book.core.service.call(book._start, first_snapshot(trees.tree, name, "go", book=book.core.id))
+    book.core.service.call(book._starter.create, first_snapshot(trees.tree, name, "go", book=book.core.id))
     return name
 
 

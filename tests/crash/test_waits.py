@@ -153,7 +153,7 @@ def test_many_runs_wait_on_one_worker_while_it_serves_others(new_book):
 
         async def one(number):
             async with slots:
-                await book._start(first_snapshot(waits, f"w{number}", None, book=book.core.id))
+                await book._starter.create(first_snapshot(waits, f"w{number}", None, book=book.core.id))
 
         await asyncio.gather(*(one(number) for number in range(waiting)))
 

@@ -53,7 +53,7 @@ def main() -> None:
             begun = time.monotonic()
             for kill in range(given.kills):
                 for name in names[kill :: given.kills]:  # all the while, so that the last kills meet runs too
-                    book.core.service.call(book._start, first_snapshot(payer, name, "go", book=book.core.id))
+                    book.core.service.call(book._starter.create, first_snapshot(payer, name, "go", book=book.core.id))
                 time.sleep(max(begun + kill + 1 - time.monotonic(), 0))
                 # Not in turn: a start can take more than a second, and then neither would ever hold a run.
                 victim = workers.pop(0 if kill % 4 == 3 else 1)

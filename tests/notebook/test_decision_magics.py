@@ -180,7 +180,7 @@ def test_resume_all_does_not_give_one_customers_agent_to_other_customers_runs(as
         f"{CUSTOMERS}\nfor customer in ('alice', 'bob'):\n"
         f"    support = {factory}({name!r}, customer)\n"
         f"    crashlab.holder(support, start={name!r} + customer, fault=crashlab.Fault('after_claim')).wait()\n"
-        f"pin = lambda: book.get({name!r} + 'alice')._snapshot().pin\n"
+        f"pin = lambda: book.core.snapshot_of({name!r} + 'alice').pin\n"
         f"before, report = pin(), book.resume_all(agent={name!r})"
     )
     assert not cell.errors, cell.errors[0]

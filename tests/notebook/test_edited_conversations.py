@@ -120,7 +120,7 @@ def test_work_in_flight_keeps_its_code_until_the_message_is_read(kernel, ledger,
     kernel.open_gate(f"gate-{send}")
     assert answer(kernel) == "small French"
     assert kernel.value("[entry.text for entry in run.chat.entries if entry.kind == 'agent']") == repr(answers)
-    assert kernel.value("run._snapshot().pin == guide.pin") == "True"
+    assert kernel.value("run.book.core.snapshot_of(run.id).pin == guide.pin") == "True"
 
 
 def test_conversations_that_python_started_follow_an_edit(kernel):

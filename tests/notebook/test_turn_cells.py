@@ -119,7 +119,7 @@ def test_answered_turn_counts_as_finished_until_a_follow_up(kernel):
     for true in (
         "run.info.finished",
         "run.id in [each.id for each in book.runs('completed')]",
-        "run._loaded().info.finished",
+        "agentbook.book.run.as_loaded(run).info.finished",
         "run.id in book.prune(0, dry_run=True)",
         "run.resume() == 'ended'",
         "run.cancel() or run.info.finished",

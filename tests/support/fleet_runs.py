@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from agents import fleet
 
+from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim
 from agentbook.durable.runs.events import decode
@@ -18,7 +19,7 @@ from support.processes import ROOT
 
 def start(book, name, run="r", **more):
     what = {**fleet.KINDS, **fleet.WAITS, **fleet.TIMED}[name]
-    book.core.service.call(book._start, first_snapshot(what, run, "go", book=book.core.id, **more))
+    book.core.service.call(book._starter.create, first_snapshot(what, run, "go", book=book.core.id, **more))
     return book.get(run)
 
 
@@ -56,7 +57,7 @@ class Standing(NamedTuple):
 
 
 def standing(book, run):
-    snapshot = run._snapshot()
+    snapshot = snapshot_of(run)
     task = book.core.connection.names.task(snapshot.type, run.id, snapshot.step_name, snapshot.step.dispatch)
     return Standing(
         snapshot.status,

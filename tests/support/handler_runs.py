@@ -1,11 +1,12 @@
 """Handlers that tests run, and what tests look at while they run."""
 
 from agentbook import handler
+from agentbook.book.run import snapshot_of
 from agentbook.jetstream.client.streams import TASKS, TIMERS
 
 
 def snapshot(run):
-    return run._snapshot()
+    return snapshot_of(run)
 
 
 def timers(book):

@@ -22,11 +22,12 @@ from agentbook.agents.worker.who_executes_a_run import KnownCode
 from agentbook.base.errors import AgentbookError, OperationRejected, ResumeHalt, RunHalted, Signal
 from agentbook.base.ids import root_of
 from agentbook.base.settings import Settings
-from agentbook.book.cells.run_blocks import InCells, enclosing_run
-from agentbook.book.runtime.book_state import Core
+from agentbook.book import Book
 from agentbook.book.runtime.cell_runs import Cells
-from agentbook.book.runtime.definitions import Definitions, first_snapshot
-from agentbook.book.starting import Starting
+from agentbook.book.runtime.core import Core
+from agentbook.book.runtime.definitions import first_snapshot
+from agentbook.book.starting import Starter
+from agentbook.book.waiting.enclosing_runs import enclosing_run
 from agentbook.durable.calls.replay.code_tasks import UserLoop
 from agentbook.durable.journal.records import decode, timestamp
 from agentbook.durable.journal.redaction import Redactor
@@ -193,10 +194,8 @@ class World:
 _CHILD = workflow("child")(programs.child_program)
 
 
-class _Book(Starting, InCells):
+class _Book(Book):
     """A book whose only loop is that of a `Process`, which also does the work of its engine and worker."""
-
-    _start_fork = None
 
     def __init__(self, process):
         loop, context = process.loops.user_loop, contextvars.copy_context()
@@ -207,17 +206,24 @@ class _Book(Starting, InCells):
         def submit_service(work):
             return context.copy().run(submit, work)  # or its timers would count as those of the calling run
 
-        self.core = Core(None, Redactor(), None)
-        self.core.id = process.loops.book
-        self.core.connection = process.world
-        self.core.cells = Cells(process.loops, SETTINGS, "kernel")
-        self.core.user = SimpleNamespace(loop=loop, submit=submit, closing=False)
-        self.core.service = SimpleNamespace(submit=submit_service, closing=False)
-        self.core.engine = SimpleNamespace(keep=lambda stored: process.serve_child(stored.snapshot.run))
-        self.core.worker = SimpleNamespace(
-            known=KnownCode(self.core.id), pull=process.world.send, room_for_others=nullcontext
+        self.core = Core(
+            id=process.loops.book,
+            name="kernel",
+            settings=SETTINGS,
+            target=None,
+            lease=None,
+            redactor=Redactor(),
+            executes=True,
+            service=SimpleNamespace(submit=submit_service, closing=False),
+            user=SimpleNamespace(loop=loop, submit=submit, closing=False),
+            connection=process.world,
+            engine=SimpleNamespace(keep=lambda stored: process.serve_child(stored.snapshot.run)),
+            worker=SimpleNamespace(
+                known=KnownCode(process.loops.book), pull=process.world.send, room_for_others=nullcontext
+            ),
+            cells=Cells(process.loops, SETTINGS, "kernel"),
         )
-        self.core.definitions = Definitions(self.core)
+        self._starter = Starter(self.core)
         self.core.definitions.started[_CHILD] = None
 
 
@@ -538,7 +544,7 @@ class InCell(Process):
         return "gave up"
 
     async def _cell(self, book):
-        async with InCells.run(book, RUN) as run:
+        async with book.run(RUN) as run:
             self.key = run.key
             await compiled(self.program.source)(run)
             await run.complete()

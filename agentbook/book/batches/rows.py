@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextvars import Context
 from datetime import datetime
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.agents import WrappedAgent
@@ -19,7 +19,6 @@ from agentbook.base.usage import Usage, read_usage
 from agentbook.book.batches.batch import Batch, BatchRow, fields_of
 from agentbook.book.cells.run_blocks import replaying_ended
 from agentbook.book.reading.outcome import info_of, summary
-from agentbook.book.runtime.book_state import BookBase
 from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.reader import read_journal
@@ -32,6 +31,9 @@ from agentbook.durable.runs.retention import made_unsafe_call
 from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.history.run_history import History
 from agentbook.jetstream.client.connection import Connection
+
+if TYPE_CHECKING:
+    from agentbook import Book
 
 T = TypeVar("T")
 
@@ -59,7 +61,7 @@ async def for_each(items: Collection[T], limit: int, action: Callable[[T], Await
             task.cancel()
 
 
-async def read_existing(book: BookBase, batch: Batch) -> list[BatchRow]:
+async def read_existing(book: Book, batch: Batch) -> list[BatchRow]:
     """Check the existing rows against the agent, read those that have ended, and return the rows that are left."""
     connection = book.core.connection
     # In this order, a row's later runs replace its earlier ones.
@@ -115,7 +117,7 @@ async def _may_have_effects(connection: Connection, run: RunSnapshot) -> bool:
     return await made_unsafe_call(connection, run)
 
 
-async def _check_code(book: BookBase, batch: Batch, runs: Collection[RunSnapshot]) -> dict[str, str | None]:
+async def _check_code(book: Book, batch: Batch, runs: Collection[RunSnapshot]) -> dict[str, str | None]:
     """Return what has changed since each run started. Raises as `Batch.accept_change`."""
     changes = {run.run: batch.changes_since(run) for run in runs}
     outdated = [run for run in runs if changes[run.run]]
@@ -143,7 +145,7 @@ async def _has_results(connection: Connection, runs: Iterable[RunSnapshot]) -> b
 
 
 async def _with_other_calls(
-    book: BookBase, batch: Batch, agent: WrappedAgent, finished: Sequence[RunSnapshot]
+    book: Book, batch: Batch, agent: WrappedAgent, finished: Sequence[RunSnapshot]
 ) -> list[str]:
     """Return the finished runs whose replay makes a new call. If a sample has none, the others are not replayed."""
     sample = sorted(finished, key=lambda run: run.created)
@@ -162,7 +164,7 @@ async def _with_other_calls(
     return []
 
 
-async def _new_call(book: BookBase, agent: WrappedAgent, run: RunSnapshot) -> str | None:
+async def _new_call(book: Book, agent: WrappedAgent, run: RunSnapshot) -> str | None:
     async def replay() -> str | None:
         agent.prepare(book.core.redactor)
         run_input = await storage.input_of(book.core.connection, run)

@@ -12,47 +12,30 @@ import logging
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from datetime import datetime, timedelta
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 
 from agentbook.agents.worker.cell_run import EndedCell, HeldCell
-from agentbook.agents.worker.event_loops import within_run
 from agentbook.agents.worker.forks import RunScope, refuse_in_fork
 from agentbook.base.errors import ConfigError, HeldElsewhere, JournalError, ResumeHalt, RollingBack, RunHalted
 from agentbook.base.ids import check_run_id
 from agentbook.base.notices import notify
 from agentbook.book.reading.outcome import outcome_of
 from agentbook.book.run import Run
-from agentbook.book.runtime.book_state import BookBase
-from agentbook.book.runtime.cell_runs import as_task
+from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.loop_thread import awaited, detached, stop_button
 from agentbook.book.runtime.notebook_origin import here
+from agentbook.book.waiting.enclosing_runs import CellBlock, CellBlockScope, entering_other_run, stopped_waiting
 from agentbook.book.waiting.waiting_reasons import watch
-from agentbook.durable.calls.named.agent_calls import CANCELLED_BY_CELL
-from agentbook.durable.calls.named.other_runs import (
-    Wait,
-    admit_run,
-    as_code_of,
-    awaiting_run,
-    can_record_wait,
-    is_on_loop_of,
-    recorded_wait,
-    replaying_failure,
-    task_of_cell,
-)
 from agentbook.durable.calls.named.parallel import Completed
 from agentbook.durable.calls.named.questions_and_sleeps import seconds_of
 from agentbook.durable.calls.named.saga import Saga
 from agentbook.durable.calls.named.step_functions import StepCall, Task, step_call
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
-from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime, runtime_of
-from agentbook.durable.calls.pausing import raise_overdue
-from agentbook.durable.calls.replay.code_execution import CodeExecution, execution_of
-from agentbook.durable.calls.replay.code_tasks import BlockScope, CodeTask, active_task, code_of, enclosing_blocks
-from agentbook.durable.calls.scopes import Scope
+from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
+from agentbook.durable.calls.replay.code_tasks import BlockScope, active_task, code_of
 from agentbook.durable.calls.step_identity import identity
 from agentbook.durable.journal.effect_ledger import count_releases
 from agentbook.durable.journal.error_locations import remember_user_line, warn
@@ -63,6 +46,9 @@ from agentbook.durable.runs.pending import Waiting
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.stored_calls import advice_with_positions, show_positions
 
+if TYPE_CHECKING:
+    from agentbook import Book
+
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
@@ -70,92 +56,6 @@ T = TypeVar("T")
 _PLAIN = re.compile(r"[A-Za-z0-9_-]{1,48}")
 
 P = ParamSpec("P")
-
-
-@dataclass(slots=True, eq=False)
-class _CellRunScope(Scope):
-    """A `book.run` block, and its `_place`, which tells the block apart from steps that inherit the scope."""
-
-    block: CellBlock
-    place: object
-
-
-class CellBlock:
-    """One execution of a `book.run` block. Its run lives on the user loop, so each of its calls is sent there.
-
-    User code reaches it only through a `CellRun` or a `CellSaga`.
-
-    Attributes:
-        id: the run id, and `handle` its `Run`.
-        cell: the book's claim on the run.
-        runtime: the named calls of that claim, which all blocks share.
-        execution: the state of this block's code.
-    """
-
-    def __init__(self, book: BookBase, cell: HeldCell | EndedCell, execution: CodeExecution) -> None:
-        self._book = book
-        self.id = cell.run
-        self.handle = Run(book, cell.run)
-        self.cell = cell
-        self.runtime = cell.runtime
-        self.execution = execution
-        execution.cell_task()  # before any task that it starts
-
-    @property
-    def task(self) -> CodeTask:
-        """The task of the block that is calling."""
-        task = self.execution.cell_task()
-        task.after_block = self.execution.left and self.execution not in enclosing_blocks()
-        return task
-
-    async def wait_for(self, work: Coroutine[Any, Any, T]) -> T:
-        """Await work of the run that is no call of the code, such as completing it."""
-        return await awaited(self._book.core.user.submit(self.cell.call(work)), _detached(self.id))
-
-    async def call(self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Make a call as the current task. The stop button ends the wait, but not the call."""
-        return await self.make(functools.partial(method, *args, **kwargs), can_detach=True)
-
-    async def call_as(self, task: CodeTask, work: Callable[[], Awaitable[None]]) -> None:
-        """Make a call on behalf of a task of the block, from any loop."""
-        await self._book.core.user.acall(self.cell.call(as_task(task, work)))
-
-    async def make(self, method: Callable[[], Awaitable[T]], *, can_detach: bool) -> T:
-        """Like `call`. `can_detach` is as for `awaited`."""
-        caller = self.task
-        user = self._book.core.user
-        own = asyncio.current_task()
-        raise_overdue(caller)
-        tasks: list[asyncio.Task[Any] | None] = []
-
-        async def call() -> T:
-            tasks.append(asyncio.current_task())
-            caller.unsafe_steps = ()
-            return await self.cell.call(as_task(caller, method))
-
-        def once_started(action: Callable[[], object]) -> None:
-            with suppress(RuntimeError):  # the book is closed, which has ended the call
-                # Defer by one loop iteration, so that the call's task has started.
-                user.loop.call_soon_threadsafe(user.loop.call_soon, action)
-
-        def cancel_tasks() -> None:
-            for task in tasks:
-                if task is not None:
-                    task.cancel(CANCELLED_BY_CELL)
-
-        def cancel() -> None:
-            once_started(cancel_tasks)
-
-        cancelled = own.cancelling() if own else 0
-        try:
-            value = await awaited(user.submit(call()), _detached(self.id), cancel=cancel, can_detach=can_detach)
-        except (KeyboardInterrupt, asyncio.CancelledError):
-            # The stop button leaves the steps running, and the cell may catch its exception.
-            once_started(lambda: self.execution.abandoned.abandon(caller.unsafe_steps))
-            raise
-        # the cancellation may have arrived just as the call ended
-        caller.overdue = own is not None and own.cancelling() > cancelled
-        return value
 
 
 class _Proxy:
@@ -200,7 +100,7 @@ def _of_handle(method: Callable[Concatenate[Run, P], T]) -> Callable[Concatenate
 
 @contextmanager
 def _watched(run: Run) -> Generator[None]:
-    watching = run.book.core.service.submit(watch(run.book, run.id, run._reported_reasons))  # pyright: ignore[reportPrivateUsage] - of one package
+    watching = run.book.core.service.submit(watch(run.book.core, run.id, run._reported_reasons))  # pyright: ignore[reportPrivateUsage] - of one package
     try:
         yield
     finally:
@@ -304,145 +204,43 @@ class CellRun(_Proxy):
     resolve = _of_handle(Run.resolve)
 
 
-class InCells(BookBase):
-    """The methods of `Book` for code that has its own control flow."""
-
-    @asynccontextmanager
-    async def run(self, run_id: str, *, takeover: bool = False, wait: bool = True) -> AsyncGenerator[CellRun]:
-        """Make a block of your own code durable: each step in it is executed once, however often the block is run.
-
-        This book holds the run until the run is completed or the book is closed. Leaving the block writes nothing, and
-        entering it again, from any cell, continues under the same claim. After a crash, the next process to enter the
-        block takes the run over. If another live process holds the run, this call prints a notice and waits.
-
-        Args:
-            run_id: 1 to 64 letters, digits, ``-`` and ``_``.
-            takeover: Fence another live process that holds the run, instead of waiting for it.
-            wait: If False, raise instead of waiting for another process.
-
-        Raises:
-            OperationRejected: Another process holds the run and `wait` is False (``held_elsewhere``), the id belongs to
-                another kind of run (``run_conflict``), or the run was purged (``ended``).
-            RunCancelledError, SagaAborted: The run was cancelled or failed, and its sagas were rolled back.
-            ConfigError: The id is invalid.
-
-        Example:
-            >>> async def send_invoice(book, shop):
-            ...     async with book.run("invoice-42") as run:
-            ...         invoice = await run.step("fetch", shop.fetch_invoice, 42, read_only=True)
-            ...         await run.step("send", shop.send, invoice)
-            ...         await run.complete(invoice)
-        """
-        self.core.check_open()
-        check_run_id(run_id)
-        async with entering_other_run(run_id), _in_block(self, run_id, takeover=takeover, wait=wait) as block:
-            yield CellRun(block)
-
-    @overload
-    async def once(
-        self,
-        key: str,
-        fn: Callable[..., Awaitable[T]],
-        *args: object,
-        replay: Replay = "unsafe",
-        timeout: float | None = None,
-        takeover: bool = False,
-        wait: bool = True,
-    ) -> T: ...
-    @overload
-    async def once(
-        self,
-        key: str,
-        fn: Callable[..., T],
-        *args: object,
-        replay: Replay = "unsafe",
-        timeout: float | None = None,
-        takeover: bool = False,
-        wait: bool = True,
-    ) -> T: ...
-    async def once(
-        self,
-        key: str,
-        fn: Callable[..., object],
-        *args: object,
-        replay: Replay = "unsafe",
-        timeout: float | None = None,
-        takeover: bool = False,
-        wait: bool = True,
-    ) -> object:
-        """Deduplicate an event, such as a webhook: the first delivery calls `fn`, and later ones return its result.
-
-        Each event is a run, with the id ``once-…``. A delivery waits while another one is in flight in any process. If
-        `fn` raises, the next delivery calls it again. If the process crashes inside `fn`, the next delivery calls a
-        safe function again, and raises `ResumeHalt` for an unsafe one.
-
-        The key of an unsafe function is an effect key, like ``once=`` of a step. See `Book.effects` and `Book.release`.
-
-        Args:
-            key: The idempotency key of the event, for example the sender's event id.
-            fn: An async function, or a regular one, which runs in a thread.
-            args: The arguments of `fn`. A later delivery with different arguments gets an `AgentbookWarning`.
-            replay: ``safe`` if `fn` is idempotent.
-            timeout: Seconds until `fn` is cancelled.
-            takeover: Fence another process that is handling the event, instead of waiting for it.
-            wait: If False, raise instead of waiting for another process.
-
-        Raises:
-            OperationRejected: Another process is handling the event and `wait` is False (``held_elsewhere``), or the
-                event's run was cancelled (``ended``).
-            ResumeHalt: The outcome is unknown. See `Book.pending` and `Run.resolve`.
-            Exception: Whatever `fn` raised.
-
-        Example:
-            >>> async def on_webhook(book, event, refund):
-            ...     return await book.once(event["id"], refund, event["order"])
-        """
-        self.core.check_executes("book.once()")
-        run = _run_of(key)
-        title = self.core.written("key", key)
-        refuse_in_fork("call book.once(…)", run)
-        if replay == "unsafe":
-            releases = await self.core.service.acall(count_releases(self.core.connection, key))
-            if releases:
-                run = _run_of(f"{key}\0{releases}")  # the earlier run keeps its result
-        delivery = step_call("event", fn, args, in_cell=True)
-        event = functools.partial(
-            WorkflowRuntime.handle_event, key=key, fn=fn, args=args, replay=replay, timeout=timeout
+async def handle_event(
+    core: Core,
+    key: str,
+    fn: Callable[..., object],
+    args: tuple[object, ...],
+    *,
+    replay: Replay,
+    timeout: float | None,
+    takeover: bool,
+    wait: bool,
+) -> object:
+    """Deliver an event to `fn`, unless it was already handled. See `Book.once`."""
+    core.check_executes("book.once()")
+    run = _run_of(key)
+    title = core.written("key", key)
+    refuse_in_fork("call book.once(…)", run)
+    if replay == "unsafe":
+        releases = await core.service.acall(count_releases(core.connection, key))
+        if releases:
+            run = _run_of(f"{key}\0{releases}")  # the earlier run keeps its result
+    delivery = step_call("event", fn, args, in_cell=True)
+    event = functools.partial(WorkflowRuntime.handle_event, key=key, fn=fn, args=args, replay=replay, timeout=timeout)
+    handle = functools.partial(core.cells.once, run, title, event, takeover=takeover)
+    async with entering_other_run(run, is_safe=replay == "safe"):
+        value, step = await _when_free(core, run, handle, f"book.once({title!r}, …, takeover=True)", wait=wait)
+    other = _difference(step, delivery)
+    if other:
+        warn(
+            f"Event {title!r} was already handled {other}, so the first result is returned. If this is different "
+            "work, give it its own key: book.once(OTHER_KEY, …)"
         )
-        handle = functools.partial(self.core.cells.once, run, title, event, takeover=takeover)
-        async with entering_other_run(run, is_safe=replay == "safe"):
-            value, step = await _when_free(self, run, handle, f"book.once({title!r}, …, takeover=True)", wait=wait)
-        other = _difference(step, delivery)
-        if other:
-            warn(
-                f"Event {title!r} was already handled {other}, so the first result is returned. If this is different "
-                "work, give it its own key: book.once(OTHER_KEY, …)"
-            )
-        return value
-
-    def _wait_for_run(
-        self, run: str, wait: Wait, *, inputs: str = "", blocking: bool = False
-    ) -> Coroutine[Any, Any, object]:
-        outer = enclosing_run()
-        if outer is None:
-            return _unrecorded_wait(run, wait)
-        execution = outer.execution
-        if not can_record_wait(run, execution):
-            return _unrecorded_wait(run, wait)
-        runtime = runtime_of(execution)
-        blocking = blocking or not is_on_loop_of(execution)
-        if not isinstance(outer, CellBlock):
-            as_caller = functools.partial(as_code_of, runtime)
-        elif blocking:
-            as_caller = functools.partial(outer.call_as, task_of_cell(execution))
-        else:
-            as_caller = outer.call
-        return recorded_wait(run, wait, runtime, as_caller, inputs=inputs, blocks_caller=blocking)
+    return value
 
 
 @asynccontextmanager
-async def _in_block(
-    book: BookBase, run_id: str, *, takeover: bool = False, wait: bool = True, agent: str | None = None
+async def in_block(
+    book: Book, run_id: str, *, takeover: bool = False, wait: bool = True, agent: str | None = None
 ) -> AsyncGenerator[CellBlock]:
     book.core.check_executes("A book.run() block")
     run = check_run_id(run_id)
@@ -450,27 +248,27 @@ async def _in_block(
 
     was_held = book.core.cells.held.get(run)
     cell, block = await _when_free(
-        book,
+        book.core,
         run,
         lambda: book.core.cells.begin_block(run, here(), takeover=takeover, agent=agent),
         f"book.run({run!r}, takeover=True)",
         wait=wait,
     )
-    book.last_run = run
+    book.core.last_run = run
     if cell is not was_held and cell.snapshot.starts_from is not None:
         adopting = book.core.service.submit(book.core.definitions.adopt_children(cell.snapshot))
         await awaited(adopting, detached(run))
 
-    entered = CellBlock(book, cell, block)
-    scope = _CellRunScope(entered, _place())
+    entered = CellBlock(Run(book, cell.run), cell, block)
+    scope = CellBlockScope(entered)
     scope.enter()
     fork = cell.snapshot.fork
     run_scope = RunScope(run, fork).enter()
     try:
         # In a fork any step may wait for an approval.
         watching = _watched(entered.handle) if fork else nullcontext()
-        with stop_button(_detached(run)), BlockScope(block), watching:
-            async with _halts_by_position(book, run):
+        with stop_button(stopped_waiting(run)), BlockScope(block), watching:
+            async with _halts_by_position(book.core, run):
                 yield entered
     except JournalError:
         raise
@@ -482,10 +280,10 @@ async def _in_block(
                 rewriting = book.core.service.submit(advice_with_positions(book.core.connection, advice))
                 error.add_note(await awaited(rewriting, detached(run)))
         # However the code ends, its sagas have compensated while unwinding, or `_undone` handles them.
-        await _undone(book, cell)
+        await _undone(book.core, cell)
         raise
     else:
-        await _undone(book, cell)
+        await _undone(book.core, cell)
     finally:
         run_scope.leave()
         scope.leave()
@@ -499,70 +297,32 @@ async def _in_block(
 
 
 @asynccontextmanager
-async def replaying_ended(book: BookBase, run: RunSnapshot) -> AsyncGenerator[None]:
+async def replaying_ended(book: Book, run: RunSnapshot) -> AsyncGenerator[None]:
     """Make an ended run the `enclosing_run`. Recorded calls return their outcomes, and any other raises `RunEnded`."""
     cell, block = await book.core.user.acall(book.core.cells.begin_replay(run))
-    with _CellRunScope(CellBlock(book, cell, block), _place()), BlockScope(block):
+    with CellBlockScope(CellBlock(Run(book, cell.run), cell, block)), BlockScope(block):
         yield
 
 
 @asynccontextmanager
-async def _halts_by_position(book: BookBase, run: str) -> AsyncGenerator[None]:
+async def _halts_by_position(core: Core, run: str) -> AsyncGenerator[None]:
     try:
         yield
     except (ResumeHalt, RunHalted, BaseExceptionGroup) as error:
-        if not book.core.service.closing:
-            await awaited(book.core.service.submit(show_positions(book.core.connection, error)), detached(run))
+        if not core.service.closing:
+            await awaited(core.service.submit(show_positions(core.connection, error)), detached(run))
         raise
 
 
-def _place() -> object:
-    caller = active_task.get()
-    execution = caller.execution if caller else None
-    return within_run(), execution
-
-
-def enclosing_run() -> CellBlock | WorkflowRuntime | None:
-    """Return the run whose workflow code or `book.run` block is calling. None outside runs and inside a step."""
-    scope = _CellRunScope.innermost()
-    if scope is not None and scope.place == _place():
-        return scope.block
-    caller = active_task.get()
-    if caller is None:
-        return None
-    return cast("WorkflowRuntime | None", execution_of(caller).run)
-
-
-async def _unrecorded_wait(run: str, wait: Wait) -> object:
-    with awaiting_run(run):
-        return await wait()
-
-
 @asynccontextmanager
-async def entering_other_run(run: str, *, is_safe: bool = False) -> AsyncGenerator[None]:
-    """Apply the rules of `other_runs.py` to a block that makes the calls of another run."""
-    await admit_run(run)
-    with nullcontext() if is_safe else awaiting_run(run):
-        outer = enclosing_run()
-        if outer is None:
-            failures = nullcontext()
-        elif isinstance(outer, CellBlock):
-            failures = replaying_failure(run, outer.execution, outer.call)
-        else:
-            failures = replaying_failure(run, outer.execution, functools.partial(as_code_of, outer))
-        async with failures:
-            yield
-
-
-@asynccontextmanager
-async def visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellBlock]:
+async def visit(book: Book, run: str, agent: str) -> AsyncGenerator[CellBlock]:
     """Like `Book.run`, but admit one caller in this process at a time, and release the run afterwards."""
     async with entering_other_run(run), _visit(book, run, agent) as entered:
         yield entered
 
 
 @asynccontextmanager
-async def _visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellBlock]:
+async def _visit(book: Book, run: str, agent: str) -> AsyncGenerator[CellBlock]:
     visits = book.core.cells.visits
     own = Future[None]()
     own.set_running_or_notify_cancel()  # so that a waiter cannot cancel it
@@ -579,7 +339,7 @@ async def _visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellBlo
     was_held = run in book.core.cells.held
     active_task.set(None)  # this is a separate run, even inside a workflow
     try:
-        async with _in_block(book, run, agent=agent) as entered:
+        async with in_block(book, run, agent=agent) as entered:
             yield entered
     finally:
         if was_held or book.core.user.closing:
@@ -591,11 +351,11 @@ async def _visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellBlo
 
 
 async def _when_free(
-    book: BookBase, run: str, enter: Callable[[], Coroutine[Any, Any, T]], takeover: str, *, wait: bool
+    core: Core, run: str, enter: Callable[[], Coroutine[Any, Any, T]], takeover: str, *, wait: bool
 ) -> T:
     while True:
         try:
-            return await awaited(book.core.user.submit(enter()), detached(run))
+            return await awaited(core.user.submit(enter()), detached(run))
         except HeldElsewhere as held:
             if not wait or held.run != run:
                 raise
@@ -605,7 +365,7 @@ async def _when_free(
                 f"or exits. To take the run over now, use {takeover}",
             )
         await awaited(
-            book.core.service.submit(until_free(book.core.connection, run, book.core.id)),
+            core.service.submit(until_free(core.connection, run, core.id)),
             f"Stopped waiting for run {run}.",
         )
 
@@ -624,10 +384,10 @@ def _difference(handled: NamedStep, delivery: StepCall) -> str:
     return "" if args in (None, delivery.digest, delivery.plain) else "with other arguments"
 
 
-async def _undone(book: BookBase, cell: HeldCell | EndedCell) -> None:
+async def _undone(core: Core, cell: HeldCell | EndedCell) -> None:
     if isinstance(cell, HeldCell) and cell.undoing is not None:
-        await awaited(book.core.user.submit(cell.call(cell.undone())), detached(cell.run))
-        await awaited(book.core.service.submit(outcome_of(book.core.connection, cell.run)), detached(cell.run))
+        await awaited(core.user.submit(cell.call(cell.undone())), detached(cell.run))
+        await awaited(core.service.submit(outcome_of(core.connection, cell.run)), detached(cell.run))
 
 
 def _run_of(key: object) -> str:
@@ -662,10 +422,3 @@ class CellSaga(_Proxy):
 
 async def _next(order: Any) -> Completed | None:
     return await anext(order, None)
-
-
-def _detached(run: str) -> str:
-    return (
-        f"This cell stopped waiting. Its calls in run {run} continue and are recorded. Run the cell again to resume "
-        f"from there. To end the run: %cancel {run}"
-    )

@@ -14,7 +14,7 @@ from agentbook import views
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError, OperationRejected, RunEnded, UsageError
 from agentbook.base.ids import check_any_run_id, run_of, subject_of
-from agentbook.book.runtime.book_state import BookBase
+from agentbook.book.runtime.core import Core
 from agentbook.durable.journal import effect_ledger
 from agentbook.durable.journal.effect_ledger import FREE, UNDECIDED, KeyState, KeyStatus, call_key
 from agentbook.durable.journal.records import Resolution, timestamp
@@ -234,16 +234,16 @@ async def release_key(connection: Connection, key: str) -> None:
 
 
 async def resolve_key(
-    book: BookBase, key: str, outcome: StatedOutcome, min_age: float | None, in_journal: ResolveInJournal
+    core: Core, key: str, outcome: StatedOutcome, min_age: float | None, in_journal: ResolveInJournal
 ) -> None:
     """Resolve the owner of a key, and resume the duplicates. Repeating a resolution has no effect."""
-    connection = book.core.connection
+    connection = core.connection
     state = await _read_used(connection, key, "resolve")
     if state.status == "unknown":
-        await _resolve_owner(book, state, outcome, min_age, in_journal)
+        await _resolve_owner(core, state, outcome, min_age, in_journal)
         await resume_duplicates_of(connection, state.root)
         return
-    if _repeats_resolution(book, state, outcome) or (state.status in FREE and outcome.outcome != "happened"):
+    if _repeats_resolution(core, state, outcome) or (state.status in FREE and outcome.outcome != "happened"):
         return
     refusal = f"Cannot resolve {key!r}: it is {_STATES[state.status]} in run {state.root}, not unknown."
     if state.status in ("reserved", "running"):
@@ -268,7 +268,7 @@ async def keyed_intent(connection: Connection, run: str, call: str) -> Start | N
 
 
 async def resolve_keyed_call(
-    book: BookBase,
+    core: Core,
     run: str,
     intent: Start,
     outcome: StatedOutcome,
@@ -285,18 +285,18 @@ async def resolve_keyed_call(
     assert intent.once is not None, "the call has a key"
     subject = call_key(intent)
     own_outcome = replace(outcome, intent=intent.seq)
-    state = await effect_ledger.read_key(book.core.connection, intent.once.token)
+    state = await effect_ledger.read_key(core.connection, intent.once.token)
     is_duplicate = intent.once.entry is not None
     if state is not None and state.status in UNDECIDED and _is_same_attempt(state, intent):
         if only is not None:
-            await _refuse_shared_key(book.core.connection, state, only)
-        await _resolve_owner(book, state, outcome, min_age, in_journal)
+            await _refuse_shared_key(core.connection, state, only)
+        await _resolve_owner(core, state, outcome, min_age, in_journal)
         if is_duplicate:
             with suppress(OperationRejected, RunEnded):  # its run may have continued already
                 await in_journal(run, subject, own_outcome, None)
-        await resume_duplicates_of(book.core.connection, state.root)
+        await resume_duplicates_of(core.connection, state.root)
         return
-    if state is not None and _repeats_resolution(book, state, outcome):
+    if state is not None and _repeats_resolution(core, state, outcome):
         with suppress(OperationRejected, RunEnded):
             await in_journal(run, subject, own_outcome, None)
         return
@@ -329,32 +329,32 @@ def _is_same_attempt(state: KeyState, intent: Start) -> bool:
     return intent.once is not None and intent.once.entry == state.seq
 
 
-def _repeats_resolution(book: BookBase, state: KeyState, outcome: StatedOutcome) -> bool:
+def _repeats_resolution(core: Core, state: KeyState, outcome: StatedOutcome) -> bool:
     if outcome.outcome != "happened" or state.status not in ("done", "provisional"):
         return False
-    return isinstance(state.outcome, Resolution) and codec.same(state.result, book.core.redactor.value(outcome.value))
+    return isinstance(state.outcome, Resolution) and codec.same(state.result, core.redactor.value(outcome.value))
 
 
 async def _resolve_owner(
-    book: BookBase, state: KeyState, outcome: StatedOutcome, min_age: float | None, in_journal: ResolveInJournal
+    core: Core, state: KeyState, outcome: StatedOutcome, min_age: float | None, in_journal: ResolveInJournal
 ) -> None:
-    owner = await storage.load(book.core.connection, state.root)
+    owner = await storage.load(core.connection, state.root)
     if owner is None or owner.snapshot.ended or state.intent is None:
-        await _resolve_in_ledger(book, state, outcome, min_age)
+        await _resolve_in_ledger(core, state, outcome, min_age)
     else:
         await in_journal(state.root, call_key(state.intent), replace(outcome, intent=state.intent.seq), min_age)
 
 
-async def _resolve_in_ledger(book: BookBase, state: KeyState, outcome: StatedOutcome, min_age: float | None) -> None:
-    connection = book.core.connection
+async def _resolve_in_ledger(core: Core, state: KeyState, outcome: StatedOutcome, min_age: float | None) -> None:
+    connection = core.connection
     subject = call_key(state.intent) if state.intent else f"of run {state.root}"
     check_age(subject, state.entry.at, min_age, connection.clock)
     resolution = Resolution(
         of=state.intent.seq if state.intent else 0,
         outcome=outcome.outcome,
-        value=book.core.redactor.value(outcome.value),
-        by=book.core.redactor.text(outcome.by),
-        evidence=outcome.evidence and book.core.redactor.text(outcome.evidence),
+        value=core.redactor.value(outcome.value),
+        by=core.redactor.text(outcome.by),
+        evidence=outcome.evidence and core.redactor.text(outcome.evidence),
         at=timestamp(connection.clock.now()),
     )
     latest = await effect_ledger.read_key(connection, state.token)  # its run may have ended only just now

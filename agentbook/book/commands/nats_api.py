@@ -58,7 +58,7 @@ from agentbook.base.errors import (
 from agentbook.book.commands import operations
 from agentbook.book.commands.options import MalformedOptions, Options, ResumeFilters
 from agentbook.book.monitoring.diagnosis import PING
-from agentbook.book.runtime.book_state import BookBase
+from agentbook.book.runtime.core import Core
 from agentbook.durable.runs import inputs
 from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.inputs import StoredInput
@@ -113,9 +113,9 @@ class _AlreadyRead(Exception):
 class NatsApi:
     """Answers the requests of the NATS API. Runs on the service loop."""
 
-    def __init__(self, book: BookBase) -> None:
-        self._book = book
-        self._connection = book.core.connection
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._connection = core.connection
         self._subscriptions: list[Subscription] = []
         self._answering: set[asyncio.Task[None]] = set()
 
@@ -173,7 +173,7 @@ class NatsApi:
     async def _submit(self, request: Fields) -> Fields:
         new = _NewInput.parse(request)
         by = f"nats:{new.by}" if new.by else "nats"
-        sent = await operations.send(self._book, new.run, new.mode, new.content, new.request_id, by, new.step)
+        sent = await operations.send(self._core, new.run, new.mode, new.content, new.request_id, by, new.step)
         warning = {"warning": sent.warning} if sent.warning else {}
         return {**await self._describe(sent.stored), "created": sent.created, **warning}
 
@@ -186,13 +186,13 @@ class NatsApi:
 
     async def _withdraw(self, request: Fields) -> Fields:
         wanted = _InputId.parse(request)
-        result = await operations.withdraw(self._book, wanted.run, wanted.request_id, wanted.step)
+        result = await operations.withdraw(self._core, wanted.run, wanted.request_id, wanted.step)
         if not result.ok:
             raise _AlreadyRead(result.text, await self._describe(result.value))
         return await self._describe(result.value)
 
     async def _resume_all(self, request: Fields) -> Fields:
-        return asdict(await operations.resume_all(self._book, ResumeFilters.parse(request), remote=True))
+        return asdict(await operations.resume_all(self._core, ResumeFilters.parse(request), remote=True))
 
     async def _describe(self, found: StoredInput) -> Fields:
         stored = await inputs.content_of(self._connection, found)

@@ -1,6 +1,6 @@
 """The commands that change a run, each implemented once.
 
-A command is a coroutine function that takes the book and a run id, runs on the service loop, and returns its result
+A command is a coroutine function that takes a `Core` and a run id, runs on the service loop, and returns its result
 with a text for the user. The front ends only parse arguments and print: `Run` and `Book`, the CLI, the magics, the
 chat, HTTP and NATS. The public methods of `Run` document the arguments and errors.
 
@@ -18,7 +18,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Concatenate, Generic, Literal, NamedTuple, ParamSpec, TypeVar, cast
 
-from agentbook.agents.worker.forks import ForkChange
 from agentbook.base import codec
 from agentbook.base.errors import AgentbookError, ConfigError, JournalError, OperationRejected, RunHalted, UsageError
 from agentbook.base.ids import check_any_run_id, subject_of
@@ -29,7 +28,7 @@ from agentbook.book.commands.typed_answers import NOT_GIVEN, Input, TypedText, c
 from agentbook.book.proofs import seals
 from agentbook.book.proofs.verification import Proof
 from agentbook.book.reading.stuck_runs import Reason, why_stuck
-from agentbook.book.runtime.book_state import BookBase
+from agentbook.book.runtime.core import Core
 from agentbook.durable.calls.named.step_functions import in_thread
 from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, approval_id
 from agentbook.durable.journal.records import ErrorInfo, StepRuling
@@ -50,7 +49,7 @@ from agentbook.views.words import LEFT_TO_CALLER, input_status, plural
 T = TypeVar("T")
 P = ParamSpec("P")
 
-Command = Callable[Concatenate[BookBase, str, P], Coroutine[Any, Any, T]]
+Command = Callable[Concatenate[Core, str, P], Coroutine[Any, Any, T]]
 
 _RESUMED = {
     "dispatched": "dispatched: it continues in the next worker, script or notebook that has its code",
@@ -87,79 +86,63 @@ class Result(Generic[T]):
 
 
 async def cancel(
-    book: BookBase, run: str, reason: str | None = None, *, by: str | None = None, revision: int | None = None
+    core: Core, run: str, reason: str | None = None, *, by: str | None = None, revision: int | None = None
 ) -> Result[str]:
-    await control.as_seen(book.core.connection, run, revision)
+    await control.as_seen(core.connection, run, revision)
     if by is not None:
         reason = f"{reason} (by {by})" if reason else f"stopped by {by}"
-    book.core.name_run(run)
-    redacted = book.core.redactor.text(reason) if reason else None
-    await control.cancel(book.core.connection, run, redacted)
-    return await _status(book, run)
+    core.name_run(run)
+    redacted = core.redactor.text(reason) if reason else None
+    await control.cancel(core.connection, run, redacted)
+    return await _status(core, run)
 
 
-async def cancel_halted(book: BookBase, runs: Collection[str], *, by: str) -> Result[list[str]]:
+async def cancel_halted(core: Core, runs: Collection[str], *, by: str) -> Result[list[str]]:
     """Cancel those of `runs` that are still halted, and return their ids."""
     cancelled: list[str] = []
     for run in sorted(runs):
-        current = await storage.load(book.core.connection, check_any_run_id(run))
+        current = await storage.load(core.connection, check_any_run_id(run))
         if current is None or current.snapshot.shown.status != "halted":
             continue
-        result = await cancel(book, run, by=by)
+        result = await cancel(core, run, by=by)
         if result.value in ("cancelled", "rolling_back"):
             cancelled.append(run)
     return Result(cancelled, f"{len(cancelled):,} cancelled, {len(runs) - len(cancelled):,} skipped")
 
 
-async def stop(book: BookBase, run: str, *, by: str | None = None) -> Result[bool]:
-    if not (await _snapshot(book, run)).finished:
-        await _update_code(book, run)
-    if await control.stop(book.core.connection, run, by):
+async def stop(core: Core, run: str, *, by: str | None = None) -> Result[bool]:
+    if not (await _snapshot(core, run)).finished:
+        await _update_code(core, run)
+    if await control.stop(core.connection, run, by):
         return Result(True, f"run {run}: the answer is being stopped; send a message to continue")
     return Result(False, f"run {run}: no answer is in progress", ok=False)
 
 
-async def fail(book: BookBase, run: str, reason: str | None = None) -> Result[str]:
-    await _update_code(book, run, resumed=_interactive(), begin=_interactive())  # a saga's rollback needs the code
-    redacted = book.core.redactor.text(reason) if reason else None
-    await control.fail(book.core.connection, run, redacted)
-    return await _status(book, run)
+async def fail(core: Core, run: str, reason: str | None = None) -> Result[str]:
+    await _update_code(core, run, resumed=_interactive(), begin=_interactive())  # a saga's rollback needs the code
+    redacted = core.redactor.text(reason) if reason else None
+    await control.fail(core.connection, run, redacted)
+    return await _status(core, run)
 
 
-async def purge(book: BookBase, run: str) -> Result[None]:
-    await retention.purge(book.core.connection, check_any_run_id(run))
+async def purge(core: Core, run: str) -> Result[None]:
+    await retention.purge(core.connection, check_any_run_id(run))
     return Result(None, f"run {run} is purged")
 
 
 async def prove(
-    book: BookBase, run: str, call: Call | int | str | TypedText | None = None, *, remote: bool = False
+    core: Core, run: str, call: Call | int | str | TypedText | None = None, *, remote: bool = False
 ) -> Result[Proof]:
     """Return a proof of a call or of the run's end. Only local use of an embedded book creates a missing key."""
     if isinstance(call, TypedText):
         call = call.call
-    create = book.core.embedded and not remote
-    proof = await seals.prove(book.core.connection, check_any_run_id(run), call, may_create_key=create)
+    create = core.embedded and not remote
+    proof = await seals.prove(core.connection, check_any_run_id(run), call, may_create_key=create)
     return Result(proof, repr(proof))
 
 
-async def fork(book: BookBase, run: object, change: ForkChange, *, elsewhere: bool = False) -> Result[tuple[str, bool]]:
-    """Start a fork of a run id or a `LoadedRun`. The value is the fork's id, and False if the fork already existed.
-
-    Args:
-        elsewhere: if this process lacks the code, leave the fork to a worker that has the original's code.
-    """
-    started: Any = await in_thread(book._start_fork, [run, change], {"elsewhere": elsewhere})  # pyright: ignore[reportPrivateUsage]
-    fork_id, is_new = started
-    snapshot = await _snapshot(book, fork_id)
-    verb = "is" if is_new else "was already"
-    text = f"run {snapshot.run} {verb} a fork of {snapshot.labels['fork']}"
-    if snapshot.driver == "cell":
-        text += ": run its cell with this id"
-    return Result(started, text)
-
-
 async def resume(
-    book: BookBase,
+    core: Core,
     run: str,
     limits: Mapping[str, object] | None = None,
     *,
@@ -174,12 +157,12 @@ async def resume(
         remote: the request came over the network, so it does not refer to the variables of a notebook.
     """
     bounds = bounds_in(limits or {})
-    seen = await control.as_seen(book.core.connection, run, revision)
-    return await _resume(book, run, seen, bounds, remote, force=force)
+    seen = await control.as_seen(core.connection, run, revision)
+    return await _resume(core, run, seen, bounds, remote, force=force)
 
 
 async def _resume(
-    book: BookBase,
+    core: Core,
     run: str,
     seen: RunSnapshot | None,
     limits: dict[str, float],
@@ -188,29 +171,29 @@ async def _resume(
     force: bool = False,
     bulk: bool = False,
 ) -> Result[control.Resumed]:
-    await _update_code(book, run, resumed=True, begin=_interactive() and not remote, force=force, bulk=bulk)
-    outcome = await control.resume_by_user(book.core.connection, run, force=force, bounds=limits, seen=seen)
-    if outcome == "viewing" and await needs_caller(book.core.connection, await _snapshot(book, run)):
+    await _update_code(core, run, resumed=True, begin=_interactive() and not remote, force=force, bulk=bulk)
+    outcome = await control.resume_by_user(core.connection, run, force=force, bounds=limits, seen=seen)
+    if outcome == "viewing" and await needs_caller(core.connection, await _snapshot(core, run)):
         return Result(outcome, f"run {run}: {LEFT_TO_CALLER}")
     return Result(outcome, f"run {run}: {_RESUMED[outcome]}")
 
 
 async def retry(
-    book: BookBase, run: str, step: str | None = None, *, revision: int | None = None, remote: bool = False
+    core: Core, run: str, step: str | None = None, *, revision: int | None = None, remote: bool = False
 ) -> Result[None]:
-    seen = await control.as_seen(book.core.connection, run, revision)
+    seen = await control.as_seen(core.connection, run, revision)
     if step is not None:
-        return await _record_override(book, run, StepRuling(ruling="retried", name=step, by=current_user()))
-    await _update_code(book, run, resumed=True, begin=_interactive() and not remote)
+        return await _record_override(core, run, StepRuling(ruling="retried", name=step, by=current_user()))
+    await _update_code(core, run, resumed=True, begin=_interactive() and not remote)
     try:
-        await control.retry(book.core.connection, run, seen)
+        await control.retry(core.connection, run, seen)
     except RunHalted as refusal:
-        await show_positions(book.core.connection, refusal)
+        await show_positions(core.connection, refusal)
         raise
     return Result(None, f"run {run}: a new attempt is dispatched")
 
 
-async def override(book: BookBase, run: str, change: str, steps: Sequence[str], by: str | None = None) -> Result[None]:
+async def override(core: Core, run: str, change: str, steps: Sequence[str], by: str | None = None) -> Result[None]:
     """Record the user's confirmation that a workflow step differs from the journal, and resume the run."""
     by = by or current_user()
     match change, steps:
@@ -225,20 +208,20 @@ async def override(book: BookBase, run: str, change: str, steps: Sequence[str], 
                 f"Invalid override {change!r:.40} of {list(steps)!r:.200}: added, removed and compensated take one "
                 "step name, and renamed takes 2 step names, the recorded one first."
             )
-    return await _record_override(book, run, record)
+    return await _record_override(core, run, record)
 
 
-async def _record_override(book: BookBase, run: str, record: StepRuling) -> Result[None]:
-    await _update_code(book, run, resumed=True)
-    if (await _snapshot(book, run)).driver == "cell":
-        await book.core.user.acall(book.core.cells.rule(run, record))
+async def _record_override(core: Core, run: str, record: StepRuling) -> Result[None]:
+    await _update_code(core, run, resumed=True)
+    if (await _snapshot(core, run)).driver == "cell":
+        await core.user.acall(core.cells.rule(run, record))
     else:
-        await answers.rule(book.core.connection, run, record, redactor=book.core.redactor)
+        await answers.rule(core.connection, run, record, redactor=core.redactor)
     return Result(None, f"run {run}: the override is recorded")
 
 
 async def resolve(
-    book: BookBase,
+    core: Core,
     run: str,
     call: str,
     *,
@@ -253,15 +236,15 @@ async def resolve(
 ) -> Result[None]:
     """Record the outcome of a call. `only` is the run to which the caller's token is restricted."""
     outcome = _stated_outcome(value, error, did_not_happen, evidence, by)
-    await control.as_seen(book.core.connection, run, revision)
-    key = await key_at(book.core.connection, run, call)
-    intent = await effects.keyed_intent(book.core.connection, run, key)
+    await control.as_seen(core.connection, run, revision)
+    key = await key_at(core.connection, run, call)
+    intent = await effects.keyed_intent(core.connection, run, key)
     if intent is None:
-        await _resolve_in_journal(book, run, key, outcome, min_age)
+        await _resolve_in_journal(core, run, key, outcome, min_age)
     else:
-        in_journal = partial(_resolve_in_journal, book)
-        await effects.resolve_keyed_call(book, run, intent, outcome, min_age, in_journal, only=only)
-    snapshot = await _snapshot(book, run)
+        in_journal = partial(_resolve_in_journal, core)
+        await effects.resolve_keyed_call(core, run, intent, outcome, min_age, in_journal, only=only)
+    snapshot = await _snapshot(core, run)
     text = f"run {run}: {call} is resolved"
     if value is not NOT_GIVEN:
         text += f": it returned {value!r}"
@@ -271,7 +254,7 @@ async def resolve(
 
 
 async def resolve_key(
-    book: BookBase,
+    core: Core,
     key: str,
     *,
     value: object = NOT_GIVEN,
@@ -282,7 +265,7 @@ async def resolve_key(
     min_age: float | None = None,
 ) -> Result[None]:
     outcome = _stated_outcome(value, error, did_not_happen, evidence, by)
-    await effects.resolve_key(book, key, outcome, min_age, partial(_resolve_in_journal, book))
+    await effects.resolve_key(core, key, outcome, min_age, partial(_resolve_in_journal, core))
     consequence = "no call with this key runs again" if outcome.outcome == "happened" else "the next call runs"
     return Result(None, f"{key} is resolved: {consequence}")
 
@@ -304,16 +287,14 @@ def _stated_outcome(
     return replace(outcome, outcome="failed", error=info)
 
 
-async def _resolve_in_journal(
-    book: BookBase, run: str, call: str, outcome: StatedOutcome, min_age: float | None
-) -> None:
-    await _update_code(book, run)
-    snapshot = await _snapshot(book, run)
+async def _resolve_in_journal(core: Core, run: str, call: str, outcome: StatedOutcome, min_age: float | None) -> None:
+    await _update_code(core, run)
+    snapshot = await _snapshot(core, run)
     in_cell = snapshot.driver == "cell" and not snapshot.suspended  # no process may enter a suspended run
     if in_cell and not call.startswith(f"{run}~"):
-        await book.core.user.acall(book.core.cells.resolve(run, call, outcome, min_age))
+        await core.user.acall(core.cells.resolve(run, call, outcome, min_age))
     else:
-        await answers.resolve(book.core.connection, run, call, outcome, redactor=book.core.redactor, min_age=min_age)
+        await answers.resolve(core.connection, run, call, outcome, redactor=core.redactor, min_age=min_age)
 
 
 def outcome_arguments(outcome: object, value: object, error: str | None) -> dict[str, Any]:
@@ -343,7 +324,7 @@ class Submission(NamedTuple):
 
 
 async def send(
-    book: BookBase,
+    core: Core,
     run: str,
     mode: str,
     content: object,
@@ -353,11 +334,11 @@ async def send(
 ) -> Submission:
     if mode not in ("steer", "follow_up"):  # an answer would not be validated against its question
         raise ConfigError(f"Invalid mode {mode!r:.40}: expected steer or follow_up.")
-    book.core.name_run(run)
-    if _interactive() and await inputs.find(book.core.connection, run, step, request_id) is None:
-        await in_thread(book.core.definitions.renew_for_message, [run, mode], {})
-    connection = book.core.connection
-    redactor = book.core.redactor
+    core.name_run(run)
+    if _interactive() and await inputs.find(core.connection, run, step, request_id) is None:
+        await in_thread(core.definitions.renew_for_message, [run, mode], {})
+    connection = core.connection
+    redactor = core.redactor
     stored, created = await inputs.submit(
         connection, run, step, request_id=request_id, mode=mode, content=content, by=by, redactor=redactor
     )
@@ -365,9 +346,9 @@ async def send(
     return Submission(stored, created, warning)
 
 
-async def withdraw(book: BookBase, run: str, request_id: str, step: str | None = None) -> Result[StoredInput]:
+async def withdraw(core: Core, run: str, request_id: str, step: str | None = None) -> Result[StoredInput]:
     """Withdraw an input. The result is `ok` if the input was not read, and never will be."""
-    found = await inputs.withdraw(book.core.connection, run, step, request_id, by=current_user())
+    found = await inputs.withdraw(core.connection, run, step, request_id, by=current_user())
     if found.state in ("withdrawn", "unanswered") and found.iteration is None:
         return Result(found, f"input {request_id} is withdrawn and will not be read")
     state = input_status(found)
@@ -375,7 +356,7 @@ async def withdraw(book: BookBase, run: str, request_id: str, step: str | None =
 
 
 async def answer(
-    book: BookBase,
+    core: Core,
     run: str,
     question: str,
     value: object,
@@ -388,14 +369,14 @@ async def answer(
     """Answer a question. A `TypedText` is read as JSON if the question accepts that, and as a string otherwise."""
     if request_id is not None and not early:
         raise UsageError("Only an early answer takes a request id. Repeating any other answer has no effect.")
-    await _update_code(book, run)
+    await _update_code(core, run)
     if early:
         if isinstance(value, TypedText):
             value = json_or_text(value.text)
         kept = await answers.keep(
-            book.core.connection, run, question, value, request_id, by=by, reason=reason, redactor=book.core.redactor
+            core.connection, run, question, value, request_id, by=by, reason=reason, redactor=core.redactor
         )
-        sent = await read(book, kept)
+        sent = await read(core, kept)
         return Result(sent, f"run {run}: {sent.request_id}: {sent.status_text}")
     rejections: list[OperationRejected] = []
     candidates = [value]
@@ -405,20 +386,20 @@ async def answer(
     for candidate in candidates:
         try:
             stored = await answers.answer(
-                book.core.connection, run, question, candidate, by=by, reason=reason, redactor=book.core.redactor
+                core.connection, run, question, candidate, by=by, reason=reason, redactor=core.redactor
             )
         except OperationRejected as rejection:
             if rejection.reason not in ("wrong_answer", "already_answered"):
                 raise
             rejections.append(rejection)
         else:
-            sent = await read(book, stored)
+            sent = await read(core, stored)
             return Result(sent, f"run {run}: {question} is answered: {sent.content!r}")
     raise rejections[0]
 
 
 async def decide(
-    book: BookBase,
+    core: Core,
     run: str,
     call: str,
     approved: bool,
@@ -442,9 +423,9 @@ async def decide(
         changes = codec.plain(codec.encode(dict(cast("Mapping[str, object]", arguments)), "arguments"))
         decision = answers.Amendment("arguments", changes)
         text = f"approved with {changes!r:.200}"
-    key = await key_at(book.core.connection, run, call)
+    key = await key_at(core.connection, run, call)
     question = approval_id(subject_of(key, run).removeprefix(APPROVAL_PREFIX))
-    result = await answer(book, run, question, decision, by=by, reason=reason)
+    result = await answer(core, run, question, decision, by=by, reason=reason)
     return replace(result, text=f"run {run}: {text}")
 
 
@@ -482,31 +463,31 @@ class ResumeReport:
 
 
 async def resume_all(
-    book: BookBase, filters: ResumeFilters, *, only: Collection[str] | None = None, remote: bool = False
+    core: Core, filters: ResumeFilters, *, only: Collection[str] | None = None, remote: bool = False
 ) -> ResumeReport:
     """Resume every stopped run that matches the filters and needs no decision. `only` restricts it to some run ids."""
     reason = filters.reason
     bounds = bounds_in(dict(filters))
     probes = asyncio.Semaphore(_PROBES)
     unreadable: dict[str, JournalError] = {}
-    stored = await unfinished_runs(book.core.connection, unreadable)
+    stored = await unfinished_runs(core.connection, unreadable)
     runs = [run for run in stored if _is_selected(run, filters, only)]
     runs.sort(key=lambda run: (run.created, run.run))
 
     async def examine(run: RunSnapshot) -> _Plan:
         async with probes:
-            return _plan(await why_stuck(book.core.connection, run), bounds, release=reason == "suspended")
+            return _plan(await why_stuck(core.connection, run), bounds, release=reason == "suspended")
 
     entries: list[ResumeEntry] = []
     plans = await asyncio.gather(*map(examine, runs), return_exceptions=True)
     for run, plan in zip(runs, plans, strict=True):
         if isinstance(plan, BaseException):
-            entries.append(_failure(book, run.run, None, plan))
+            entries.append(_failure(core, run.run, None, plan))
         elif reason in (None, plan.reason):
-            entries.append(await _carry_out(book, run, plan, remote))
+            entries.append(await _carry_out(core, run, plan, remote))
     if reason in (None, "unreadable"):  # their status and agent are unknown, so no other filter can exclude them
         found = [(run, error) for run, error in unreadable.items() if only is None or run in only]
-        entries += [_failure(book, run, "unreadable", error) for run, error in found]
+        entries += [_failure(core, run, "unreadable", error) for run, error in found]
     return ResumeReport(
         resumed=[entry for entry in entries if entry.action == "resumed"],
         skipped=[entry for entry in entries if entry.action == "skipped"],
@@ -564,34 +545,34 @@ def _plan_halted(halt: Waiting, limits: dict[str, float], *, release: bool) -> _
     return _Plan(halt.kind)
 
 
-async def _carry_out(book: BookBase, run: RunSnapshot, plan: _Plan, remote: bool) -> ResumeEntry:
+async def _carry_out(core: Core, run: RunSnapshot, plan: _Plan, remote: bool) -> ResumeEntry:
     if plan.skip:
         action = "failed" if plan.reason == "unreadable" else "skipped"
         return ResumeEntry(run.run, action, plan.reason, plan.skip)
     try:
         # Releasing a suspended run also dispatches the runs that it started, so their snapshots may be out of date.
         seen = None if run.suspended else run
-        result = await _resume(book, run.run, seen, dict(plan.limits), remote, bulk=True)
+        result = await _resume(core, run.run, seen, dict(plan.limits), remote, bulk=True)
     except Exception as error:  # noqa: BLE001 - reported, so that one bad run does not stop the others
         if isinstance(error, OperationRejected) and error.reason == "moved_on":
             return ResumeEntry(run.run, "skipped", plan.reason, "another process has resumed it in the meantime")
         if isinstance(error, OperationRejected) and error.reason == "run_conflict":
             return ResumeEntry(run.run, "skipped", plan.reason, str(error))
-        return _failure(book, run.run, plan.reason, error)
+        return _failure(core, run.run, plan.reason, error)
     action = "resumed" if result.value in ("dispatched", "released") else "skipped"
     return ResumeEntry(run.run, action, plan.reason, result.text.removeprefix(f"run {run.run}: "))
 
 
-def _failure(book: BookBase, run: str, reason: ResumeReason | None, error: BaseException) -> ResumeEntry:
-    if book.core.connection.trouble:  # the server is at fault, and every other run would wait for the same timeout
+def _failure(core: Core, run: str, reason: ResumeReason | None, error: BaseException) -> ResumeEntry:
+    if core.connection.trouble:  # the server is at fault, and every other run would wait for the same timeout
         raise error
     text = str(error) if isinstance(error, AgentbookError) else repr(error)
-    return ResumeEntry(run, "failed", reason, gist(book.core.redactor.text(text), 400))
+    return ResumeEntry(run, "failed", reason, gist(core.redactor.text(text), 400))
 
 
-async def _update_code(book: BookBase, run: str, **options: bool) -> None:
+async def _update_code(core: Core, run: str, **options: bool) -> None:
     """Switch a run to this process's current code. That inspects user code, so it must not block the service loop."""
-    await in_thread(book.core.definitions.renew, [run], options)
+    await in_thread(core.definitions.renew, [run], options)
 
 
 def _interactive() -> bool:
@@ -600,10 +581,10 @@ def _interactive() -> bool:
     return ipython is not None and ipython.get_ipython() is not None
 
 
-async def _snapshot(book: BookBase, run: str) -> RunSnapshot:
-    return (await storage.require(book.core.connection, run)).snapshot
+async def _snapshot(core: Core, run: str) -> RunSnapshot:
+    return (await storage.require(core.connection, run)).snapshot
 
 
-async def _status(book: BookBase, run: str) -> Result[str]:
-    status = (await _snapshot(book, run)).shown.status
+async def _status(core: Core, run: str) -> Result[str]:
+    status = (await _snapshot(core, run)).shown.status
     return Result(status, f"run {run} is {status}")

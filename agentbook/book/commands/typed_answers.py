@@ -10,7 +10,7 @@ from json import loads
 
 from agentbook.base import codec
 from agentbook.base.notices import one_message
-from agentbook.book.runtime.book_state import BookBase
+from agentbook.book.runtime.core import Core
 from agentbook.durable.runs import inputs
 from agentbook.durable.runs.inputs import StoredInput
 from agentbook.views.words import input_status
@@ -62,8 +62,8 @@ class Input:
         position: the position in that turn of the call that read it, or None.
     """
 
-    def __init__(self, book: BookBase, stored: StoredInput, content: object) -> None:
-        self._book = book
+    def __init__(self, core: Core, stored: StoredInput, content: object) -> None:
+        self._core = core
         self._stored = stored
         self.run = stored.run
         self.step = stored.step
@@ -86,15 +86,15 @@ class Input:
 
     async def outcome(self, timeout: float | None = None) -> Input:
         """Wait up to `timeout` seconds until the input is done, withdrawn or unanswered, and return its state."""
-        return await asyncio.wrap_future(self._book.core.service.submit(self._settled(timeout)))
+        return await asyncio.wrap_future(self._core.service.submit(self._settled(timeout)))
 
     def wait(self, timeout: float | None = None) -> Input:
         """Wait like `outcome`, in synchronous code."""
-        return self._book.core.service.call(self._settled, timeout)
+        return self._core.service.call(self._settled, timeout)
 
     async def _settled(self, timeout: float | None) -> Input:
-        return await read(self._book, await inputs.outcome(self._book.core.connection, self._stored, timeout))
+        return await read(self._core, await inputs.outcome(self._core.connection, self._stored, timeout))
 
 
-async def read(book: BookBase, stored: StoredInput) -> Input:
-    return Input(book, stored, codec.shown(await inputs.content_of(book.core.connection, stored)))
+async def read(core: Core, stored: StoredInput) -> Input:
+    return Input(core, stored, codec.shown(await inputs.content_of(core.connection, stored)))

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from pydantic import JsonValue
 
@@ -15,13 +15,14 @@ from agentbook.base import codec
 from agentbook.base.errors import MissingExtra, UsageError
 from agentbook.base.ids import root_of
 from agentbook.base.usage import read_usage
+from agentbook.book.reading.export import LoadedRun
+from agentbook.book.run import Run, as_loaded
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
 from agentbook.models.plain_values import MAX_CELLS, of_stored
 from agentbook.views import tables, words
 from agentbook.views.comparison import Pair, SideBySide, aligned, word_diff
 from agentbook.views.run_facts import facts_of
-from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.untrusted_text import sentence, visible
 
 if TYPE_CHECKING:
@@ -31,21 +32,7 @@ _QUOTED = 70
 """Characters of each call that the summary quotes."""
 
 
-class _Loaded(Protocol):
-    snapshot: RunSnapshot
-
-    @property
-    def timeline(self) -> Timeline: ...
-
-    def calls(self) -> Sequence[Call]: ...
-
-    def output(self, *, plain: bool = False) -> object: ...
-
-
-class Comparable(Protocol):
-    """A `Run`, or a run that `agentbook.load` returned."""
-
-    def _loaded(self) -> _Loaded: ...
+Comparable = Run | LoadedRun
 
 
 class _Arguments(NamedTuple):
@@ -161,7 +148,7 @@ def compare(*runs: Comparable) -> Comparison:
         >>> print(agentbook.compare(run, fork).summary)
         The runs diverge at call ...
     """
-    wrong = [run for run in runs if not hasattr(run, "_loaded")]
+    wrong = [run for run in cast("tuple[object, ...]", runs) if not isinstance(run, Comparable)]
     if wrong:
         raise UsageError(
             f"Cannot compare {sentence(repr(wrong[0]), 60)}: expected a run. Get one with book.get(ID) or "
@@ -178,7 +165,7 @@ def compare_named(runs: Mapping[str, Comparable]) -> Comparison:
 
 
 def _outline(handle: Comparable) -> _Outline:
-    run = handle._loaded()  # pyright: ignore[reportPrivateUsage] - hidden from users
+    run = as_loaded(handle)
     snapshot = run.snapshot.shown
     calls = list(_depth_first(call for call in run.calls() if call.parent is None))
     setup = _setup_of(snapshot, calls)

@@ -1,11 +1,8 @@
-"""`book.fork()`: start a fork of a run or of an exported file. `agents/worker/forks.py` decides its calls."""
-
-# pyright: reportPrivateUsage=false
+"""The command that starts a fork of a run or of an exported file. `agents/worker/forks.py` decides its calls."""
 
 from __future__ import annotations
 
-from os import PathLike
-from typing import Any
+from typing import Any, cast
 
 from pydantic import JsonValue
 
@@ -13,15 +10,17 @@ from agentbook import views
 from agentbook.agents.authoring import Handler, Runnable
 from agentbook.agents.worker import originals
 from agentbook.agents.worker.forks import NO_VALUE, ForkChange, fork_id, fork_of_nothing
+from agentbook.agents.worker.who_executes_a_run import Started
 from agentbook.base import codec
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import check_run_id, new_run_id, root_of
-from agentbook.book.commands import operations
-from agentbook.book.reading.export import LoadedRun, load
-from agentbook.book.run import Run
+from agentbook.book.commands.operations import Result
+from agentbook.book.reading.export import LoadedRun, loaded, read_tree
+from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.definitions import variables_named
 from agentbook.book.runtime.notebook_origin import here, whose
-from agentbook.book.starting import Starting, check_startable
+from agentbook.book.starting import Starter, check_startable
+from agentbook.durable.calls.named.step_functions import in_thread
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.journal.payloads import store_value
 from agentbook.durable.journal.records import Redactions
@@ -33,61 +32,70 @@ from agentbook.history.calls import Call
 from agentbook.history.run_history import History, call_tree
 
 
-class Forking(Starting):
-    """The methods of `Book` that start forks."""
+async def fork(
+    core: Core, run: str | LoadedRun, change: ForkChange, *, elsewhere: bool = False
+) -> Result[tuple[str, bool]]:
+    """Start a fork of a run id or a `LoadedRun`. The value is the fork's id, and False if the fork already existed.
 
-    def fork(self, original: Run | LoadedRun | str | PathLike[str], run_id: str | None = None, **change: Any) -> Run:
-        """Fork a run or an exported run. The other arguments and the errors are those of `Run.fork`.
+    Args:
+        elsewhere: if this process lacks the code, leave the fork to a worker that has the original's code.
+    """
 
-        Args:
-            original: a `Run`, a run id, the `Path` of a file from `Run.export`, or what `agentbook.load` returned.
+    def start() -> tuple[str, bool]:
+        core.check_open()
+        original = loaded(core.service.call(read_tree, core.connection, run)) if isinstance(run, str) else run
+        return _NewFork(core, original, change).start(elsewhere=elsewhere)
 
-        Example:
-            >>> def investigate(book, kinder):
-            ...     return book.fork(agentbook.load("order-42.jsonl"), at="2.1", code=kinder).wait()
-        """
-        if isinstance(original, Run):
-            source = original.id
-        elif isinstance(original, PathLike):
-            source = load(str(original))
-        else:
-            source = original
-        run, is_new = self.core.service.call(operations.fork, self, source, ForkChange(run_id, **change)).value
-        return Run(self, run, is_new=is_new, is_fork=True)
+    run_id, is_new = cast("tuple[str, bool]", await in_thread(start, [], {}))
+    snapshot = (await storage.require(core.connection, run_id)).snapshot
+    verb = "is" if is_new else "was already"
+    text = f"run {snapshot.run} {verb} a fork of {snapshot.labels['fork']}"
+    if snapshot.driver == "cell":
+        text += ": run its cell with this id"
+    return Result((run_id, is_new), text)
 
-    def _start_fork(self, original: Any, change: ForkChange, *, elsewhere: bool) -> tuple[str, bool]:
-        self.core.check_open()
-        if isinstance(original, str):
-            original = Run(self, original)._loaded()
-        was: RunSnapshot = original.snapshot
+
+class _NewFork:
+    """One fork, from the requested change to its run. `start` blocks."""
+
+    def __init__(self, core: Core, original: LoadedRun, change: ForkChange) -> None:
+        self._core = core
+        self._starter = Starter(core)
+        self._original = original
+        self._was = original.snapshot
+        self._change = change
+
+    def start(self, *, elsewhere: bool) -> tuple[str, bool]:
+        was, change = self._was, self._change
         _check_forkable(was, change)
         origin = _origin_of_try(was)
         run_id = _id_of_fork(was, change, origin)
         what = None
         if was.driver != "cell":
-            what = self._code_of_fork(was, change, elsewhere)
-        fork, frozen, redacted = self._frozen(original, change)
+            what = self._code(elsewhere)
+        fork, frozen, redacted = self._frozen()
         labels = {"fork": was.run}
         budget = change.budget or was.budget
         if what is None:
-            first = self._first_without_code(was, run_id, change).model_copy(update={"budget": budget})
+            first = self._first_without_code(run_id).model_copy(update={"budget": budget})
             first = first.model_copy(update={"labels": first.labels | labels, "origin": origin or first.origin})
             first = _with_redactions(first, redacted)
-            return run_id, self.core.service.call(self._create, first, fork, frozen, None)
+            return run_id, self._core.service.call(self._create, first, fork, frozen, None)
         run_input = codec.Encoded(was.input) if change.input is NO_VALUE else change.input
         modes: dict[str, Any] = {"conversation": was.conversation, "saga": was.saga, "budget": budget}
         check_startable(what, **modes)
-        with self._first(what, run_input, run_id, labels, None, {**modes, "fork": fork}) as snapshot:
+        with self._starter.new_snapshot(what, run_input, run_id, labels, None, {**modes, "fork": fork}) as snapshot:
             first = _with_redactions(snapshot.model_copy(update={"origin": origin}), redacted)
-            started = self.core.definitions.as_started(what)
-            return run_id, self.core.service.call(self._create, first, fork, frozen, started)
+            started = self._core.definitions.as_started(what)
+            return run_id, self._core.service.call(self._create, first, fork, frozen, started)
 
-    def _frozen(self, original: LoadedRun, change: ForkChange) -> tuple[Fork, bytes, Redactions]:
+    def _frozen(self) -> tuple[Fork, bytes, Redactions]:
         """Return the settings of a fork, its serialized list of the original's calls, and what was redacted in them."""
+        original, change = self._original, self._change
         histories = {run.id: History(run.filled()) for run in (original, *original.below.values())}
         calls = views.call_list.CallList(original.id, call_tree(histories[original.id], histories.get))
         point = None if change.at is None else calls.find(change.at)
-        fork = fork_of_nothing(self.core.redactor, change.live, change.pretend).model_copy(update={"of": original.id})
+        fork = fork_of_nothing(self._core.redactor, change.live, change.pretend).model_copy(update={"of": original.id})
         value: list[JsonValue] = []  # empty unless the user replaces the outcome, which may be None
         changes = [codec.encode(change.pretend, "pretend"), str(change.instructions or "")]
         if point is not None:
@@ -96,39 +104,41 @@ class Forking(Starting):
                 of_agent = point.run != original.id or original.snapshot.what == "agent"
                 stored = originals.stored_value(point, change.value, of_agent=of_agent)
                 changes.append(stored)
-                value.append(self.core.redactor.value(stored))
+                value.append(self._core.redactor.value(stored))
             where = {"at": point.position, "place": originals.place_of_call(point), "change": codec.digest(value)}
             fork = fork.model_copy(update=where)
-        fork = fork.model_copy(update={"instructions": self._instructions(original.snapshot, point, change)})
+        fork = fork.model_copy(update={"instructions": self._instructions(point)})
         frozen = originals.original_of(list(histories.values()), point, value, change.outdated)
-        redacted = redactions_of(self.core.redactor, "the fork's change", changes)
+        redacted = redactions_of(self._core.redactor, "the fork's change", changes)
         return fork, frozen.model_dump_json(exclude_defaults=True).encode(), redacted
 
-    def _instructions(self, was: RunSnapshot, point: Call | None, change: ForkChange) -> dict[str, str]:
+    def _instructions(self, point: Call | None) -> dict[str, str]:
         """Return a fork's edited instructions. It keeps those of its original, unless it has other code."""
+        was, change = self._was, self._change
         edited: dict[str, str] = {}
         if was.fork and change.code is None:
             edited.update(was.fork.instructions)
         if change.instructions is not None:
             journal = originals.journal_of(point.run if point else was.run)
-            edited[journal] = self.core.redactor.text(str(change.instructions))
+            edited[journal] = self._core.redactor.text(str(change.instructions))
         return edited
 
-    def _code_of_fork(self, was: RunSnapshot, change: ForkChange, elsewhere: bool) -> Runnable | None:
+    def _code(self, elsewhere: bool) -> Runnable | None:
         """Return the code that was passed, or else this process's definition of the original's code."""
+        was, change = self._was, self._change
         if change.code is not None:
             code = change.code
             if isinstance(code, str):
-                code = self.core.service.call(self.core.definitions.by_name, code)
+                code = self._core.service.call(self._core.definitions.by_name, code)
             what = check_startable(code)
             if isinstance(what, Handler) and was.what != "handler":
                 raise UsageError(f"Cannot fork run {was.run} with handler {what.name}, which may have no journal.")
             return what
-        registered = self.core.worker.known.registered.get(was.type)
+        registered = self._core.worker.known.registered.get(was.type)
         defined = set(variables_named(was.type).values())
         if not defined and registered:
             defined.add(registered)
-        known = [what for what in (*defined, *self.core.definitions.started) if what.name == was.type]
+        known = [what for what in (*defined, *self._core.definitions.started) if what.name == was.type]
         same = [what for what in known if what.code == was.digest and not provenance_of(what).changes(was.made_by)]
         if len(defined) == 1 and was.fork is None:
             return defined.pop()  # it may have been edited since
@@ -140,19 +150,20 @@ class Forking(Starting):
             f"Cannot tell which `{was.type}` should execute the fork of run {was.run}. Pass it: fork(…, code=…)."
         )
 
-    def _first_without_code(self, was: RunSnapshot, run_id: str, change: ForkChange) -> RunSnapshot:
+    def _first_without_code(self, run_id: str) -> RunSnapshot:
         """Return the first snapshot of a fork that waits for its cell, or for a worker with the original's code."""
-        now = now_of(self.core.connection)
+        was, change = self._was, self._change
+        now = now_of(self._core.connection)
         if was.driver == "cell":
             return control.first_of_cell(
-                run_id, book=self.core.id, created=now, origin=here(), agent=was.labels.get("agent")
+                run_id, book=self._core.id, created=now, origin=here(), agent=was.labels.get("agent")
             )
         run_input = was.input
         redacted: Redactions = {}
         if change.input is not NO_VALUE:
             encoded = codec.encode(change.input, "input")
-            run_input = self.core.redactor.value(encoded)
-            redacted = redactions_of(self.core.redactor, "the input", encoded)
+            run_input = self._core.redactor.value(encoded)
+            redacted = redactions_of(self._core.redactor, "the input", encoded)
         step = StepSnapshot(
             retry=was.step.retry,
             timeout=was.step.timeout,
@@ -174,17 +185,17 @@ class Forking(Starting):
             version=was.version,
         )
 
-    async def _create(self, first: RunSnapshot, fork: Fork, frozen: bytes, started: Any) -> bool:
+    async def _create(self, first: RunSnapshot, fork: Fork, frozen: bytes, started: Started | None) -> bool:
         """Create the fork and return True, or attach to it. An existing fork keeps the calls that it has."""
-        existing = await storage.load(self.core.connection, first.run)
+        existing = await storage.load(self._core.connection, first.run)
         if existing is None:
-            blob = await store_value(self.core.connection, first.run, frozen, f"the calls of run {fork.of}")
+            blob = await store_value(self._core.connection, first.run, frozen, f"the calls of run {fork.of}")
             fork = fork.model_copy(update={"calls": {"$blob": blob}})
         first = first.model_copy(update={"fork": fork})
         if first.driver != "cell":
-            return await self._start(first, started)
+            return await self._starter.create(first, started)
         if existing is None:
-            await control.acquire(self.core.connection, first)
+            await control.acquire(self._core.connection, first)
         else:
             idempotent_start.attachable(existing.snapshot, first)
         return existing is None

@@ -12,6 +12,7 @@ from agentbook.book import Book, Run
 from agentbook.book.commands import operations
 from agentbook.book.commands.options import ResumeFilters
 from agentbook.book.commands.typed_answers import current_user, json_or_text
+from agentbook.book.run import sampler_of
 from agentbook.durable.calls.named.step_functions import in_thread
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting, waiting_in
@@ -39,40 +40,42 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
     match message.get("type"):
         case "say":
             mode = _text(message, "mode")
-            sent = await operations.send(book, run.id, mode, _nonempty(text), _text(message, "request"), by)
+            sent = await operations.send(book.core, run.id, mode, _nonempty(text), _text(message, "request"), by)
             if sent.warning:
                 raise UsageError(sent.warning)
         case "withdraw":
-            result = await operations.withdraw(book, run.id, _text(message, "request"))
+            result = await operations.withdraw(book.core, run.id, _text(message, "request"))
             if not result.ok:
                 raise UsageError(result.text)
         case "answer":
             answer = await _answer(run, subject, message)
-            await operations.answer(book, run.id, subject, answer, by=by)
+            await operations.answer(book.core, run.id, subject, answer, by=by)
         case "approve" | "deny" as decision:
-            await operations.decide(book, run.id, subject, decision == "approve", by=by, reason=text.strip() or None)
+            await operations.decide(
+                book.core, run.id, subject, decision == "approve", by=by, reason=text.strip() or None
+            )
         case "edit_arguments":
-            await operations.decide(book, run.id, subject, True, by=by, arguments=_edited_arguments(message))
+            await operations.decide(book.core, run.id, subject, True, by=by, arguments=_edited_arguments(message))
         case "pretend":
-            await operations.decide(book, run.id, subject, True, by=by, value=json_or_text(text))
+            await operations.decide(book.core, run.id, subject, True, by=by, value=json_or_text(text))
         case "resolve":
             value = json_or_text(text) if text.strip() else None
             outcome = operations.outcome_arguments(message.get("outcome"), value, text.strip())
-            await operations.resolve(book, run.id, subject, **outcome, by=by, only=only)
+            await operations.resolve(book.core, run.id, subject, **outcome, by=by, only=only)
         case "rule":
             change = _text(message, "ruling")
             steps = await _steps(run, subject, since, change)
-            await operations.override(book, run.id, change, steps, by)
+            await operations.override(book.core, run.id, change, steps, by)
         case "raise":
-            await operations.resume(book, run.id, {subject: _nonempty(text)}, remote=by is not None)
+            await operations.resume(book.core, run.id, {subject: _nonempty(text)}, remote=by is not None)
         case "resume":
-            await operations.resume(book, run.id, remote=by is not None)
+            await operations.resume(book.core, run.id, remote=by is not None)
         case "retry":
-            await operations.retry(book, run.id, remote=by is not None)
+            await operations.retry(book.core, run.id, remote=by is not None)
         case "stop":
-            await operations.stop(book, run.id, by=by)
+            await operations.stop(book.core, run.id, by=by)
         case "cancel":
-            cancelled = await operations.cancel(book, run.id, by=by or current_user())
+            cancelled = await operations.cancel(book.core, run.id, by=by or current_user())
             if cancelled.value == "halted":
                 raise UsageError(f"Run {run.id} is halted in its rollback, which cannot be cancelled. Resume it.")
         case _:
@@ -87,7 +90,7 @@ async def sample(run: Run, message: Mapping[str, object]) -> Message:
 
     def describe() -> str:
         call = _text(message, "position")
-        sampler = run._sampler(call, None, "", True, quiet=True)  # pyright: ignore[reportPrivateUsage] - hidden from users
+        sampler = sampler_of(run, call, None, "", True, quiet=True)
         if message.get("type") == "sample":
             return repr(sample_counts.sample(sampler, _SAMPLES))
         planned = Sampling(sampler.call, sampler.model, [sampler.unchanged], _SAMPLES, bool)
@@ -109,9 +112,11 @@ async def act_on_book(book: Book, message: Mapping[str, object], by: str | None 
     options = {name: value for name, value in message.items() if name not in ("type", "id", "runs")}
     match message.get("type"):
         case "resume_all":
-            result = await operations.resume_all(book, ResumeFilters.parse(options), only=only, remote=by is not None)
+            result = await operations.resume_all(
+                book.core, ResumeFilters.parse(options), only=only, remote=by is not None
+            )
         case "cancel_all":
-            result = await operations.cancel_halted(book, only or (), by=by or current_user())
+            result = await operations.cancel_halted(book.core, only or (), by=by or current_user())
         case _:
             return None
     return {"type": "done", "id": str(message.get("id")), "report": str(result)}

@@ -27,7 +27,6 @@ from agentbook.book.live.dashboard_runs import DashboardRuns, has_row
 from agentbook.book.live.sub_agents import SubAgents
 from agentbook.book.reading.live_facts import asks_of, at_work, facts, inputs_of
 from agentbook.book.reading.outcome import newest_answer, resting, turns_of
-from agentbook.book.runtime.book_state import BookBase
 from agentbook.durable.journal.payloads import filled_to_show, references
 from agentbook.durable.journal.records import Record, decode
 from agentbook.durable.runs import storage
@@ -99,7 +98,7 @@ class LiveRun:
         inputs_changed: an input may have changed since the chat last read the inputs.
     """
 
-    def __init__(self, book: BookBase, run: str) -> None:
+    def __init__(self, book: Book, run: str) -> None:
         self.run = run
         self.book = book
         self.history = History()
@@ -320,7 +319,7 @@ class LiveRun:
             log.debug("run %s: could not load the snapshot: %s", self.run, error)
             return True
         holder = await self._holder(run)
-        known = facts(self.book, run, holder)
+        known = facts(self.book.core, run, holder)
         views = list(self._views)
         for view in views:
             await view.reload(run)
@@ -408,7 +407,7 @@ class LiveRun:
         return last is None or last in self.records
 
 
-def _trouble(book: BookBase) -> str:
+def _trouble(book: Book) -> str:
     trouble = book.core.connection.trouble
     return visible(trouble, 600) if trouble else ""
 
@@ -481,7 +480,7 @@ class LiveTimeline(LiveView):
     def __init__(self, live: LiveRun) -> None:
         super().__init__(live)
         self.timeline = Timeline(Head(live.run, None, "unknown", "unknown", ""), History(), RunFacts(run=live.run))
-        self._sub_agents = SubAgents(live.book, live.add_to)
+        self._sub_agents = SubAgents(live.book.core, live.add_to)
         self._state: object = None
 
     async def reload(self, run: RunSnapshot) -> None:
@@ -605,7 +604,7 @@ class LiveChat(LiveView):
             # The run's other views wait for this. The first call reads the whole journal.
             async with asyncio.timeout(_POLL_SECONDS * (1 + len(self.live.records) / _LONG)):
                 inputs = await inputs_of(connection, run)
-                asks = await asks_of(self.live.book, run)
+                asks = await asks_of(self.live.book.core, run)
                 self._pending = (inputs, asks)
         except (AgentbookError, TimeoutError) as error:
             self.live.inputs_changed = True
@@ -804,7 +803,7 @@ class LiveRuns:
                 continue
             self._asks_read.add(run)
             try:
-                asks = tuple(await asks_of(self._book, snapshot))
+                asks = tuple(await asks_of(self._book.core, snapshot))
             except AgentbookError as error:
                 log.debug("run %s: could not read its pending requests, will retry: %s", run, error)
                 continue

@@ -14,7 +14,7 @@ from agentbook.agents.worker.originals import check_point
 from agentbook.base import codec
 from agentbook.base.errors import UsageError
 from agentbook.book import Run
-from agentbook.book.commands import operations
+from agentbook.book.forks import forking
 from agentbook.book.forks.compare import Comparison, compare_named
 from agentbook.book.live.chat_actions import parse_json
 from agentbook.durable.journal.payloads import unspilled
@@ -71,7 +71,7 @@ async def edit_or_fork(run: Run, message: Mapping[str, object], by: str | None =
         change = replace(change, **{editable.argument: _with_images(edited, editable.images)})
     elif point is not None and point.kind == "input":  # without a value, the fork would drop the message
         change = replace(change, value=_with_images(editable.value, editable.images))
-    await operations.fork(run.book, run.id, change, elsewhere=by is not None)
+    await forking.fork(run.book.core, run.id, change, elsewhere=by is not None)
     return {**done, "run": change.run_id}
 
 

@@ -14,11 +14,10 @@ from dataclasses import replace
 
 from agentbook.base import system
 from agentbook.base.errors import JournalUnavailable
-from agentbook.book import Run
+from agentbook.book import Book, Run
 from agentbook.book.live.followers import LiveChat, LiveRun, LiveRuns, LiveTimeline, LiveView
 from agentbook.book.live.graph_presenter import GraphPresenter
 from agentbook.book.live.timeline_presenter import TimelinePresenter
-from agentbook.book.runtime.book_state import BookBase
 from agentbook.views import dashboard
 from agentbook.views.card import Frame
 from agentbook.views.chat import display as chat_display
@@ -38,7 +37,7 @@ Send = Callable[[Message], None]
 class RunViews:
     """The live views of one run. A view does no work until it is displayed."""
 
-    def __init__(self, book: BookBase, run: str) -> None:
+    def __init__(self, book: Book, run: str) -> None:
         self.live = LiveRun(book, run)
         self.timeline = LiveTimeline(self.live)
         self.chat = LiveChat(self.live)

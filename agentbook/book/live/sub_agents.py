@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from agentbook.base.errors import JournalError
 from agentbook.book.reading.live_facts import facts
-from agentbook.book.runtime.book_state import BookBase
+from agentbook.book.runtime.core import Core
 from agentbook.durable.journal.records import TERMINAL, Record, decode
 from agentbook.durable.runs import storage
 from agentbook.history.run_history import History
@@ -29,9 +29,9 @@ class _SubAgent:
 class SubAgents:
     """The sub-agents of one run, at every depth."""
 
-    def __init__(self, book: BookBase, add: Callable[[History, Record], None]) -> None:
+    def __init__(self, core: Core, add: Callable[[History, Record], None]) -> None:
         self._add = add
-        self._book = book
+        self._core = core
         self._known: dict[str, _SubAgent] = {}
 
     async def read(self, history: History, root_status: str) -> None:
@@ -59,7 +59,7 @@ class SubAgents:
         return agent.builder.build(replace(agent.facts, no_holder=no_holder))
 
     async def _read_one(self, run: str, agent: _SubAgent) -> None:
-        connection = self._book.core.connection
+        connection = self._core.connection
         versioned = await storage.load(connection, run)
         if versioned is None:
             return
@@ -68,4 +68,4 @@ class SubAgents:
         async for stored in connection.read(JOURNAL, connection.names.journal(run, "*"), start=start):
             with storage.unless_unreadable(run):
                 self._add(history, decode(stored.data, stored.seq))
-        agent.facts = facts(self._book, versioned.snapshot, RunFacts())
+        agent.facts = facts(self._core, versioned.snapshot, RunFacts())

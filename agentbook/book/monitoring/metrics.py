@@ -22,7 +22,7 @@ from agentbook.base.errors import AgentbookError, JournalError, JournalUnavailab
 from agentbook.base.notices import notify
 from agentbook.base.usage import read_usage
 from agentbook.book.monitoring.diagnosis import COUNTED
-from agentbook.book.runtime.book_state import BookBase
+from agentbook.book.runtime.core import Core
 from agentbook.durable.journal.fenced_writer import TAKEOVER
 from agentbook.durable.journal.records import decode, model_paid_by, usage_in
 from agentbook.durable.runs.consumer import SERVER_ERRORS
@@ -225,19 +225,19 @@ def _degraded(faults: list[ReplicaFault]) -> Reading:
     return {DEGRADED: streams}
 
 
-def report_to_opentelemetry(book: BookBase) -> None:
+def report_to_opentelemetry(core: Core) -> None:
     """Register the metrics with the global meter provider. If they cannot be read, nothing is reported."""
     from opentelemetry.metrics import Observation, get_meter
 
-    reader = MetricsReader(book.core.connection)
+    reader = MetricsReader(core.connection)
     reading: Reading = {}
 
     def observe(metric: Metric, _: object) -> list[Observation]:
         if metric not in reading:  # a collection asks for each metric once, and all share one reading
             reading.clear()
             try:
-                if not book.core.service.closing:
-                    reading.update(book.core.service.call(reader.read))
+                if not core.service.closing:
+                    reading.update(core.service.call(reader.read))
             except AgentbookError as error:
                 notify(log, str(error))
             reading.update({other: {} for other in METRICS if other not in reading})
@@ -245,7 +245,7 @@ def report_to_opentelemetry(book: BookBase) -> None:
         return [Observation(value, dict(zip(metric.labels, labels, strict=True))) for labels, value in values]
 
     # The SDK ignores a second instrument of the same name in one meter, and a process may open several books.
-    meter = get_meter("agentbook", attributes={"agentbook.book": book.core.id})
+    meter = get_meter("agentbook", attributes={"agentbook.book": core.id})
     for metric in METRICS:
         create = meter.create_observable_counter if metric.is_counter else meter.create_observable_gauge
         create(metric.name, [partial(observe, metric)], metric.unit, metric.description)

@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 from agentbook import views
 from agentbook.base import codec
 from agentbook.book.reading.outcome import info_of, until_over
-from agentbook.book.runtime.book_state import BookBase
+from agentbook.book.runtime.core import Core
 from agentbook.durable.journal.payloads import filled_to_show, references
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.journal.records import Answer, Commit, Record, Resolution, SagaFailed
@@ -53,28 +53,28 @@ async def one_by_one(batches: AsyncGenerator[list[T], None]) -> AsyncGenerator[T
                 yield item
 
 
-async def records(book: BookBase, run: str, start: int) -> AsyncGenerator[list[Record], None]:
-    subscriber = Subscriber(book.core.connection, run, start, until=until_over)
+async def records(core: Core, run: str, start: int) -> AsyncGenerator[list[Record], None]:
+    subscriber = Subscriber(core.connection, run, start, until=until_over)
     try:
-        while batch := await book.core.service.acall(subscriber.next()):
+        while batch := await core.service.acall(subscriber.next()):
             await _take_turn()
             yield batch
     finally:
-        await asyncio.shield(book.core.service.acall(subscriber.close()))
+        await asyncio.shield(core.service.acall(subscriber.close()))
 
 
 async def events(
-    book: BookBase, run: str, until: Until = until_over, read: Read = codec.shown
+    core: Core, run: str, until: Until = until_over, read: Read = codec.shown
 ) -> AsyncGenerator[list[StreamEvent], None]:
     """Yield batches of a run's past and new events until `until` returns. `read` decodes the run's output."""
-    stream = _Stream(book.core.connection, run, until, read)
+    stream = _Stream(core.connection, run, until, read)
     try:
-        await book.core.service.acall(stream.open())
-        while batch := await book.core.service.acall(stream.next()):
+        await core.service.acall(stream.open())
+        while batch := await core.service.acall(stream.next()):
             await _take_turn()
             yield batch
     finally:
-        await asyncio.shield(book.core.service.acall(stream.close()))
+        await asyncio.shield(core.service.acall(stream.close()))
 
 
 async def _take_turn() -> None:

@@ -6,6 +6,7 @@ import base64
 import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from operator import countOf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -15,16 +16,19 @@ from pydantic_core import from_json, to_json
 
 from agentbook import views
 from agentbook.base import codec
-from agentbook.base.errors import JournalError, MissingExtra
+from agentbook.base.errors import JournalError, MissingExtra, RunNotFound
 from agentbook.base.ids import FORMAT_VERSION, other_format
 from agentbook.base.usage import read_usage
 from agentbook.book.reading.outcome import RunInfo, info_of
 from agentbook.durable.journal.check import CheckReport, check, combined
-from agentbook.durable.journal.payloads import filled_from, references
+from agentbook.durable.journal.payloads import fetch_values, filled_from, references
+from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.journal.records import RECORD_KINDS, Commit, Record, decode
+from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.run_history import History, call_tree
+from agentbook.jetstream.client.connection import Connection
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -76,6 +80,25 @@ class Whole(NamedTuple):
     snapshot: RunSnapshot
     records: list[Record]
     blobs: dict[str, bytes]
+
+
+async def read_tree(connection: Connection, run: str) -> list[Whole]:
+    """Read a run, followed by those of its sub-agents, at any depth, that still exist."""
+    tree = [await _read_whole(connection, run)]
+    for parent in tree:  # it grows as it is read
+        for child in children_in(parent.records):
+            with suppress(RunNotFound):
+                tree.append(await _read_whole(connection, child))
+    return tree
+
+
+async def _read_whole(connection: Connection, run: str) -> Whole:
+    snapshot = (await storage.require(connection, run)).snapshot
+    records = await read_journal(connection, run, snapshot.step_name)
+    blobs: dict[str, bytes] = {}
+    for record in records:
+        blobs |= await fetch_values(connection, record)
+    return Whole(await storage.with_input(connection, snapshot), records, blobs)
 
 
 def exported(tree: Iterable[Whole]) -> bytes:
@@ -275,9 +298,6 @@ class LoadedRun(Readable):
             if isinstance(record, Commit) and record.seq == step.accepted_seq:
                 return filled_from(self._blobs, record).output
         raise JournalError(f"The final commit of run {self.id} (record {step.accepted_seq}) is missing.")
-
-    def _loaded(self) -> LoadedRun:
-        return self
 
     def _to_show(self) -> tuple[list[Record], RunFacts]:
         records = self.filled()

@@ -19,7 +19,7 @@ from agentbook.base import codec
 from agentbook.base.codec import schemas
 from agentbook.base.halt_messages import how_to_resume
 from agentbook.base.notices import printable, what_happened
-from agentbook.book.runtime.book_state import BookBase
+from agentbook.book.runtime.core import Core
 from agentbook.durable.calls.mismatches import SET_ORDER, why_abandoned
 from agentbook.durable.journal.approval_requests import without_warning
 from agentbook.durable.journal.payloads import is_blob
@@ -61,21 +61,21 @@ async def at_work(connection: Connection, run: RunSnapshot) -> RunFacts:
     return views.run_facts.RunFacts(no_holder=answer is None, silent=answer is not None)
 
 
-def facts(book: BookBase, run: RunSnapshot, found: RunFacts) -> RunFacts:
+def facts(core: Core, run: RunSnapshot, found: RunFacts) -> RunFacts:
     stored = views.run_facts.facts_of(run)
-    refused = book.core.refusals.of(run.run)
+    refused = core.refusals.of(run.run)
     return replace(stored, no_holder=found.no_holder, silent=found.silent, refused=refused)
 
 
-async def facts_now(book: BookBase, run: RunSnapshot, records: Sequence[Record]) -> RunFacts:
+async def facts_now(core: Core, run: RunSnapshot, records: Sequence[Record]) -> RunFacts:
     """Return the current `RunFacts`, including the liveness of the holder of `records`, which were just read."""
-    found = await at_work(book.core.connection, run)
+    found = await at_work(core.connection, run)
     # A holder that has written more in the meantime may just have finished its turn.
     if found.no_holder:
-        last = await storage.last_record(book.core.connection, run.run, run.step_name)
+        last = await storage.last_record(core.connection, run.run, run.step_name)
         if last:
             found = replace(found, no_holder=bool(records) and last.seq == records[-1].seq)
-    return facts(book, run, found)
+    return facts(core, run, found)
 
 
 async def inputs_of(connection: Connection, run: RunSnapshot) -> list[InputStatus]:
@@ -85,21 +85,21 @@ async def inputs_of(connection: Connection, run: RunSnapshot) -> list[InputStatu
     return [_status_of(item, await _text_of(connection, item)) for item in messages[-_KEPT:]]
 
 
-async def asks_of(book: BookBase, run: RunSnapshot, *, shows_commands: bool = False) -> list[Ask]:
+async def asks_of(core: Core, run: RunSnapshot, *, shows_commands: bool = False) -> list[Ask]:
     """Return what a run needs from the user. With `shows_commands`, read its whole journal for their positions."""
     if run.ended:
         return []
-    waiting = [item async for item in waiting_in(book.core.connection, run)]
+    waiting = [item async for item in waiting_in(core.connection, run)]
     if shows_commands:
-        waiting = await with_positions(book.core.connection, waiting)
+        waiting = await with_positions(core.connection, waiting)
     unknown = {call.subject: call for item in waiting for call in item.unknown}
-    refused = book.core.cells.refused.get(run.run)
+    refused = core.cells.refused.get(run.run)
     if refused is not None:
         if refused.mismatch is None:
-            asks = [await _ask(book.core.connection, run, item) for item in waiting]
+            asks = [await _ask(core.connection, run, item) for item in waiting]
             return [*asks, views.chat_types.Ask("rerun", run.run, "Recorded. Run the cell again to continue.")]
         waiting.append(refused)
-    return [await _ask(book.core.connection, run, item) for item in (*waiting, *unknown.values())]
+    return [await _ask(core.connection, run, item) for item in (*waiting, *unknown.values())]
 
 
 async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiting, refused: Mismatch) -> Ask:

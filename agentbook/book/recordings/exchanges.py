@@ -19,6 +19,7 @@ from pydantic_core import from_json, to_json
 from agentbook.base import system
 from agentbook.base.errors import FormatVersion, JournalError
 from agentbook.book import LoadedRun, Run
+from agentbook.book.run import as_loaded
 from agentbook.durable.journal.records import Interruption
 from agentbook.history.calls import PROMPT, Call
 from agentbook.history.model_requests import serialized
@@ -126,7 +127,7 @@ def _exchange(line: Json, before: list[Exchange]) -> Exchange:
 
 def recorded_in(run: Run | LoadedRun) -> list[Exchange]:
     """Return the exchanges of a run and its sub-agents. For a retried turn, only the last attempt counts."""
-    tree = run if isinstance(run, LoadedRun) else run._loaded()  # pyright: ignore[reportPrivateUsage]
+    tree = as_loaded(run)
     found: list[Exchange] = []
     for part in (tree, *tree.below.values()):
         calls = History(part.filled()).calls

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -57,6 +58,20 @@ class Definitions:
         self._outlived_cell = WeakSet[Runnable]()
         # For each new definition, the runs of the definition it replaced that were already checked for a warning.
         self._replacements = WeakKeyDictionary[Runnable, set[str]]()
+
+    def register(self, runnables: Iterable[Runnable]) -> None:
+        self.origin()
+        for runnable in runnables:
+            prepare(runnable, self._runtime.redactor)
+            _ = runnable.pin  # read now: its files may change
+            self._runtime.service.call(self._runtime.worker.register, runnable)
+            self.named[runnable.name] = runnable
+        self.warn_of_replaced()
+
+    def unregister(self, runnables: Iterable[Runnable]) -> None:
+        for runnable in runnables:
+            self.named.pop(runnable.name, None)
+            self._runtime.service.call(self._runtime.worker.unregister, runnable.name)
 
     async def by_names(self) -> dict[str, Runnable]:
         remote = await storage.remote_agents(self._runtime.connection)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from pydantic import ValidationError
@@ -11,9 +11,10 @@ from pydantic import ValidationError
 from agentbook import views
 from agentbook.agents.worker.worker import Worker
 from agentbook.base.errors import ConfigError, UsageError, ValueNotJournalable
-from agentbook.base.ids import new_claim_id, root_of
+from agentbook.base.ids import root_of
+from agentbook.base.settings import Settings
 from agentbook.book.runtime.cell_runs import Cells
-from agentbook.book.runtime.loop_thread import LoopThread, closed, process_kind
+from agentbook.book.runtime.loop_thread import LoopThread, closed
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs import storage
@@ -67,36 +68,39 @@ class FencedHolders:
             listener()
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class Runtime:
-    """The internal parts of a `Book`, which sets them as it opens. They are not part of the public API.
+    """The internal parts of an open `Book`. They are not part of the public API.
 
     Attributes:
         id: The id by which other processes check whether this book is alive.
         name: A description of this process, for example ``kernel 4188``.
+        executes: False if the book was opened with ``worker=False``. It then binds no run to its code.
         service: The event loop of the engine, the worker and all reads. It runs no user code.
         user: The event loop of tools, models and handlers.
         connection: The service loop's connection.
-        executes: False if the book was opened with ``worker=False``. It then binds no run to its code.
+        last_run: See `Book`.
         run_of_cell: The id of the run that each notebook cell last started or found again, by `Origin.starter`.
+        last_writers: The writers that existed when the book began to close.
     """
 
+    id: str
+    name: str
+    settings: Settings
+    target: Target
+    lease: Lease | None
+    redactor: Redactor
+    executes: bool
     service: LoopThread
     user: LoopThread
     connection: Connection
     engine: Engine
     worker: Worker
     cells: Cells
-
-    def __init__(self, target: Target, redactor: Redactor, lease: Lease | None, *, executes: bool = True) -> None:
-        self.id = new_claim_id()
-        self.name = f"{process_kind()} {os.getpid()}"
-        self.target = target
-        self.redactor = redactor
-        self.lease = lease
-        self.executes = executes
-        self.refusals = FencedHolders()
-        self.run_of_cell: dict[str, str] = {}
-        self.last_writers: list[Writer] = []
+    refusals: FencedHolders = field(default_factory=FencedHolders)
+    last_run: str | None = None
+    run_of_cell: dict[str, str] = field(default_factory=dict[str, str])
+    last_writers: list[Writer] = field(default_factory=list[Writer])
 
     @property
     def embedded(self) -> bool:
@@ -142,8 +146,6 @@ class Runtime:
         return sorted({writer.place.run for writer in writers if writer.has_unsaved_outcomes})
 
     def writers(self) -> list[Writer]:
-        if not hasattr(self, "cells"):
-            return []
         cells = list(self.cells.held.values())
         writers = list(self.worker.writers())
         for cell in cells:

@@ -16,7 +16,7 @@ from agentbook.base.notices import notify
 from agentbook.base.settings import Settings, url_from_environment
 from agentbook.book.reading.outcome import outcome_of
 from agentbook.book.reading.stuck_runs import Reason, why_stuck
-from agentbook.book.runtime.book_state import BookBase
+from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -33,18 +33,18 @@ _watched: set[object] = set()
 
 
 async def outcome_with_reasons(
-    book: BookBase, run: str, known: set[str], *, until_pause: bool, plain: bool = False, is_fork: bool = False
+    core: Core, run: str, known: set[str], *, until_pause: bool, plain: bool = False, is_fork: bool = False
 ) -> object:
     be_patient()
-    watching = asyncio.create_task(watch(book, run, known, is_fork=is_fork))
+    watching = asyncio.create_task(watch(core, run, known, is_fork=is_fork))
     try:
-        async with book.core.worker.room_for_others(within_run(book.core.id)):
-            return await outcome_of(book.core.connection, run, until_pause=until_pause, plain=plain)
+        async with core.worker.room_for_others(within_run(core.id)):
+            return await outcome_of(core.connection, run, until_pause=until_pause, plain=plain)
     finally:
         watching.cancel()
 
 
-async def watch(book: BookBase, run: str, known: set[str], *, is_fork: bool = False) -> None:
+async def watch(core: Core, run: str, known: set[str], *, is_fork: bool = False) -> None:
     """Report why a run is blocked, until cancelled. `known` collects reported reasons. Runs on the service loop."""
     if process_kind() == "kernel" and not is_fork:
         return
@@ -56,7 +56,7 @@ async def watch(book: BookBase, run: str, known: set[str], *, is_fork: bool = Fa
         while True:
             await asyncio.sleep(max(pause, len(_watched) / _POLLS_PER_SECOND))
             try:
-                found = await waiting_reasons(book, run, known)
+                found = await waiting_reasons(core, run, known)
             except AgentbookError as error:
                 log.debug("Cannot inspect run %s: %s", run, error)
                 continue
@@ -65,7 +65,7 @@ async def watch(book: BookBase, run: str, known: set[str], *, is_fork: bool = Fa
                 known.add(key)
                 reason = found[key]
                 is_unexpected = reason.kind == "held" or (is_fork and reason.kind == "pending")
-                command = f" Run: {for_this_book(book, reason.command)}" if reason.command else ""
+                command = f" Run: {for_this_book(core, reason.command)}" if reason.command else ""
                 notify(log, f"run {run} {reason.text}{command}", warning=is_unexpected)
             before = set(found)
             pause = min(pause * 2, _LONGEST_PAUSE) if before and before <= known else _PAUSE
@@ -73,36 +73,36 @@ async def watch(book: BookBase, run: str, known: set[str], *, is_fork: bool = Fa
         _watched.discard(watching)
 
 
-async def waiting_reasons(book: BookBase, run: str, known: set[str]) -> dict[str, Reason]:
+async def waiting_reasons(core: Core, run: str, known: set[str]) -> dict[str, Reason]:
     """Return the reasons that are worth a notice in this process, by the key under which `known` holds them."""
-    versioned = await storage.load(book.core.connection, run)
+    versioned = await storage.load(core.connection, run)
     if versioned is None or versioned.snapshot.ended:
         return {}
     snapshot = versioned.snapshot
-    reasons = await why_stuck(book.core.connection, snapshot)
+    reasons = await why_stuck(core.connection, snapshot)
     # A long wait must not read the journal at every poll.
     if any(reason.item and reason.subject not in known for reason in reasons):
-        reasons = await why_stuck(book.core.connection, snapshot, positions=True)
-    return {reason.subject or reason.kind: reason for reason in reasons if _is_news(book, snapshot, reason)}
+        reasons = await why_stuck(core.connection, snapshot, positions=True)
+    return {reason.subject or reason.kind: reason for reason in reasons if _is_news(core, snapshot, reason)}
 
 
-def _is_news(book: BookBase, run: RunSnapshot, reason: Reason) -> bool:
-    has_code = run.type in book.core.worker.types
+def _is_news(core: Core, run: RunSnapshot, reason: Reason) -> bool:
+    has_code = run.type in core.worker.types
     if reason.kind == "no_worker":
         return not has_code  # otherwise this process is busy with other runs
     if reason.kind == "held":
         # This process could have executed the run, but another claimed it first.
-        return has_code and run.book != book.core.id and reason.subject != book.core.name
+        return has_code and run.book != core.id and reason.subject != core.name
     return True
 
 
-def for_this_book(book: BookBase, command: str) -> str:
+def for_this_book(core: Core, command: str) -> str:
     """Prefix a command with the variables that it needs to find this book from another terminal in this folder."""
     defaults = Settings.from_environment()
-    names = ("dir", "durability", "namespace") if book.core.embedded else ("namespace",)
-    needed = {name: str(getattr(book.settings, name)) for name in names}
+    names = ("dir", "durability", "namespace") if core.embedded else ("namespace",)
+    needed = {name: str(getattr(core.settings, name)) for name in names}
     needed = {name: value for name, value in needed.items() if value != str(getattr(defaults, name))}
-    if book.core.embedded != (url_from_environment() is None):
-        needed["url"] = "" if book.core.embedded else book.core.target.url
+    if core.embedded != (url_from_environment() is None):
+        needed["url"] = "" if core.embedded else core.target.url
     variables = "".join(system.shell_variable(f"AGENTBOOK_{name.upper()}", value) for name, value in needed.items())
     return command.replace("agentbook ", f"{variables}agentbook ")

@@ -109,7 +109,9 @@ class People:
             cast = cast_of(self._weather.seed, self._begun)
             what = stormy.KINDS[cast.kind]
             snapshot = first_snapshot(what, cast.run, cast.run, book=self._book.core.id)
-            self._patiently(lambda snapshot=snapshot: self._book.core.service.call(self._book._start, snapshot))
+            self._patiently(
+                lambda snapshot=snapshot: self._book.core.service.call(self._book._starter.create, snapshot)
+            )
             self._begun += 1
             cast.begun = time.monotonic()
             self.casts[cast.run] = cast

@@ -66,7 +66,7 @@ def blocker():
 @pytest.fixture
 def patient_close(monkeypatch):
     """Make `close` wait until its tasks are released, however slow the machine is."""
-    monkeypatch.setattr("agentbook.book.book._STOP_SECONDS", NEVER)
+    monkeypatch.setattr("agentbook.book.lifecycle._STOP_SECONDS", NEVER)
     monkeypatch.setattr("agentbook.agents.worker.worker._STOP_SECONDS", NEVER)
 
 

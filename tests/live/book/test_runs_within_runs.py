@@ -12,6 +12,7 @@ from support.processes import wait_until
 
 from agentbook import Agent, Failure, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.base.errors import OutcomeUnknown, ResumeHalt, RunFailed, RunHalted
+from agentbook.book.run import as_loaded
 
 CHILD = "r~main~agent~pay"
 
@@ -62,7 +63,7 @@ def test_each_call_of_an_agent_is_a_child_whose_typed_answer_is_replayed(new_boo
     run = new_book(replay_waits=True).start(review, "a text", run_id="r")
     assert run.wait() == [1, 2, 1, 2]
     assert [model.requests for model in models] == [2, 2]
-    assert run.costs().total.requests == len(run._loaded().below) == 4
+    assert run.costs().total.requests == len(as_loaded(run).below) == 4
 
 
 def test_an_agent_resumes_in_the_next_process(new_book):

@@ -34,6 +34,7 @@ from agentbook.base.errors import (
     RunHalted,
     RunWaiting,
 )
+from agentbook.book.run import as_loaded
 from agentbook.cli.app import app
 from agentbook.durable.journal.reader import look_at_fold
 
@@ -375,7 +376,7 @@ def test_a_value_that_its_class_no_longer_takes_halts_the_run_and_an_answer_is_s
     define(str)
     with pytest.raises(JournalError, match=r"run\.wait\(plain=True\)"):
         run.wait()
-    assert run.wait(plain=True) == run._loaded().output(plain=True) == {"amount": 5}
+    assert run.wait(plain=True) == as_loaded(run).output(plain=True) == {"amount": 5}
 
 
 def test_secrets_are_redacted_from_every_logger(book, caplog):

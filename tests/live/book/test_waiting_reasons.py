@@ -163,7 +163,7 @@ def test_a_call_with_a_timeout_is_not_reported_as_a_wait(book, told, waiting, po
 
 def test_a_run_without_a_worker_reports_which_one_is_needed(book, told, waiting):
     clerk = Agent("clerk", model=ScriptedModel(["done"]))
-    book.core.service.call(book._start, first_snapshot(clerk, "r", "hi", book=book.core.id))
+    book.core.service.call(book._starter.create, first_snapshot(clerk, "r", "hi", book=book.core.id))
     waiting(book.get("r"))
     wait_until(told)
     (line,) = told()

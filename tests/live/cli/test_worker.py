@@ -16,6 +16,7 @@ from support.processes import wait_until
 from support.tiers import slow
 
 from agentbook.base.errors import ConfigError, UsageError
+from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.code_loading import load_source
 from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim
@@ -86,7 +87,7 @@ def begin(book, folder, name, given):
         import agents_under_test as agents
     finally:
         sys.path.remove(str(folder))
-    book.core.service.call(book._start, first_snapshot(getattr(agents, name), "r", given, book=book.core.id))
+    book.core.service.call(book._starter.create, first_snapshot(getattr(agents, name), "r", given, book=book.core.id))
     return book.get("r")
 
 
@@ -190,7 +191,7 @@ def test_of_a_notebook_only_the_tagged_cells_run_and_its_agent_has_the_notebooks
     with a_worker(book, folder, notebook, "--no-engine"):
         assert run.wait() == "done"
     # The starter is alive, so the worker would have handed the run back had the digests differed.
-    assert claims(run)[0].code == run._snapshot().digest
+    assert claims(run)[0].code == snapshot_of(run).digest
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from support.processes import wait_until
 from agentbook import Agent, Image, ScriptedModel, ToolCall, handler, sub_agent, tool
 from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline
 from agentbook.book.reading.live_facts import facts_now
+from agentbook.book.run import as_loaded
 
 
 @handler("ends")
@@ -51,7 +52,7 @@ def test_every_chat_shows_the_content_of_large_messages(book):
     run.wait()
     live = LiveChat(LiveRun(book, run.id))
     book.core.service.call(live.ready)
-    for chat in (run.chat, run._loaded().chat, live.chat):
+    for chat in (run.chat, as_loaded(run).chat, live.chat):
         said = [entry.text[:43] for entry in chat.entries]
         assert said == [
             "What is it? (image)",
@@ -122,7 +123,8 @@ def test_a_failed_liveness_probe_does_not_apply_once_the_journal_has_grown(book,
     take_over().close()
     records, headlines = book.get("r").journal(), []
     probes = [
-        book.core.service.call(facts_now, book, book.core.snapshot_of("r"), read) for read in (records, records[:-1])
+        book.core.service.call(facts_now, book.core, book.core.snapshot_of("r"), read)
+        for read in (records, records[:-1])
     ]
     assert [facts.no_holder for facts in probes] == [True, False]
 

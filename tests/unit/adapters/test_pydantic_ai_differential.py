@@ -18,7 +18,6 @@ from support.program_hosts import RUN, InCell, Process, World
 from support.tiers import EXHAUSTIVE
 
 from agentbook import Durable, workflow
-from agentbook.book.cells.run_blocks import InCells
 from agentbook.durable.journal.check import check
 
 AGENTS = int(os.environ.get("GENERATED_AGENTS") or (20 if EXHAUSTIVE else 0))
@@ -51,7 +50,7 @@ class WithId(InCell):
 
 class InBlock(InCell):
     async def run(self):
-        async with InCells.run(self.book, RUN):
+        async with self.book.run(RUN):
             self.answer = await GeneratedAgent(self.program, durable()).answer()
         return "completed"
 

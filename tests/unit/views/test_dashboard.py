@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from IPython.core.formatters import DisplayFormatter
 
-from agentbook.book.book import RunList, WaitingList
+from agentbook.book.listings import RunList, WaitingList
 from agentbook.book.reading.outcome import RunInfo
 from agentbook.durable.journal.records import ErrorInfo, Wait
 from agentbook.durable.runs.pending import Waiting

@@ -17,7 +17,8 @@ from agentbook.agents.worker.forks import ForkChange
 from agentbook.agents.worker.time_limits import Stopwatch, end_if_overdue
 from agentbook.base import failpoints
 from agentbook.base.errors import LimitReached, RunCancelledError
-from agentbook.book.commands import operations
+from agentbook.book.forks import forking
+from agentbook.book.run import snapshot_of
 from agentbook.durable.runs import control, inputs, storage
 from agentbook.durable.runs.dispatching import dispatch_of
 from agentbook.durable.runs.events import decode
@@ -268,7 +269,7 @@ def test_the_next_turn_uses_the_agent_that_has_replaced_the_first(book):
     edited = book.core.definitions.as_started(Agent("looker", model=edited_model, tools=[look]))
     with held(book, "after_model", 1) as run:
         # As a notebook does for a steer after an edit. The snapshot does not change.
-        book.core.service.call(book.core.worker.known.schedule, run._snapshot(), edited, "steer")
+        book.core.service.call(book.core.worker.known.schedule, snapshot_of(run), edited, "steer")
     assert run.wait() == "Edited."
     assert run.info.turns == 3
 
@@ -348,7 +349,7 @@ def test_a_redelivery_resumes_a_later_turn_of_its_dispatch_and_loses_no_event(fa
     with new_book(ack_wait=NEVER) as first:
         first.start(looker, "Go.", run_id="original").wait()
     book = new_book(ack_wait=NEVER)
-    book.core.service.call(operations.fork, book, "original", ForkChange("r", at=-1), elsewhere=True)
+    book.core.service.call(forking.fork, book.core, "original", ForkChange("r", at=-1), elsewhere=True)
     with crashlab.holder(looker, settings=book.settings, fault=f"{failpoint}@2") as child:
         child.wait()
     book.core.service.call(redeliver, book.core.connection)

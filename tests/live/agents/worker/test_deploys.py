@@ -57,7 +57,9 @@ def outlook(book, code, run="r"):
     known = KnownCode("")
     known.registered[code.name] = code
     before = written(book), list(effects)
-    found = book.core.user.call(predict, book._user_connection, known, book.core.redactor, snapshot(book.get(run)))
+    found = book.core.user.call(
+        predict, book.core.worker.loops.user, known, book.core.redactor, snapshot(book.get(run))
+    )
     assert (written(book), effects) == before
     return found.outlook
 

@@ -314,8 +314,10 @@ def test_no_program_causes_a_real_effect(name, of_nothing, book, ledger):
     assert ledger() == {"pay": 4}
 
     if of_nothing:
-        with book._first(code, None, "fork", None, None, {"fork": fork_of_nothing(book.core.redactor)}) as first:
-            book.core.service.call(book._start, first, book.core.definitions.as_started(code))
+        with book._starter.new_snapshot(
+            code, None, "fork", None, None, {"fork": fork_of_nothing(book.core.redactor)}
+        ) as first:
+            book.core.service.call(book._starter.create, first, book.core.definitions.as_started(code))
     else:
         original.fork("fork", code=code)
     stops = _settle(book, book.get("fork"))

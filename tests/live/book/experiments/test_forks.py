@@ -20,7 +20,7 @@ from agentbook.agents.authoring.agents import RemoteAgent
 from agentbook.agents.worker.forks import ForkChange
 from agentbook.base.errors import ConfigError, OperationRejected, RunCancelledError, RunHalted, SagaAborted, UsageError
 from agentbook.base.notices import AgentbookWarning
-from agentbook.book.commands import operations
+from agentbook.book.forks import forking
 from agentbook.book.waiting import waiting_reasons
 
 ANSWER = "refunded 900, mailed"
@@ -114,7 +114,7 @@ def test_a_killed_fork_resumes_without_an_effect_or_an_unknown_outcome(host, fai
         finished(first, ledger, code)
     book = new_book()
     book.core.service.call(
-        operations.fork, book, "original", ForkChange("fork", **CHEAPER, pretend=PRETEND), elsewhere=True
+        forking.fork, book.core, "original", ForkChange("fork", **CHEAPER, pretend=PRETEND), elsewhere=True
     )
     fault = crashlab.Fault(failpoint, nth=nth)
     with crashlab.holder(code, settings=book.settings, fault=fault) as child:

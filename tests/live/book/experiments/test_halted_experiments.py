@@ -7,7 +7,7 @@ from support.deadlines import DEADLINE
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.agents.worker.forks import ForkChange
 from agentbook.base.errors import RunHalted
-from agentbook.book.commands import operations
+from agentbook.book.forks import forking
 
 pytestmark = [pytest.mark.anyio]
 
@@ -49,7 +49,7 @@ def test_a_fork_whose_code_is_gone_resumes_if_it_is_forked_again(new_book):
     with new_book() as first:
         first.start(clerk(ScriptedModel(["old"])), "Go.", run_id="r").wait()
     book = new_book()
-    book.core.service.call(operations.fork, book, "r", ForkChange("f", at=0), elsewhere=True)
+    book.core.service.call(forking.fork, book.core, "r", ForkChange("f", at=0), elsewhere=True)
     book.register(clerk(broken))
     assert "fork run r again with the id f" in cause_of(book.get("f"))
     assert book.fork("r", "f", at=0, code=clerk(fixed)).wait() == "fixed"

@@ -40,7 +40,7 @@ def front_ends(book, run):
         card["text/plain"],
         *map(html.unescape, pages),
         "\n".join(next_steps(run)),
-        "\n".join(reason.text for reason in book.core.service.call(waiting_reasons, book, run.id, set()).values()),
+        "\n".join(reason.text for reason in book.core.service.call(waiting_reasons, book.core, run.id, set()).values()),
     ]
 
 

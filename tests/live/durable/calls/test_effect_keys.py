@@ -317,7 +317,7 @@ def test_adding_a_key_to_a_recorded_step_does_not_repeat_it(book):
 def test_a_new_key_costs_one_more_request(book):
     @workflow()
     async def count(run, _):
-        stats = book._user_connection.api.transport._client.stats
+        stats = book.core.worker.loops.user.api.transport._client.stats
         costs = []
         for number, key in enumerate(["reads the salt", None, "new"]):
             before = stats["in_msgs"]  # each request has one reply

@@ -12,7 +12,7 @@ from support.reasons import raises_reason
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.base.errors import OperationRejected, OutcomeUnknown, ResumeHalt, RunHalted
-from agentbook.book.reading.export import loaded
+from agentbook.book.reading.export import loaded, read_tree
 from agentbook.durable.calls.reconcilers import did_not_happen, happened, unknown
 from agentbook.durable.journal.check import repetitions
 from agentbook.durable.journal.fold import fold
@@ -253,7 +253,7 @@ def test_agents_of_a_workflow_share_their_unknown_calls_and_the_audit_sees_the_t
     assert finish(run) == ["done", "done"]
     unapproved = [
         whole._replace(records=[record for record in whole.records if not isinstance(record, Answer)])
-        for whole in book.core.service.call(run._tree)
+        for whole in book.core.service.call(read_tree, book.core.connection, run.id)
     ]
     rules = [violation.rule for violation in loaded(unapproved).check().violations]
     assert rules.count("no repetition without an approval") == 1

@@ -11,6 +11,7 @@ from support.processes import wait_until
 
 from agentbook import RetryPolicy, WorkflowContext, workflow
 from agentbook.base.errors import Failure, RunCancelledError, RunFailed, RunHalted, SagaAborted, ToolError
+from agentbook.book.run import snapshot_of
 from agentbook.durable.journal.records import Claim, Commit
 
 
@@ -73,10 +74,10 @@ def test_a_completed_saga_is_not_compensated_by_a_later_failure(book, world):
 
     async def last(run, saga):
         await asyncio.to_thread(started.wait)
-        await asyncio.to_thread(lambda: runs[0]._snapshot().step.saga or pytest.fail("not marked"))
+        await asyncio.to_thread(lambda: snapshot_of(runs[0]).step.saga or pytest.fail("not marked"))
 
     async def after(run):
-        assert not (await asyncio.to_thread(runs[0]._snapshot)).step.saga
+        assert not (await asyncio.to_thread(snapshot_of, runs[0])).step.saga
         raise Failure("no room")
 
     runs.append(book.start(trip(world, last, after=after), run_id="r"))

@@ -25,7 +25,7 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.book.commands.nats_api import LONGEST_WAIT
-from agentbook.durable.runs import inputs
+from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.inputs import settle_ended
 from agentbook.jetstream.client.streams import INPUTS
 
@@ -426,7 +426,7 @@ def test_settling_an_ended_run_is_idempotent(book):
     wait_until(lambda: states(run)["a"] == "done")
 
     async def twice():
-        ended = await run._load()
+        ended = (await storage.require(book.core.connection, run.id)).snapshot
         await asyncio.gather(*(settle_ended(book.core.connection, ended) for _ in range(5)))
 
     book.core.service.call(twice)

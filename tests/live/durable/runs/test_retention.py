@@ -11,6 +11,7 @@ from support.processes import wait_until
 
 from agentbook import LoopBounds, MemoryWaker, RetryPolicy, SettableClock, handler
 from agentbook.base.errors import RunEnded, UsageError
+from agentbook.book.run import snapshot_of
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.events import StepEvent
 from agentbook.durable.runs.timers import arm_timers, use
@@ -67,7 +68,7 @@ KINDS = {
 def test_purged_run_leaves_no_timer_and_ignores_a_late_wake(book, kind):
     run = book.start(KINDS[kind], run_id="r")
     wait_until(lambda: run.status == "waiting" and timers(book))
-    dispatch = run._snapshot().step.dispatch
+    dispatch = snapshot_of(run).step.dispatch
     stale = book.core.service.call(storage.load, book.core.connection, "r")
     run.cancel()
     # A stalled engine arms the timers of an outdated snapshot.

@@ -10,6 +10,7 @@ from support.processes import wait_until
 from agentbook import LoopBounds, MemoryWaker, RetryPolicy, SettableClock, handler, workflow
 from agentbook import open as open_book
 from agentbook.base.errors import ConfigError, LimitReached
+from agentbook.book.run import snapshot_of
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 WEEK = timedelta(days=7)
@@ -120,7 +121,7 @@ def test_retries_timeouts_and_limits_use_the_same_clock(timed, clock):
     assert inside.wait(DEADLINE)
     wait_until(lambda: run.status == "waiting")
     clock.advance(timedelta(hours=1))
-    wait_until(lambda: "retry" in str(run._snapshot().step.waits_for))
+    wait_until(lambda: "retry" in str(snapshot_of(run).step.waits_for))
     assert tries == [1]
     clock.advance(timedelta(minutes=10))
     wait_until(lambda: tries == [1, 2])

@@ -1,0 +1,232 @@
+"""`RunList` and `WaitingList`, which `book.runs()` and `book.pending()` return, and their static views."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import asdict, replace
+from numbers import Integral
+from typing import TYPE_CHECKING, Any
+
+from agentbook import views
+from agentbook.base.errors import AgentbookError, MissingExtra, UsageError
+from agentbook.book.reading.export import live_views
+from agentbook.book.reading.outcome import RunFigures, RunInfo, figures_of, info_now, summary
+from agentbook.book.run import timelines_of
+from agentbook.durable.journal.error_locations import warn
+from agentbook.durable.runs.filters import RunFilter
+from agentbook.durable.runs.pending import Waiting
+from agentbook.durable.runs.run_index import RunIndex
+from agentbook.durable.runs.snapshots import RunSnapshot, batch_of
+from agentbook.jetstream.client.connection import Connection
+from agentbook.views.untrusted_text import gist, visible
+from agentbook.views.words import instant, plural, still_waits
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from agentbook import Book
+    from agentbook.views.dashboard import Dashboard, RunLine
+    from agentbook.views.graph.formats import Direction, Graph
+
+_LINES = 25
+
+DEFAULT_LIMIT = 50
+_INFOS_AT_ONCE = 100
+
+_RUN_COLUMNS = ("id", "agent", "status", "input", "answer", "turns", "tokens", "cost", "seconds", "created", "cause")
+_COLUMNS = ("KIND", "RUN", "SUBJECT", "SINCE", "QUESTION OR CAUSE", "COMMAND")
+
+
+def _print_plain(table: RunList | WaitingList, printer: Any, _: bool) -> None:
+    """Replace IPython's pretty printer, which would show a subclass of `list` as a plain list."""
+    printer.text(table._repr_mimebundle_()["text/plain"])  # pyright: ignore[reportPrivateUsage] - IPython's name for it
+
+
+class RunList(list[RunInfo]):
+    """A list of runs, newest first. It displays as a table with each run's tokens.
+
+    Attributes:
+        truncated: True if older runs match too, but exceed the limit.
+    """
+
+    _repr_pretty_ = _print_plain
+
+    def __init__(
+        self, runs: Iterable[RunInfo] = (), book: Book | None = None, truncated: bool = False, filtered: bool = False
+    ) -> None:
+        super().__init__(runs)
+        self.truncated = truncated
+        self._filtered = filtered
+        self._book = book
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return RunList, (list(self), None, self.truncated, self._filtered)  # a book cannot be copied
+
+    def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        counts = dict(Counter(info.status for info in self))
+        empty = views.dashboard.NO_MATCH if self._filtered else views.dashboard.NO_RUNS
+        query = views.dashboard.RunQuery(empty=empty)
+        table = views.dashboard.Dashboard(tuple(map(_line, self)), counts=counts, query=query, note=self._truncation())
+        return _with_tokens(table, self._book)
+
+    def _truncation(self) -> str:
+        if not self.truncated:
+            return ""
+        return f"This list has only the newest {plural(len(self), 'run')}. For all, pass limit=None to book.runs()."
+
+    def _warn_if_truncated(self) -> None:
+        """Warn about the default limit, which the user may not know of."""
+        if self.truncated and len(self) == DEFAULT_LIMIT:
+            warn(self._truncation())
+
+    def to_frame(self) -> pd.DataFrame:
+        """Return a DataFrame with one row for each run, indexed by `id`.
+
+        The columns are `agent`, `status`, `input`, `answer`, `turns`, `tokens`, `cost`, `seconds`, `created` and
+        `cause`. The input and the answer are plain data. Tokens and cost include sub-agents, and are missing if no
+        model reported them. `seconds` is the time from the start to the end of a run, including waits.
+
+        If the default limit of `Book.runs` has left runs out, this issues an `AgentbookWarning`.
+
+        Raises:
+            MissingExtra: pandas is not installed.
+            UsageError: The book is closed.
+
+        Example:
+            >>> tokens_by_agent = book.runs(limit=None).to_frame().groupby("agent")["tokens"].sum()
+        """
+        try:
+            import pandas as pd
+        except ImportError:
+            raise MissingExtra("runs.to_frame()", "notebook") from None
+        self._warn_if_truncated()
+        rows = [asdict(info) | found._asdict() for info, found in zip(self, self._figures(), strict=True)]
+        table = pd.DataFrame(rows, columns=[*_RUN_COLUMNS, "ended"], dtype=object)
+        created = pd.to_datetime(table["created"], utc=True)
+        ended = pd.to_datetime(table.pop("ended"), utc=True)
+        table = table.assign(created=created, seconds=(ended - created).dt.total_seconds())
+        return table.astype({"turns": "int64", "tokens": "Int64", "cost": "float64"}).set_index("id")
+
+    def graph(self, *, direction: Direction = "TB") -> Graph:
+        """Return the folded graph of these runs, which counts how often each path was taken. This reads their journals.
+
+        Args:
+            direction: ``TB`` (top to bottom), ``LR``, ``BT`` or ``RL``.
+
+        Example:
+            >>> paths = book.runs(since="7d", limit=200).graph()
+        """
+        self._warn_if_truncated()
+        timelines = timelines_of(self._open_book(), [info.id for info in self])
+        return views.run_graph.of_batch(timelines, direction)
+
+    def _figures(self) -> list[RunFigures]:
+        book = self._open_book()
+        return book.core.service.call(figures_of, book.core.connection, [info.id for info in self], values=True)
+
+    def _open_book(self) -> Book:
+        if self._book is None:
+            raise UsageError("This list of runs is a copy, and has no book. Call book.runs() again.")
+        self._book.core.check_open()
+        return self._book
+
+
+class WaitingList(list[Waiting]):
+    """The questions, approvals and halts that need the user, oldest first. In a notebook, each has its buttons."""
+
+    _repr_pretty_ = _print_plain
+
+    def __init__(self, items: Iterable[Waiting] = (), book: Book | None = None) -> None:
+        super().__init__(items)
+        self._book = book
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return WaitingList, (list(self),)  # a book cannot be copied
+
+    def _ipython_display_(self) -> None:
+        if "pending" not in live_views or self._book is None or self._book.core.service.closing:
+            raise NotImplementedError  # IPython then falls back to `_repr_mimebundle_`
+        live_views["pending"](self._book, self)
+
+    def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        headline = f"{len(self):,} pending" if self else views.dashboard.NOTHING_PENDING
+        rows = [_cells(item) for item in self]
+        text = f"{headline}\n{views.tables.text(_COLUMNS, rows)}" if rows else headline
+        columns = [column.lower() for column in _COLUMNS]
+        # The arguments of a long approval do not fit in a table cell.
+        long = [item for item in self if item.kind == "approval" and "\n" in item.prompt]
+        text += "".join(f"\n\n{item}" for item in long)
+        below = "".join(views.tables.approval(str(item)) for item in long)
+        shown = views.tables.framed("pending", headline, views.tables.table(columns, rows) + below)
+        return {"text/html": shown, "text/plain": text}
+
+
+async def listed(connection: Connection, wanted: RunFilter, limit: int | None) -> RunList:
+    if limit is None:
+        limit = sys.maxsize
+    if not isinstance(limit, Integral) or limit < 1:
+        raise UsageError(f"Invalid limit {limit!r}: expected a whole number of at least 1.")
+    index = await RunIndex.read(connection)
+    found = await index.newest(wanted, limit + 1)
+    return RunList(await _infos(connection, found[:limit]), truncated=len(found) > limit)
+
+
+async def _infos(connection: Connection, runs: list[RunSnapshot]) -> list[RunInfo]:
+    infos: list[RunInfo] = []
+    for start in range(0, len(runs), _INFOS_AT_ONCE):
+        batch = runs[start : start + _INFOS_AT_ONCE]
+        infos += await asyncio.gather(*(info_now(connection, run) for run in batch))
+    return infos
+
+
+def static_view(book: Book) -> dict[str, str]:
+    """Render the newest runs of an open book, for a front end without widgets."""
+    return _with_tokens(book.core.service.call(_static_dashboard, book.core.connection), book)
+
+
+async def _static_dashboard(connection: Connection) -> Dashboard:
+    from agentbook.book.live.dashboard_runs import read_once  # lazy: it imports the views
+
+    runs, others = await read_once(connection, _LINES)
+    lines = [_line(info) for info in await _infos(connection, runs)]
+    return views.dashboard.dashboard(lines + others, _LINES)
+
+
+def _with_tokens(table: Dashboard, book: Book | None) -> dict[str, str]:
+    """Render a table of runs. Their tokens are left out if the book is closed or unavailable."""
+    if book is not None:
+        runs = [line.run for line in table.lines if not line.size]
+        with contextlib.suppress(AgentbookError):
+            book.core.check_open()
+            figures = book.core.service.call(figures_of, book.core.connection, runs, values=False)
+            tokens = {run: spent.tokens for run, spent in zip(runs, figures, strict=True)}
+            table = replace(table, lines=tuple(replace(line, tokens=tokens.get(line.run)) for line in table.lines))
+    return table._repr_mimebundle_()  # pyright: ignore[reportPrivateUsage] - IPython's name for it
+
+
+def _line(info: RunInfo) -> RunLine:
+    explanation = info.cause or info.waiting_for or info.warning
+    detail = gist(explanation, 160) if explanation else ""
+    title = visible(info.title) if info.title != info.id else None
+    return views.dashboard.RunLine(
+        run=info.id,
+        agent=visible(info.agent or info.type),
+        status=info.status,
+        created=info.created,
+        turns=info.turns,
+        title=title,
+        detail=detail,
+        status_text=info.status_text,
+        batch=batch_of(dict(info.labels)),
+        fork=views.dashboard.fork_note(info.fork_of),
+    )
+
+
+def _cells(item: Waiting) -> tuple[str, ...]:
+    about = summary(item, 160) if item.prompt or item.cause else ""
+    about = " ".join(filter(None, (about.partition("\n")[0], still_waits(item.until))))
+    return item.kind, item.run, visible(item.label), instant(item.since), about, item.code

@@ -1,0 +1,16 @@
+"""`Core`: the internal state of a `Book`, which its commands and views take instead of the public handle."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from agentbook.book.runtime.definitions import Definitions
+from agentbook.book.runtime.services import Runtime
+
+
+@dataclass(eq=False, repr=False, kw_only=True)
+class Core(Runtime):
+    """A book's runtime, and the code that it executes. Neither is part of the public API."""
+
+    def __post_init__(self) -> None:
+        self.definitions = Definitions(self)
