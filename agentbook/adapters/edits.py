@@ -10,9 +10,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from agentbook.adapters import as_steps, repetitions
+from agentbook.adapters import as_steps
 from agentbook.adapters.api import AgentSession
 from agentbook.adapters.calls import AdapterCall
+from agentbook.adapters.session import repetitions
 from agentbook.agents.worker.cell_run import HeldCell
 from agentbook.agents.worker.forks import ForkInterceptor
 from agentbook.base import codec
@@ -56,6 +57,10 @@ class EarlierExecutions:
         self.is_partial = False
         self._prompt = ""
         self._session = session
+        self._steps = session._steps
+        self._replies = session._requests.recorded
+        self._names = self._steps.names
+        self._run = self._steps.run
         self._done_keys: set[str | None] = set()
         self._visited: set[str] = set()
         self._unvisited: set[str] = set()
@@ -67,25 +72,25 @@ class EarlierExecutions:
 
     async def read(self) -> None:
         """Load the recorded calls. In a run of its own, the adapter then answers for the unmatched ones."""
-        await self._session._on_run_loop(self._read)
+        await self._steps.on_run_loop(self._read)
 
     async def _read(self) -> None:
         session = self._session
-        tries = block_steps.Tries(session._facts.records())
+        tries = block_steps.Tries(self._run.facts.records())
         for name, seq in dict(self._recorded_calls()).items():
-            step = name.removeprefix(session._scope)
+            step = self._names.local(name)
             self._unvisited.add(step)
             if tries.is_unused(name, seq):
                 self._unused.add(step)
         numbers = (name.removeprefix(block_steps.TRY) for name, _ in session.values(block_steps.TRY))
         self._try_records = max(map(int, numbers), default=0)
-        for name in list(session._run.execution.unmatched):
+        for name in list(self._run.execution.unmatched):
             self._read_unmatched(name)
         self._done_keys = {call.effect_key for call in self.unmatched.values()}
 
     def _recorded_calls(self) -> Iterator[tuple[str, int]]:
         """Yield the step and the sequence of each record of the session's requests, calls and approvals."""
-        facts = self._session._facts
+        facts = self._run.facts
         for id_, question in facts.questions.items():
             if key_of_approval(id_) and self._is_own(block_steps.step_of(id_)):
                 yield block_steps.step_of(id_), question.seq
@@ -96,32 +101,30 @@ class EarlierExecutions:
 
     def _is_own(self, name: str) -> bool:
         """Return True for a step of this session, and False for one of a nested agent, which has its own rules."""
-        return self._session._owns(name) and "/" not in name.removeprefix(self._session._scope)
+        return self._names.owns(name) and "/" not in self._names.local(name)
 
     def _read_unmatched(self, name: str) -> None:
         session = self._session
-        step = session._facts.steps[name]
+        step = self._run.facts.steps[name]
         intent = step.marker
         if intent is None or intent.role is None or intent.role.form is None or not self._is_own(name):
             return
         arguments = {codec.digest(intent.input)}
-        approval = session._facts.questions.get(approval_id(session._key(name)))
+        approval = self._run.facts.questions.get(approval_id(self._run.step_key(name)))
         if approval is not None:
             arguments.add(codec.digest(approval.input))
         effect_key = intent.once.key if intent.once and step.value else None
-        self.unmatched[name.removeprefix(session._scope)] = UnmatchedCall(intent.role.name, arguments, effect_key)
+        self.unmatched[self._names.local(name)] = UnmatchedCall(intent.role.name, arguments, effect_key)
         if not session.shares_run:  # the adapter asks for an approval where the gate would halt
-            session._run.execution.unmatched.match(name)
+            self._run.execution.unmatched.match(name)
 
     def describe(self, step: str) -> str:
         """Describe an unmatched call for the user."""
-        return repetitions.describe(self._session._facts, self._session._scope + step)
+        return repetitions.describe(self._run.facts, self._names.scope + step)
 
     def mismatch(self, step: str, instead: str) -> StepMismatch:
         """Return the error for a loop that calls `instead`, although `step` is unmatched."""
-        return mismatches.mismatch_of_tool(
-            self._session.run_id, self._session._scope + step, self.describe(step), instead
-        )
+        return mismatches.mismatch_of_tool(self._session.run_id, self._names.scope + step, self.describe(step), instead)
 
     def requests(self) -> dict[int, Any]:
         """Return what `record_request` has stored, by turn."""
@@ -135,7 +138,7 @@ class EarlierExecutions:
 
     def turns_in_original(self, model: str, sent: Callable[[], object]) -> list[int]:
         """In a fork of a run of its own, return the turns in which the original made this request."""
-        fork = self._session._journal.services.fork
+        fork = self._run.journal.services.fork
         if not (self._session.owns_run and isinstance(fork, ForkInterceptor)):
             return []
         work = WithRole(bool, Role(kind="model", name=model, form=ADAPTER), sent=sent)
@@ -149,33 +152,32 @@ class EarlierExecutions:
         if self._prompt or not prompt:
             return
         self._prompt = prompt
-        if not session.owns_run or session._run.checks.ended:
+        if not session.owns_run or self._run.checks.ended:
             return
         if self._has_try_record:
             async with self._writing:
                 await self._write_try({"replayed": [], "late_prompt": prompt})
         elif not self._try_records and (as_steps.OWN, "") in session.values(as_steps.OWN):
             work = WithRole(partial(asyncio.sleep, 0, prompt), Role(kind="prompt"))
-            await session._run_step(session._take("prompt"), work)
+            await self._steps.perform(self._names.take("prompt"), work)
 
     async def visit_request(self, turn: int) -> bool:
         """Pass over the failed tries of a request that are not replayed. Return True if the next try will be sent."""
-        return await self._session._on_run_loop(self._visit_request, f"model-{self._session.place(turn)}")
+        return await self._steps.on_run_loop(self._visit_request, f"model-{self._session.place(turn)}")
 
     async def _visit_request(self, request: str) -> bool:
-        session = self._session
-        facts = session._facts
-        name = session._peek(request)
+        facts = self._run.facts
+        name = self._names.peek(request)
         while block_steps.is_failed_request(facts, name) and not block_steps.replays_failure(facts, name):
-            is_last = session._numbered(request, session._names[request] + 2) not in facts.steps
-            if is_last and await session._is_new_try(name, session._replied_seq):
-                self._visit(name.removeprefix(session._scope))  # it is retried like any other step
+            is_last = self._names.peek(request, skip=1) not in facts.steps
+            if is_last and await self._steps.is_new_try(name, self._steps.replied_seq):
+                self._visit(self._names.local(name))  # it is retried like any other step
                 return True
-            self.unmatched.pop(name.removeprefix(session._scope), None)
-            session._run.execution.unmatched.match(name)
-            session._take(request)
-            name = session._peek(request)
-        self._visit(name.removeprefix(session._scope))
+            self.unmatched.pop(self._names.local(name), None)
+            self._run.execution.unmatched.match(name)
+            self._names.take(request)
+            name = self._names.peek(request)
+        self._visit(self._names.local(name))
         return name not in facts.steps
 
     def visit_call(self, call: AdapterCall, code: object) -> bool:
@@ -183,14 +185,14 @@ class EarlierExecutions:
         session = self._session
         step = session.name_of(call)
         is_edited = False
-        while call.policy.read_only and session.owns_run and self._is_of_other_code(session._peek(step), code):
-            session._take(step)
+        while call.policy.read_only and session.owns_run and self._is_of_other_code(self._names.peek(step), code):
+            self._names.take(step)
             is_edited = True
-        self._visit(session._peek(step).removeprefix(session._scope))
+        self._visit(self._names.local(self._names.peek(step)))
         return is_edited
 
     def _is_of_other_code(self, name: str, code: object) -> bool:
-        step = self._session._facts.steps.get(name)
+        step = self._run.facts.steps.get(name)
         if step is None or code is None:
             return False
         outcome = step.value or step.error
@@ -214,7 +216,7 @@ class EarlierExecutions:
     def reused_step(self, call: AdapterCall) -> str | None:
         """Return the earlier step whose outcome this call has received before."""
         session = self._session
-        link = session._facts.steps.get(session._scope + session.name_of(call) + _SAME)
+        link = self._run.facts.steps.get(self._names.scope + session.name_of(call) + _SAME)
         return str(link.value.value) if link and link.value else None
 
     def can_reuse(self, call: AdapterCall, step: str) -> bool:
@@ -223,22 +225,22 @@ class EarlierExecutions:
         earlier = replace(call, step=step)
         if step in self._visited:
             return False
-        if session._scope + step in session._facts.steps:
+        if self._names.scope + step in self._run.facts.steps:
             return session.started_step(earlier) is not None
         return session.was_asked(earlier)
 
     def equal_approvals(self, call: AdapterCall, repeats: list[str]) -> Iterator[str]:
         """Yield the steps of equal calls that have got no further than an approval request which shows `repeats`."""
         session = self._session
-        facts = session._facts
+        facts = self._run.facts
         for id_, question in list(facts.questions.items()):
             name = block_steps.step_of(id_)
-            step = name.removeprefix(session._scope)
+            step = self._names.local(name)
             if step not in self._unvisited or name in facts.steps or f"{name}/denied" in facts.steps:
                 continue
             if step.rpartition("-")[0] != call.name or codec.digest(question.input) != session.fingerprint(call.input):
                 continue
-            if all(session._key(session._scope + repeated) in question.repeats for repeated in repeats):
+            if all(self._run.step_key(self._names.scope + repeated) in question.repeats for repeated in repeats):
                 yield step
 
     async def reuse(self, call: AdapterCall, step: str) -> AdapterCall:
@@ -269,8 +271,8 @@ class EarlierExecutions:
 
     def is_unused(self, turn: int) -> bool:
         """Return True if a turn's reply belongs to another version than the one that ran last."""
-        reply = self._session._replies.get(turn)
-        return reply is not None and reply.name.removeprefix(self._session._scope) in self._unused
+        reply = self._replies.get(turn)
+        return reply is not None and self._names.local(reply.name) in self._unused
 
     async def record_try(self, *, has_diverged: bool) -> None:
         """Record which calls an edited loop has replayed, before a new call and at its end. See `block_steps.Tries`.
@@ -308,7 +310,7 @@ class EarlierExecutions:
         """Like `AgentSession.complete`, but the session's own run does not end, so that it can be entered again."""
         session = self._session
         await session.check_replayed()
-        cell = session._block.cell if session._block else None
+        cell = self._steps.block.cell if self._steps.block else None
         if not (session.owns_run and isinstance(cell, HeldCell)):
             return
         answers = [session.fingerprint(recorded) for _, recorded in session.values(block_steps.ANSWER)]

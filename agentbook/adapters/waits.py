@@ -21,7 +21,7 @@ T = TypeVar("T")
 class UserWaits:
     """Prompts the user during each wait, and ends the waits of all threads at an interrupt.
 
-    Create it in the thread of the session's caller, whose cell or terminal it uses.
+    It uses the cell or terminal of the thread that creates it, or that calls `follow_caller`.
     """
 
     def __init__(self) -> None:
@@ -29,6 +29,10 @@ class UserWaits:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._is_interrupted = False
         self._was_waiting = False
+
+    def follow_caller(self) -> None:
+        """Prompt in the cell or terminal of the current thread from now on."""
+        self._front_end = front_end_of_caller()
 
     async def wait(self, run: Run, question: str, answer: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `answer`, and ask the user meanwhile."""

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from typing import NamedTuple
 
 from agentbook.adapters.calls import AdapterCall
+from agentbook.adapters.session.steps import StepNames
 from agentbook.base import codec
 from agentbook.durable.calls import gate
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
@@ -18,25 +17,13 @@ from agentbook.models.plain_values import as_json
 _MAX_SHOWN = 5
 
 
-class Invocation(NamedTuple):
-    """One invocation of an agent loop.
-
-    Attributes:
-        scope: the prefix of the names of its steps.
-        label: returns a turn's label in the names of its steps.
-    """
-
-    scope: str
-    label: Callable[[int], str]
-
-
 def invocation_digest(agent: str | None, identity: str, number: int) -> str:
     """Identify an invocation in a larger run. `number` counts equal ones, from 1."""
     return codec.digest([agent, identity, number])
 
 
 async def approval_for(
-    run: WorkflowRuntime, own: Invocation, call: AdapterCall, reason: str | None
+    run: WorkflowRuntime, own: StepNames, call: AdapterCall, reason: str | None
 ) -> gate.AskApproval | None:
     """Return an approval request if a new unsafe call may repeat an earlier one, or if there is another `reason`."""
     key = run.step_key
@@ -77,7 +64,7 @@ def describe(facts: Facts, step: str) -> str:
     return f"{call_text(intent.role.name, intent.input):.300} (step {step})"
 
 
-def _same_reply(run: WorkflowRuntime, own: Invocation, call: AdapterCall) -> list[str]:
+def _same_reply(run: WorkflowRuntime, own: StepNames, call: AdapterCall) -> list[str]:
     """Return the steps of a reply's other calls. Only these are known to be separate work; a loop's retry is not."""
     if not isinstance(call.position, int):
         return []

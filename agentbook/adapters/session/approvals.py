@@ -1,0 +1,124 @@
+"""Which tool calls of a session wait for an approval, and what the model is told if one is denied."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from agentbook.adapters import as_steps
+from agentbook.adapters.as_steps import as_tool, fork_decision, stored_result
+from agentbook.adapters.calls import (
+    AdapterCall,
+    AdapterResult,
+)
+from agentbook.adapters.session import repetitions
+from agentbook.adapters.session.requests import ModelRequests
+from agentbook.adapters.session.steps import SessionSteps
+from agentbook.base.errors import (
+    OperationRejected,
+    ToolError,
+    UsageError,
+)
+from agentbook.durable.calls import gate
+from agentbook.durable.calls.positional.approvals import REFUSED
+from agentbook.durable.journal.approval_requests import (
+    approval_id,
+    approval_prompt,
+    verdict,
+)
+from agentbook.durable.journal.records import Question
+from agentbook.durable.journal.tool_results import denial_text
+from agentbook.models.plain_values import as_json
+
+
+class SessionApprovals:
+    """Asks the user about a call if the library requires that, if a fork holds it, or if it may repeat another."""
+
+    def __init__(self, steps: SessionSteps, requests: ModelRequests) -> None:
+        self._steps = steps
+        self._names = steps.names
+        self._run = steps.run
+        self._requests = requests
+        # A library may ask about a call before it passes the call to `tool`, which must get the same answer.
+        self._denials: dict[str, str | None] = {}
+        self._unasked: set[str] = set()  # the calls that a fork was going to answer when the library asked
+
+    async def is_needed(self, name: str, call: AdapterCall) -> bool:
+        """Return True if a call must pass `ask`. Refuse a new unsafe call that the model has replied without."""
+        if self.was_asked(call):
+            return True
+        is_new = name not in self._run.facts.steps
+        if is_new and call.policy.replay == "unsafe" and not self._is_latest(call):
+            raise OperationRejected(as_steps.PASSED_OVER.format(call=name, run=self._run.id), "run_conflict")
+        if name in self._unasked:
+            return True
+        return is_new and await self._steps.on_run_loop(self._repetition, call) is not None
+
+    def _is_latest(self, call: AdapterCall) -> bool:
+        return call.is_open or call.turn >= self._requests.last_recorded
+
+    async def ask(self, call: AdapterCall, reason: str = "") -> str | None:
+        """Wait for the decision about a call. Return None if it is approved, or else the text for the model."""
+        name = self._names.peek_call(call)
+        refuses = call.policy.on_unknown == "refuse"
+        if name in self._denials:
+            return self._denials[name]
+        id_ = approval_id(self._run.step_key(name))
+        question = self._run.facts.questions.get(id_)
+        if not question and isinstance(await self._steps.on_run_loop(fork_decision, self._run, name, call), gate.Use):
+            self._unasked.add(name)  # the call will not run. `tool` checks that again, with the final arguments
+            return None
+        repetition = None if question else await self._steps.on_run_loop(self._repetition, call)
+        repeats = repetition.repeats if repetition else ()
+        if question is None and (f"{name}/denied" in self._run.facts.steps or (repeats and refuses)):
+            denial = f"agentbook denied it: {REFUSED}"
+        else:
+            if repetition:
+                reason = f"{reason} {repetition.reason}".strip()
+            prompt = question.prompt if question else approval_prompt(call.name, as_json(call.input), reason)
+            answer = await self._steps.ask(id_, prompt, bool, repeats=repeats, editable=as_steps.editable(call))
+            denial = denial_text(answer) if verdict(answer.value) == "denied" else None
+            if question is not None and verdict(answer.value) == "approved":
+                is_latest = self._is_latest(call)
+                denial = as_steps.check_approved(self._run.journal.writer, name, call, question, is_latest=is_latest)
+        if denial is not None and not self._run.checks.ended:
+            result = stored_result(AdapterResult(error=ToolError("Denied", denial)))
+            work = as_tool(call, partial(asyncio.sleep, 0, result))
+            await self._steps.perform(f"{name}/denied", work, decision=as_steps.YES)
+        self._denials[name] = denial
+        return denial
+
+    def was_asked(self, call: AdapterCall) -> bool:
+        name = self._names.peek_call(call)
+        return self._question(name) is not None or f"{name}/denied" in self._run.facts.steps
+
+    def was_approved(self, call: AdapterCall) -> bool:
+        name = self._names.peek_call(call)
+        is_asked = self._question(name) is not None
+        return not call.turn or is_asked or f"{name}/approved" in self._run.facts.steps
+
+    def _question(self, name: str) -> Question | None:
+        return self._run.facts.questions.get(approval_id(self._run.step_key(name)))
+
+    async def record_approval(self, call: AdapterCall) -> None:
+        if not self.was_approved(call):
+            await self._steps.record(f"{self._names.local(self._names.peek_call(call))}/approved", None)
+
+    async def check_unjournaled(self, call: AdapterCall) -> str | None:
+        is_fork = self._run.journal.services.fork is not None
+        if is_fork and await self._steps.on_run_loop(fork_decision, self._run, "", call, within="no journal"):
+            raise UsageError(as_steps.UNJOURNALED.format(tool=call.name, run=self._run.id))
+        if self.was_asked(call) or await self._steps.on_run_loop(self._repetition, call):
+            return await self.ask(call)
+        return None
+
+    async def _repetition(self, call: AdapterCall) -> gate.AskApproval | None:
+        """Return an approval request if a tool call is new in a fork, or may repeat one whose outcome is unseen."""
+        in_fork = await fork_decision(self._run, self._names.peek_call(call), call)
+        if in_fork is not None and not isinstance(in_fork, gate.AskApproval):
+            return None
+        approval = in_fork
+        if call.policy.replay == "unsafe" and call.policy.on_unknown != "tell_model":
+            reason = in_fork.reason if in_fork else None
+            approval = await repetitions.approval_for(self._run, self._names, call, reason)
+        return repetitions.with_unmatched(self._run, self._names.scope, call, approval)

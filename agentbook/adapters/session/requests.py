@@ -1,0 +1,211 @@
+"""The model requests of a session: their recorded replies, their queued inputs, and `agentbook.record`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+
+from pydantic import JsonValue
+
+from agentbook.adapters import as_steps
+from agentbook.adapters.as_steps import adopted_reply
+from agentbook.adapters.calls import (
+    AdapterCall,
+    AdapterReply,
+)
+from agentbook.adapters.session.steps import SessionSteps, Work
+from agentbook.adapters.turns import (
+    UnrecordedRequest,
+)
+from agentbook.base import codec
+from agentbook.base.errors import (
+    ConfigError,
+    RunEnded,
+    ToolError,
+)
+from agentbook.base.usage import AUXILIARY, read_usage
+from agentbook.book.cells.block_display import RequestCounts
+from agentbook.durable.calls.provenance import Provenance
+from agentbook.durable.calls.step_roles import WithRole
+from agentbook.durable.journal.model_requests import credentials_of
+from agentbook.durable.journal.records import (
+    ADAPTER,
+    Replay,
+    Role,
+    StepValue,
+)
+from agentbook.models import Model, ModelReply, ModelRequest
+from agentbook.models.model import ToolOrigin, answering, ask, current_answering, report_reply, requesting_for
+
+
+class ModelRequests:
+    """Records the reply of each turn, and discards a reply that has made the loop fail.
+
+    Attributes:
+        turn: the turn of the latest request; 0 before the first.
+        recorded: the replies of earlier executions, by turn.
+        counts: how many requests were replayed and sent, for the run's card.
+    """
+
+    def __init__(self, steps: SessionSteps, agent: str) -> None:
+        self.turn = 0
+        self.recorded: dict[int, StepValue] = {}
+        self.counts = RequestCounts()
+        self._agent = agent
+        self._steps = steps
+        self._names = steps.names
+        self._run = steps.run
+
+    @property
+    def last_recorded(self) -> int:
+        """The last turn to which an earlier execution has received a reply; 0 if there is none."""
+        return max(self.recorded, default=0)
+
+    async def load(self) -> None:
+        """Load this invocation's recorded replies. A retry discards the reply that made the loop fail."""
+        own = {name: step for name, step in self._run.facts.steps.items() if self._names.owns(name)}
+        parse = partial(as_steps.TURN_STEP.fullmatch, pos=len(self._names.scope))
+
+        for name, step in own.items():
+            parsed = parse(name)
+            if parsed is None or parsed["what"] != "failed":
+                continue
+            is_last = step.error and all(other.first_record.seq <= step.error.seq for other in own.values())
+            if step.value or (is_last and await self._steps.is_new_try(name, 0)):
+                self._names.retries[int(parsed["turn"])] += 1
+
+        for name, step in own.items():
+            parsed = parse(name)
+            if parsed is None or parsed["what"] != "model" or not step.value:
+                continue
+            turn = int(parsed["turn"])
+            if int(parsed["retries"] or 0) == self._names.retries[turn]:
+                self.recorded[turn] = step.value
+                self._steps.replied_seq = max(self._steps.replied_seq, step.value.seq)
+
+    async def start_turn(self, turn: int) -> None:
+        """Make `turn` the current one. If a retry has discarded its reply, record that before the new request."""
+        retries = self._names.retries[turn]
+        if retries and turn != self.turn:
+            await self._steps.record(f"failed-{as_steps.turn_label(turn, retries - 1)}", None)
+        self.turn = turn
+
+    async def request(
+        self,
+        model: str,
+        work: Work[AdapterReply],
+        *,
+        replay: Replay,
+        sent: Callable[[], object] | None,
+        adopt: Callable[[AdapterReply], object] | None,
+        auxiliary: bool,
+        made_by: Provenance | None,
+    ) -> AdapterReply:
+        """Return the next reply of the current turn. The arguments are as for `AgentSession.model`."""
+        facts: dict[str, object] = {}
+        mark: dict[str, JsonValue] = {AUXILIARY: True} if auxiliary else {}
+
+        async def request() -> object:
+            self.counts.sent += 1
+            reply = await work()
+            usage = {**(reply.usage or {}), **mark}
+            facts.update(usage=usage or None, name=reply.model or model)
+            return as_steps.stored_reply(reply)
+
+        def read_request() -> object:
+            arguments = None if sent is None else sent()
+            self._steps.redactor.learn(credentials_of(arguments))
+            return arguments
+
+        role = Role(kind="model", name=model, agent=self._agent, form=ADAPTER, usage=mark or None)
+        name = self._names.take(f"model-{self._names.label(self.turn)}")
+        described = WithRole(
+            request, role, read=lambda _: facts, sent=read_request, convert=partial(adopted_reply, adopt)
+        )
+        try:
+            stored = await self._steps.perform(name, described, made_by=made_by, replay=replay)
+        except RunEnded as ended:
+            refusal = UnrecordedRequest(str(ended))
+            refusal.digest = described.with_request(described.request_parts((), {})).role.request or ""
+            raise refusal from None
+        value = self._run.facts.steps[name].value
+        if value is None:
+            raise ConfigError(f"Cannot use {stored!r:.80} as the reply of {name}: a request is resolved as not sent.")
+        self._steps.has_failed = False
+        usage = value.role.usage if value.role else None
+        if not facts:
+            self.counts.replayed.append(read_usage(usage))
+        return AdapterReply(**stored, usage=usage)
+
+    async def inputs(self, turn: int, modes: Sequence[str]) -> list[object]:
+        """Return the messages that are placed before a turn's request. For a new turn, first place the queued ones."""
+        name = f"{self._names.scope}model-{turn}"
+        if turn > self.last_recorded:
+            await self._steps.on_run_loop(self._place_inputs, name, modes)
+        return [codec.decode(message.content) for message in self._run.facts.placed if message.before == name]
+
+    async def _place_inputs(self, name: str, modes: Sequence[str]) -> None:
+        services = self._run.services
+        if services.turn is not None and not self._run.checks.ended and services.undoing is None:
+            async with self._run.pausing.active_call():
+                for mode in modes:
+                    await services.turn.place_before(name, mode)
+
+    async def reject_reply(self, error: Exception) -> None:
+        """Record that the latest reply has made the loop fail, unless something may depend on that reply."""
+        facts = self._run.facts
+        reply = f"{self._names.scope}model-{self._names.label(self.turn)}"
+        if self._steps.has_failed or self._run.checks.ended or self.turn < max(self.recorded, default=1):
+            return
+        if reply not in facts.steps:
+            return
+        reply_seq = facts.steps[reply].first_record.seq
+        intents = [step.marker for step in facts.steps.values() if step.marker]
+        if any(record.seq >= reply_seq for record in (*intents, *facts.questions.values())):
+            return
+
+        async def fail() -> None:
+            raise ToolError(type(error).__name__, str(error))
+
+        with suppress(ToolError):
+            await self._steps.safe_step(f"failed-{self._names.label(self.turn)}", fail, operation="")
+
+
+class SessionRecording:
+    """Connects a session's requests and tool calls with `agentbook.record`."""
+
+    def __init__(self, steps: SessionSteps) -> None:
+        self._steps = steps
+        self._latest_request: Callable[[], ModelRequest | None] = lambda: None
+
+    @property
+    def _id(self) -> str:
+        return f"{self._steps.run.id}~{self._steps.names.scope}".rstrip("~/")
+
+    def replacement_for(
+        self, model: Model, stream: Callable[[str], None]
+    ) -> Callable[[ModelRequest], Awaitable[ModelReply]] | None:
+        """Return the function that answers in place of `model`, or None if no recording does."""
+        recording = answering(model)
+        if recording is model:
+            return None
+
+        async def reply(request: ModelRequest) -> ModelReply:
+            with requesting_for(self._id, self._steps.redactor):
+                recorded = await ask(recording, request, lambda _: None)
+            stream(recorded.text or "")
+            return recorded
+
+        return reply
+
+    def add(
+        self, model: Callable[[], Model], request: Callable[[], ModelRequest], reply: Callable[[], ModelReply]
+    ) -> None:
+        self._latest_request = request
+        if current_answering().on_reply is not None:
+            report_reply(self._id, self._steps.redactor, model(), request(), reply())
+
+    def origin_of(self, call: AdapterCall) -> ToolOrigin:
+        """Return what a recording needs to find a tool call: the request whose reply has asked for it."""
+        return ToolOrigin(self._id, self._steps.redactor, self._latest_request, call.id)

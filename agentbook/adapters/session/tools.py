@@ -1,0 +1,199 @@
+"""The tool calls of a session, each of which is a step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+from agentbook.adapters import as_steps
+from agentbook.adapters.as_steps import as_tool, stored_result
+from agentbook.adapters.calls import (
+    AdapterCall,
+    AdapterResult,
+    RunningCall,
+    ToolPolicy,
+    on_loop,
+)
+from agentbook.adapters.session.requests import SessionRecording
+from agentbook.adapters.session.steps import SessionSteps, Work
+from agentbook.agents.worker.forks import reviewer_note
+from agentbook.base import codec
+from agentbook.base.errors import (
+    JournalError,
+    OutcomeUnknown,
+    ToolError,
+)
+from agentbook.base.failpoints import substituted
+from agentbook.durable.calls import mismatches
+from agentbook.durable.calls.named import step_functions
+from agentbook.durable.calls.named.step_functions import Reconcile
+from agentbook.durable.calls.provenance import Provenance
+from agentbook.durable.calls.reconcilers import fence_argument
+from agentbook.durable.calls.scopes import CallScope
+from agentbook.durable.calls.step_roles import WithRole
+from agentbook.durable.journal.approval_requests import (
+    approval_id,
+    call_text,
+    changed_arguments,
+)
+from agentbook.durable.journal.error_outcomes import classify, why_unknown
+from agentbook.durable.journal.records import (
+    Answer,
+    Resolution,
+    StepAttempt,
+)
+from agentbook.durable.journal.repeated_calls import UNSEEN
+from agentbook.models.plain_values import as_json
+
+
+class SessionTools:
+    """Runs a tool call as a step, and turns each outcome of that step into a result for the model."""
+
+    def __init__(self, steps: SessionSteps, recording: SessionRecording) -> None:
+        self._steps = steps
+        self._names = steps.names
+        self._run = steps.run
+        self._recording = recording
+        self._undelivered: dict[str, int] = {}  # the turn of each unsafe call whose outcome the loop has not received
+        self._changed_calls: set[str] = set()  # interrupted calls to which a hook passes other arguments now
+
+    async def call(
+        self, name: str, call: AdapterCall, work: Work[AdapterResult], made_by: Provenance | None
+    ) -> AdapterResult:
+        """Return the result of a call that needs no further approval. `name` is the full name of its step."""
+        decision = self._decision(name)
+        try:
+            effect = as_steps.effect(call, decision)
+        except Exception as error:  # noqa: BLE001 - validators and key functions are user code
+            effect = None
+            work = partial(as_steps.without_key, error)
+        call = as_steps.as_approved(call, decision)
+        origin = self._recording.origin_of(call)
+        described = replace(as_tool(call, partial(self._call_tool, name, call, work)), origin=origin)
+        result = await self._report_failure(name, described, call.policy)
+        if result is None:
+            result = await self._tool_step(name, call, described, decision=decision, effect=effect, made_by=made_by)
+        return self._noted(name, call, result)
+
+    async def _tool_step(self, name: str, call: AdapterCall, work: WithRole[[], Any], **options: Any) -> AdapterResult:
+        policy = call.policy
+        if policy.replay == "unsafe":
+            self._undelivered[name] = call.turn
+        reconcile = None
+        if policy.reconcile:
+            reconcile = on_loop(self._steps.loop, partial(self._reconcile, name, call))
+        try:
+            stored = await self._steps.perform(
+                name,
+                work,
+                replay=policy.replay,
+                on_unknown=policy.on_unknown,
+                read_only=policy.read_only,
+                reconcile=reconcile,
+                **options,
+            )
+        except Exception as error:  # not a cancellation, which delivers no outcome
+            self._undelivered.pop(name, None)
+            if isinstance(error, ToolError):
+                resolution = self._run.facts.steps[name].final_record
+                if isinstance(resolution, Resolution):
+                    return as_steps.resolved_failure(error, is_unknown=resolution.outcome == "unknown")
+            raise
+        self._undelivered.pop(name, None)
+        return as_steps.loaded_result(stored)
+
+    def _noted(self, name: str, call: AdapterCall, result: AdapterResult) -> AdapterResult:
+        """Add the arguments that a reviewer has changed to a result, if a model's reply has asked for the call."""
+        note = reviewer_note(self._run.journal, self._run.step_key(name))
+        if not note or isinstance(call.position, str):
+            return result
+        if result.error is None:
+            return replace(result, note=note)
+        error = ToolError(result.error.type, f"{note}\n{result.error.message}")
+        error.__cause__ = result.error.__cause__
+        return replace(result, error=error, note=note)
+
+    def _decision(self, name: str) -> Answer | None:
+        return self._run.facts.answers.get(approval_id(self._run.step_key(name)))
+
+    async def _call_tool(self, name: str, call: AdapterCall, work: Work[AdapterResult]) -> object:
+        def report_late(value: object) -> None:
+            if call.policy.replay != "unsafe":
+                return
+            marker = self._run.facts.steps[name].marker
+            if marker is not None:
+                self._run.journal.late_result(marker, value, lambda: name in self._run.steps.in_flight)
+
+        if name in self._changed_calls:  # an approval or a rule has admitted only the recorded arguments
+            return stored_result(AdapterResult(error=ToolError("NotStarted", as_steps.NOT_STARTED)))
+        key = self._run.steps.started_key(name)
+        if call.key is not None and call.policy.replay == "safe":
+            key = self._run.steps.key(self._names.scope + call.key)
+        changes = changed_arguments(self._decision(name))
+        revealing_unknown = self.revealing_unknown if call.policy.replay == "unsafe" else None
+        try:
+            with RunningCall(key, report_late, changes, revealing_unknown):
+                return stored_result(await work())
+        except Exception as error:
+            if (call.policy.replay, call.policy.on_unknown) == ("unsafe", "halt") and classify(error) == "failed":
+                raise OutcomeUnknown(f"{call.name} raised {type(error).__name__}: {error}") from error
+            raise
+
+    @contextmanager
+    def revealing_unknown(self, *errors: type[Exception]) -> Generator[None]:
+        try:
+            with CallScope():
+                yield
+        except errors as error:
+            why = why_unknown(error, self._run.services.settings.unknown_errors)
+            if why is not None:
+                raise OutcomeUnknown(why) from error
+            raise
+
+    async def _reconcile(self, name: str, call: AdapterCall, _: object, key: str) -> object:
+        reconcile = substituted(cast("Reconcile", call.policy.reconcile), call.name, role="reconcile")
+        token = fence_argument(reconcile, self._run.journal.writer.claimed_at)
+        recorded = cast("StepAttempt", self._run.facts.steps[name].marker).input  # a hook may pass other arguments now
+        if not codec.equal(recorded, self._steps.redactor.value(codec.encode(as_json(call.input)))):
+            self._changed_calls.add(name)
+        arguments = codec.decode(recorded) if name in self._changed_calls else as_json(call.input)
+        return await step_functions.call(reconcile, (arguments, key), token)
+
+    async def _report_failure(self, name: str, work: WithRole[[], Any], policy: ToolPolicy) -> AdapterResult | None:
+        """Use an unsafe call's recorded error as its result. The call may have had an effect, so it is not retried."""
+        error = self._run.facts.unsafe_failure(name)
+        if error is None:
+            return None
+        steps = self._steps
+        is_new_try = policy.replay == "unsafe" and await steps.on_run_loop(steps.is_new_try, name, steps.replied_seq)
+        if not (is_new_try or f"{name}/told" in self._run.facts.steps):
+            return None
+        recorded: Exception | None = None
+        try:  # matches the step, and raises its recorded error
+            await steps.perform(name, work, replay="unsafe", pinned_before=error.seq + 1)
+        except JournalError:
+            raise
+        except Exception as raised:  # noqa: BLE001 - the recorded one
+            recorded = raised
+            await steps.perform(f"{name}/told", as_steps.constant(None))
+        failure = ToolError(error.error.type, as_steps.RAISED.format(error=error.error))
+        failure.__cause__ = recorded
+        return AdapterResult(error=failure)
+
+    async def record_unseen(self, follows: Callable[[int], bool]) -> None:
+        """Mark the unsafe calls whose results a new request cannot contain. See `AgentSession.model`."""
+        for step, asked_in in list(self._undelivered.items()):
+            if step + UNSEEN not in self._run.facts.steps and follows(asked_in):
+                await self._steps.perform(step + UNSEEN, as_steps.constant(None))
+
+    async def check_replayed(self, instead: AdapterCall | None) -> None:
+        """Raise `StepMismatch` if a recorded unsafe call is unmatched. Call it on the run's loop."""
+        for marker in self._run.execution.unmatched.relevant_to(self._run.journal.writer, "", None):
+            if self._names.owns(marker.name) and marker.role is not None and marker.role.kind == "tool":
+                redact = self._steps.redactor.value
+                new = call_text(instead.name, redact(as_json(instead.input))) if instead else ""
+                recorded = call_text(marker.role.name, marker.input)
+                raise mismatches.mismatch_of_tool(self._run.id, marker.name, recorded, new)
