@@ -116,10 +116,11 @@ def test_another_notebook_gets_a_run_only_when_its_kernel_is_gone_and_says_so(ke
 def test_answered_turn_counts_as_finished_until_a_follow_up(kernel):
     name = turn(kernel, "What do we know about the refunds of ada and ben?")
     assert kernel.value("run.info.title") == "'What do we know about the refunds of ada and ben?'"
+    kernel.execute("from agentbook.book.run import as_loaded")
     for true in (
         "run.info.finished",
         "run.id in [each.id for each in book.runs('completed')]",
-        "agentbook.book.run.as_loaded(run).info.finished",
+        "as_loaded(run).info.finished",
         "run.id in book.prune(0, dry_run=True)",
         "run.resume() == 'ended'",
         "run.cancel() or run.info.finished",
