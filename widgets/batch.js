@@ -7,13 +7,16 @@ import { keep, keptFor, rendering } from "./shell.js";
 import { Tabs } from "./tabs.js";
 
 class BatchCard {
+  /** @type {Partial<ab.Batch>} */
   shown = {};
 
+  /** @param {ab.Model<ab.Batch | ab.Failure>} model @param {HTMLElement} el */
   constructor(model, el) {
     this.channel = new Channel(model, (message) => this.receive(message));
     this.head = make("div", { class: "ab-batch-head" }, "Loading the batch…");
     this.progress = make("progress", { "aria-label": "Progress" });
     this.summary = make("div");
+    /** @type {RunTable<ab.Batch["lines"][number]>} */
     this.table = new RunTable(this.channel, "Filter the rows", (line) => line.cells.map(inert));
     this.sample = make("div", { class: "ab-averages" });
     this.tablePane = make("div", { role: "tabpanel", "aria-label": "Table" }, this.summary, this.table.root);
@@ -30,11 +33,13 @@ class BatchCard {
     if (!this.shown.head) this.channel.send({ type: "snapshot" });
   }
 
+  /** @param {ab.Batch | ab.Failure} message */
   receive(message) {
     if (message.type === "error") this.summary.textContent = `✕ ${message.message}`;
     if (message.type === "snapshot") this.show(message);
   }
 
+  /** @param {ab.Batch} card */
   show(card) {
     const hasEnded = card.fraction === null && !this.progress.hidden;
     this.shown = card;
@@ -50,6 +55,7 @@ class BatchCard {
     if (hasEnded && this.graph) this.requestGraph();
   }
 
+  /** @param {string} name */
   showTab(name) {
     this.tablePane.hidden = name !== "table";
     this.graphPane.hidden = name !== "graph";
@@ -61,7 +67,7 @@ class BatchCard {
   requestGraph() {
     this.channel.send({ type: "graph" }, (reply) => {
       this.sample.textContent = reply.note ?? "";
-      this.graph.receive(reply);
+      this.graph.receive(/** @type {ab.Graph | ab.Failure} */ (reply));
     });
   }
 

@@ -20,6 +20,7 @@ const AGES = 30_000;
 const CARD_TABS = [["chat", "Chat"], ["timeline", "Timeline"], ["graph", "Graph"]];
 
 export class Card {
+  /** @param {ab.Model<ab.CardMessage>} model @param {HTMLElement} el */
   constructor(model, el) {
     this.model = model;
     this.id = viewName();
@@ -59,6 +60,7 @@ export class Card {
     if (!this.ready) this.send({ type: "snapshot" });
   }
 
+  /** @param {ab.Send} send */
   makeChat(send) {
     this.asks = new Asks(send);
     this.queue = new Queue(send);
@@ -72,6 +74,7 @@ export class Card {
     return [this.log.root, this.box.root, foot];
   }
 
+  /** @param {string} name */
   showTab(name) {
     this.drawer.close();
     for (const [each, pane] of this.panes) pane.hidden = each !== name;
@@ -85,6 +88,11 @@ export class Card {
     this.mount(part, Bar, this.root.appendChild(make("div")));
   }
 
+  /**
+   * @param {string} part
+   * @param {new (host: ab.Host, element: HTMLElement) => object} View
+   * @param {HTMLElement} element
+   */
   mount(part, View, element) {
     const host = {
       send: (message) => this.model.send({ id: `${this.id}.${part}`, ...message, part }),
@@ -109,6 +117,7 @@ export class Card {
     this.root.remove();
   }
 
+  /** @param {string} why */
   lose(why) {
     this.lost = true;
     for (const id of [...this.pending.keys()]) this.settle(id, `${why} Run this cell again, then retry.`);
@@ -131,6 +140,7 @@ export class Card {
     return make("button", { type: "button", class: `ab-${type}`, title, hidden: true, onclick }, label);
   }
 
+  /** @param {ab.Request} message @param {ab.Done} [done] @param {boolean} [quiet] */
   send(message, done, quiet) {
     this.requests += 1;
     const id = `${this.id}.${this.requests}`;
@@ -139,6 +149,7 @@ export class Card {
   }
 
   // Show a busy notice if the kernel does not acknowledge a request promptly, unless it is `quiet`.
+  /** @param {string} id @param {ab.Done} done */
   expect(id, done = () => {}, quiet = false) {
     const held = { done, late: false };
     held.timer = setTimeout(() => {
@@ -182,11 +193,13 @@ export class Card {
     if (this.busy.hidden || this.busy.textContent !== text) this.busy.textContent = this.busy.hidden ? "" : text;
   }
 
+  /** @param {string | undefined} error */
   showError(error) {
     this.error.hidden = !error;
     this.error.textContent = error ? `✗ ${error}` : "";
   }
 
+  /** @param {ab.CardMessage} message */
   on(message) {
     if (message.part) return this.toPart(message);
     if (message.id !== undefined && !String(message.id).startsWith(`${this.id}.`)) return undefined;
@@ -194,7 +207,7 @@ export class Card {
     const here = this.root.contains(focused);
     if (message.type === "heard") this.heard(message.id);
     else if (message.type === "snapshot") this.open(message);
-    else if (["done", "panel", "earlier"].includes(message.type)) this.settle(message.id, undefined, message);
+    else if (isCardReply(message)) this.settle(message.id, undefined, message);
     else if (message.type === "error") this.fail(message);
     else if (!this.ready) this.waiting.push(message);
     else this.change(message);
@@ -207,12 +220,13 @@ export class Card {
   keepFocus(focused) {
     const shown = (node) => this.root.contains(node) && !node.closest("[hidden]");
     if (shown(focused) && (focused !== this.defaultFocus || focused.value)) return;
-    const ask = this.asks.root.firstChild;
+    const ask = /** @type {HTMLElement | null} */ (this.asks.root.firstChild);
     const next = [ask?.querySelector("input") ?? ask, this.box.field, this.log.root].find(shown);
     this.defaultFocus = ask ? undefined : next;
     next?.focus();
   }
 
+  /** @param {ab.CardSnapshot} snapshot */
   open({ id, chat, hidden, drafts }) {
     this.ready = true;
     this.settle(id);
@@ -225,6 +239,7 @@ export class Card {
     this.waiting.splice(0).forEach((message) => this.change(message));
   }
 
+  /** @param {ab.CardUpdate} message */
   change(message) {
     if (message.type === "entry") this.log.update(message.entry);
     else if (message.type === "draft") this.log.draft(message.draft, message.at);
@@ -235,6 +250,7 @@ export class Card {
     else if (message.type === "frame") this.showFrame(message.frame);
   }
 
+  /** @param {ab.Chat} chat */
   showRun({ head: { run }, frame }) {
     this.run = run;
     this.frame = undefined;
@@ -251,6 +267,7 @@ export class Card {
     this.tabs.select(frame.tab);
   }
 
+  /** @param {ab.Frame} frame */
   showFrame(frame) {
     const before = this.frame ?? {};
     const changed = (...names) => names.some((name) => frame[name] !== before[name]);
@@ -277,11 +294,15 @@ export class Card {
     this.state.replaceChildren(`● ${label}`, since ? counting(since) : "");
   }
 
+  /** @param {ab.Failure} failure */
   fail({ id, message }) {
     this.settle(id, message);
     if (!this.ready) this.showError(message);
   }
 }
+
+/** @param {ab.CardMessage} message @returns {message is ab.CardReply} */
+const isCardReply = (message) => ["done", "panel", "earlier"].includes(message.type);
 
 function tabPane(label) {
   return make("div", { class: "ab-tab", role: "tabpanel", "aria-label": label });

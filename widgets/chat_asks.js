@@ -1,7 +1,7 @@
 // Pending requests: unknown outcomes, approvals, questions, limits and halted runs. Each is a card with its actions.
 
 import { formField } from "./chat_forms.js";
-import { inert, make, unsent } from "./dom.js";
+import { inert, make, targetOf, unsent } from "./dom.js";
 
 const TOOLBARS = 100; // px at the top of a notebook's window
 const SETTLE = 700; // ms, longer than a double click
@@ -73,7 +73,11 @@ const pointOf = (event) => `${event.clientX} ${event.clientY}`;
 const trackPointer = (event) => (pointer = pointOf(event));
 
 export class Asks {
+  /** @type {string | undefined} */
+  run = undefined; // set by the owner, so that unsent answers are kept apart by run
+
   // `send` sends a message, and calls back when it has succeeded or failed.
+  /** @param {ab.Send} send */
   constructor(send) {
     this.send = send;
     this.cards = new Map(); // key -> { said, node }
@@ -84,27 +88,30 @@ export class Asks {
     // When a button moves under a stationary pointer, the browser reports that the pointer has entered it.
     document.addEventListener("pointermove", trackPointer, true);
     this.root.addEventListener("pointerover", (event) => {
-      if (event.target.matches(".ab-answers button") && pointOf(event) === pointer) settle(event.target.parentNode);
+      if (targetOf(event).matches(".ab-answers button") && pointOf(event) === pointer) settle(targetOf(event).parentElement);
     });
   }
 
   // `detail` counts the clicks of a double click. It is 0 for the keyboard, which follows the focus and not the layout.
+  /** @param {MouseEvent} event */
   guardClick(event) {
-    const answers = event.target.closest(".ab-answers button")?.parentNode;
+    const answers = targetOf(event).closest(".ab-answers button")?.parentElement;
     if (answers && (event.detail > 1 || (event.detail === 1 && answers.hasAttribute("data-settling")))) event.stopPropagation();
   }
 
   // A held or repeated key must not also confirm the form or question that the first press opened.
+  /** @param {KeyboardEvent} event */
   guardKey(event) {
-    const decides = (event.key === "Enter" && !event.isComposing) || (event.key === " " && event.target.matches("button"));
+    const decides = (event.key === "Enter" && !event.isComposing) || (event.key === " " && targetOf(event).matches("button"));
     const repeated = event.repeat || event.timeStamp - this.pressed < SETTLE;
     this.pressed = decides ? event.timeStamp : undefined;
-    if (decides && repeated && event.target.closest(".ab-answers")) {
+    if (decides && repeated && targetOf(event).closest(".ab-answers")) {
       event.preventDefault();
       event.stopPropagation();
     }
   }
 
+  /** @param {ab.Ask[]} asks */
   show(asks) {
     settleMoved(this.root);
     const kept = new Map();
@@ -131,9 +138,10 @@ export class Asks {
     }
   }
 
+  /** @param {ab.Ask} ask */
   card(ask) {
-    const [question, ...rows] = ask.html ? inert(ask.html) : [make("b", { class: "ab-text" }, ask.title)];
-    const marked = (ask.held ?? []).map(([text, tag]) => (["b", "code", "ins", "del"].includes(tag) ? make(tag, {}, text) : text));
+    const [question, ...rows] = ask.html ? /** @type {Element[]} */ (inert(ask.html)) : [make("b", { class: "ab-text" }, ask.title)];
+    const marked = (ask.held ?? []).map(([text, tag]) => (["b", "code", "ins", "del"].includes(tag) ? make(/** @type {ab.Mark} */ (tag), {}, text) : text));
     const title = marked.length > 0 ? make("div", { class: "ab-text ab-held" }, ...marked) : question;
     const detail = ask.detail ? make("div", { class: "ab-text" }, ask.detail) : undefined;
     const answers = make("div", { class: "ab-answers" });
@@ -142,6 +150,7 @@ export class Asks {
     return card;
   }
 
+  /** @param {ab.Ask} ask @param {HTMLElement} answers */
   choices(ask, answers) {
     const now = (label, message) => make("button", { type: "button", onclick: () => this.go(ask, answers, message) }, label);
     const later = (form) => make("button", { type: "button", class: form.privileged && "ab-privileged", onclick: () => this.form(ask, answers, form) }, form.label);
@@ -172,10 +181,12 @@ export class Asks {
     settle(answers);
   }
 
+  /** @param {ab.Ask} ask */
   key(ask) {
     return `${this.run} ${ask.subject} ${ask.title}`;
   }
 
+  /** @param {ab.Ask} ask @param {string} label */
   field(ask, label) {
     const field = make("input", { type: "text", class: "ab-field", placeholder: label, "aria-label": label });
     field.value = unsent().get(this.key(ask))?.[label] ?? "";
@@ -204,6 +215,7 @@ export class Asks {
     (field ?? fields[0]?.control ?? button).focus();
   }
 
+  /** @param {ab.Ask} ask @param {HTMLElement} answers @param {ab.Request} message */
   go(ask, answers, message) {
     if (answers.hasAttribute("data-sending")) return;
     flag(answers, "data-sending", true);

@@ -6,9 +6,11 @@ const newRequest = () => `chat-${Date.now().toString(36)}-${Math.random().toStri
 
 export class Box {
   // `stop` is the Stop button, and `onSay` is called when the user sends a message.
+  /** @param {ab.Send} send @param {HTMLButtonElement} stop @param {() => void} onSay */
   constructor(send, stop, onSay) {
     this.stop = stop;
     this.onSay = onSay;
+    /** @type {Partial<ab.Box>} */
     this.box = {};
     this.send = send;
     this.field = make("textarea", { class: "ab-field", rows: 1, "aria-label": "message to the run" });
@@ -27,6 +29,7 @@ export class Box {
     });
   }
 
+  /** @param {string} run */
   of(run) {
     this.run = run;
     this.typed = unsent().get(run) ?? { text: this.field.value };
@@ -34,6 +37,7 @@ export class Box {
   }
 
   // A box that contains text stays visible, whatever the state of the run.
+  /** @param {Partial<ab.Box>} box */
   show(box) {
     this.box = box;
     const steers = box.mode === "steer";
@@ -44,17 +48,19 @@ export class Box {
     this.field.hidden = (!box.mode || box.only_if_typed) && !this.field.value;
     this.first.hidden = this.field.hidden || !box.mode;
     this.later.hidden = this.field.hidden || !steers;
-    this.line.hidden = this.field.hidden && this.stop.hidden;
+    this.line.hidden = Boolean(this.field.hidden && this.stop.hidden);
     this.over.textContent = box.mode ? "" : box.hint;
     this.over.hidden = !this.over.textContent;
     this.root.hidden = this.line.hidden && this.over.hidden;
   }
 
+  /** @param {boolean} offered */
   offerStop(offered) {
     this.stop.hidden = !offered;
     this.show(this.box);
   }
 
+  /** @param {KeyboardEvent} event */
   key(event) {
     if (event.key === "Enter" && !event.shiftKey && !event.isComposing && this.box?.mode) {
       event.preventDefault();
@@ -92,15 +98,18 @@ export class Box {
 }
 
 export class Queue {
+  /** @param {ab.Send} send */
   constructor(send) {
     this.send = send;
     this.root = make("div");
   }
 
+  /** @param {ab.InputStatus[]} queue */
   show(queue) {
     this.root.replaceChildren(...queue.filter((input) => input.unread).map((input) => this.message(input)));
   }
 
+  /** @param {ab.InputStatus} input */
   message(input) {
     const by = make("div", { class: input.by ? "ab-by" : "ab-spoken" }, bdi(input.by ?? "you"), ":");
     const state = `${input.mode.replace("_", "-")}, ${input.delivery} `;
@@ -109,6 +118,7 @@ export class Queue {
     return make("div", { class: `ab-entry ab-person ab-said ab-${input.mode}` }, by, text, delivery);
   }
 
+  /** @param {ab.InputStatus} input */
   withdraw(input) {
     const title = "Withdraws the message if the agent has not read it yet.";
     const label = `Withdraw “${input.text.slice(0, 40)}”`;

@@ -2,7 +2,7 @@
 
 import { Forker } from "./chat_forms.js";
 import { Panel } from "./chat_panel.js";
-import { inert, make, plural } from "./dom.js";
+import { inert, make, plural, targetOf } from "./dom.js";
 
 const STUCK = 24; // within this many pixels of the end, the transcript scrolls automatically
 const REPLAY_STEP = 350; // milliseconds
@@ -23,6 +23,7 @@ function highlightReplay(held, old) {
   node.addEventListener("animationend", () => node.classList.remove("ab-replaying"));
 }
 
+/** @param {string} what @param {() => string} text */
 export function copyButton(what, text) {
   const onclick = async () => {
     try {
@@ -37,6 +38,7 @@ export function copyButton(what, text) {
 }
 
 // Build the nodes of a message, with a button on each code block.
+/** @param {string} html */
 function formatted(html) {
   const holder = make("div", {}, ...inert(html));
   for (const code of holder.querySelectorAll(".ab-md pre")) {
@@ -44,11 +46,12 @@ function formatted(html) {
     code.replaceWith(block);
     block.append(code);
   }
-  return holder.firstChild;
+  return /** @type {HTMLElement} */ (holder.firstChild);
 }
 
 export class Transcript {
   // `pending` has the elements that follow the newest message.
+  /** @param {ab.Send} send @param {...HTMLElement} pending */
   constructor(send, ...pending) {
     this.send = send;
     this.entries = new Map(); // id -> { entry, node, panel }
@@ -67,8 +70,8 @@ export class Transcript {
       this.root.addEventListener(type, () => (this.isHandled = true), { passive: true });
     }
     // A row that the user opens must stay in sight.
-    this.list.addEventListener("click", ({ target }) => {
-      if (target.closest("summary, button")) this.follows = false;
+    this.list.addEventListener("click", (event) => {
+      if (targetOf(event).closest("summary, button")) this.follows = false;
     });
     // Observe sizes and not messages, because a picture gets its height later.
     this.sizes = new window.ResizeObserver(() => this.resized());
@@ -109,6 +112,7 @@ export class Transcript {
   }
 
   // Entries that are already shown keep their nodes, so that a reconnection closes no panel.
+  /** @param {ab.Entry[]} entries @param {number} hidden @param {ab.Draft[]} drafts */
   open(entries, hidden, drafts) {
     const ids = new Set(entries.map(({ id }) => id));
     keepOnly(this.entries, ids);
@@ -123,10 +127,14 @@ export class Transcript {
     this.more.textContent = `Show ${plural(hidden, "earlier message")}`;
   }
 
+  oldest() {
+    return /** @type {HTMLElement | null} */ (this.list.firstChild);
+  }
+
   earlier() {
-    const oldest = this.list.firstChild;
+    const oldest = this.oldest();
     this.send({ type: "earlier", before: oldest.dataset.entry }, (error, reply) => {
-      if (error || oldest.dataset.entry !== this.list.firstChild?.dataset.entry) return;
+      if (error || oldest.dataset.entry !== this.oldest()?.dataset.entry) return;
       const height = this.root.scrollHeight;
       this.list.prepend(...reply.entries.map((entry) => this.node(entry)));
       this.hide(reply.hidden);
@@ -138,13 +146,15 @@ export class Transcript {
     return this.entries.get(node.dataset.entry).entry.seq;
   }
 
+  /** @param {ab.Entry} entry */
   update(entry) {
     const isNew = !this.entries.has(entry.id);
-    if (isNew && !this.more.hidden && entry.seq <= this.seqOf(this.list.firstChild)) return;
+    if (isNew && !this.more.hidden && entry.seq <= this.seqOf(this.oldest())) return;
     this.put(entry);
     if (isNew && entry.kind === "model") this.entries.forEach(({ panel }) => panel?.unread && panel.load());
   }
 
+  /** @param {ab.Entry} entry */
   put(entry) {
     const old = this.entries.get(entry.id);
     const stays = old?.entry.seq === entry.seq;
@@ -169,6 +179,7 @@ export class Transcript {
     node.dataset.entry = entry.id;
     const held = { entry, node, panel: old?.panel };
     this.entries.set(entry.id, held);
+    /** @type {HTMLDetailsElement | null} */
     const row = node.querySelector(".ab-opens");
     if (row) {
       row.addEventListener("toggle", () => this.fill(row, held));
@@ -190,6 +201,7 @@ export class Transcript {
   }
 
   // Show streamed text, until the recorded entry replaces it.
+  /** @param {ab.Draft} draft @param {number} at */
   draft({ id, text }, at) {
     if (!this.drafts.has(id)) this.drafts.set(id, { node: this.live.appendChild(make("div")), html: "" });
     const held = this.drafts.get(id);
@@ -200,6 +212,7 @@ export class Transcript {
     end?.append(make("span", { class: "ab-caret", "aria-hidden": "true" }, "▍"));
   }
 
+  /** @param {string[]} ids */
   keepDrafts(ids) {
     keepOnly(this.drafts, new Set(ids));
   }

@@ -3,6 +3,7 @@
 import { bdi, make, viewName } from "./dom.js";
 
 // Return a field's row, and `changed`, which returns its new value as JSON, or undefined if the user has kept the old one.
+/** @param {ab.FormField} field */
 export function formField({ label, text, is_json: isJson, hint, choices }) {
   const options = [...new Set([...choices, text])].map((choice) => make("option", { value: choice }, choice));
   const control = choices.length > 0 ? make("select", {}, ...options) : make("textarea", { rows: 1, spellcheck: "false" });
@@ -22,7 +23,9 @@ const FORK_NOTE =
 // The "Edit and fork" `button` of a call, and its `form`. The button's label is in the style sheet, so that it is not
 // copied with a message.
 export class Forker {
+  /** @param {string} position @param {ab.Send} send */
   constructor(position, send) {
+    /** @type {ab.Send} */
     this.send = (message, done) => send({ position, tab: this.tab, ...message }, done);
     const onclick = (event) => event.detail > 1 || (this.form.hidden ? this.open() : this.close());
     const labelled = { "aria-label": "Edit and fork", "aria-expanded": "false" };
@@ -32,6 +35,7 @@ export class Forker {
   }
 
   // The form edits what the panel shows: the instructions on a request, and the call's outcome on every other tab.
+  /** @param {string} tab */
   follow(tab) {
     const isOtherValue = (tab === "request") !== (this.tab === "request");
     this.tab = tab;
@@ -57,6 +61,7 @@ export class Forker {
     this.button.focus();
   }
 
+  /** @param {ab.Reply} reply */
   show({ field, refusal }) {
     const editor = field && formField({ ...field, hint: field.is_json ? "JSON" : "" });
     const request = viewName(); // a repeated request opens the same fork
@@ -80,6 +85,7 @@ export class Forker {
 
 // The "Sample 20×" `button` of a model call. Its `form` shows the cost, and sends nothing until that is confirmed.
 export class Sampler {
+  /** @param {string} position @param {ab.Send} send */
   constructor(position, send) {
     this.ask = (type, show) => {
       const done = (error, reply) => this.form.replaceChildren(...(error ? [wrong(error)] : show(reply.text)));

@@ -6,6 +6,7 @@ import { Tabs } from "./tabs.js";
 
 export class Panel {
   // `preview` is shown until the tabs arrive, because a request waits while the kernel runs a cell.
+  /** @param {{ position: string, kind: string }} call @param {ab.Send} send @param {Element[]} preview */
   constructor({ position, kind }, send, preview = []) {
     this.position = position;
     this.send = send;
@@ -33,6 +34,7 @@ export class Panel {
     this.send({ type: "panel", position: this.position }, done, true);
   }
 
+  /** @param {ab.Reply} reply */
   show({ tabs }) {
     const focused = this.tabs.root.contains(document.activeElement);
     this.contents = new Map(tabs.map(([name, , html]) => [name, html]));
@@ -46,6 +48,7 @@ export class Panel {
 
 // The panel of a call that the user has opened from the timeline or the graph.
 export class Drawer {
+  /** @param {ab.Send} send @param {ab.ShowError} showError */
   constructor(send, showError) {
     this.send = send;
     this.showError = showError;
@@ -53,9 +56,10 @@ export class Drawer {
     this.root.addEventListener("keydown", (event) => event.key === "Escape" && this.close());
   }
 
+  /** @param {string} position @param {(panel: Panel) => void} onOpen */
   open(position, onOpen = () => {}) {
     this.position = position;
-    this.opener = this.root.getRootNode().activeElement;
+    this.opener = /** @type {HTMLElement | null} */ (this.root.getRootNode().activeElement);
     this.send({ type: "panel", position }, (error, reply) => {
       this.showError(error);
       if (error || position !== this.position) return;

@@ -4,11 +4,14 @@
 import { bdi, confirming, inert, make } from "./dom.js";
 
 const AGENT_CHANGED = "The agent has changed since this run started.";
-const NO_CELL = { tries: [], unfinished: [], changes: [] };
+/** @type {ab.CellFacts} */
+const NO_CELL = { tries: [], number: 0, unfinished: [], changes: [], unsafe: "" };
 
 export class Tries {
   // `root` belongs in the card's header, and `notices` and `comparison` below that.
+  /** @param {ab.Send} send @param {ab.ShowError} showError */
   constructor(send, showError) {
+    /** @type {ab.Send} */
     this.send = (message, done) => {
       send(message, (error, reply) => {
         showError(error);
@@ -78,6 +81,7 @@ export class Tries {
   }
 
   // `before` is the previous frame of the same run. Write only what differs: a screen reader announces every write.
+  /** @param {ab.Frame} frame @param {Partial<ab.Frame>} before */
   show(frame, before) {
     const differs = (name) => JSON.stringify(frame[name]) !== JSON.stringify(before[name]);
     const changed = (...names) => !before.title || names.some(differs);
@@ -100,6 +104,7 @@ export class Tries {
     if (changed("state", "ended")) this.showComparison(!this.comparison.hidden && !this.root.hidden);
   }
 
+  /** @param {ab.CellFacts} cell */
   showCell({ tries, number, unfinished, unsafe }) {
     this.steps.hidden = tries.length < 2;
     this.position.textContent = this.steps.hidden ? "" : `try ${number} of ${tries.length}`;
@@ -115,8 +120,9 @@ export class Tries {
   }
 }
 
+/** @param {ab.Change} change */
 function changeRow({ part, pieces }) {
-  const marked = pieces.map(([text, change]) => (["del", "ins"].includes(change) ? make(change, {}, text) : text));
+  const marked = pieces.map(([text, change]) => (["del", "ins"].includes(change) ? make(/** @type {ab.Mark} */ (change), {}, text) : text));
   const difference = marked.length > 0 ? make("bdi", {}, ...marked) : bdi("changed");
   return make("div", { class: "ab-change" }, bdi(part), " ", difference);
 }

@@ -17,6 +17,7 @@ const SIGNALS = [["crash", "killed (SIGKILL)"], ["stall", "frozen (SIGSTOP)"]];
 const PREDICTIONS = [["", "nothing"], ["0", "no refund"], ["1", "one refund"], ["2", "two refunds"]];
 
 class LaboratoryBar {
+  /** @param {ab.Host} host @param {HTMLElement} element */
   constructor(host, element) {
     this.host = host;
     this.element = element;
@@ -27,6 +28,7 @@ class LaboratoryBar {
 
   close() {}
 
+  /** @param {ab.LaboratoryMessage} message */
   receive(message) {
     if (message.type === "snapshot" && !this.choices) this.build(message);
     if (!this.choices || message.type === "snapshot") return;
@@ -36,6 +38,7 @@ class LaboratoryBar {
     if (message.type === "error") this.status.textContent = `✗ ${message.message}`;
   }
 
+  /** @param {ab.LaboratoryForm} choices */
   build(choices) {
     this.choices = choices;
     this.text = make("input", { class: "ab-field", type: "text", "aria-label": "First message" });
@@ -60,6 +63,7 @@ class LaboratoryBar {
     this.element.parentNode.prepend(this.element);
   }
 
+  /** @param {ab.LaboratoryForm} choices */
   makeSettings({ agents, failpoints, declarations }) {
     this.selects = {};
     const choice = (name, label, options) => {
@@ -127,7 +131,7 @@ class LaboratoryBar {
   revealCard() {
     const { top, bottom } = this.element.getBoundingClientRect();
     const isWatched = top > 0 && bottom < window.innerHeight;
-    if (isWatched) this.element.parentNode.scrollIntoView({ block: "nearest", behavior: "smooth" });
+    if (isWatched) this.element.parentElement.scrollIntoView({ block: "nearest", behavior: "smooth" });
   }
 
   showPlan() {
@@ -156,6 +160,7 @@ class LaboratoryBar {
 const settingOption = ([value, label = value]) => make("option", { value }, label);
 
 class Laboratory extends Card {
+  /** @param {ab.Model<ab.CardMessage>} model @param {HTMLElement} el */
   constructor(model, el) {
     super(model, el);
     this.root.classList.add("ab-crashlab");

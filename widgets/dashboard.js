@@ -16,10 +16,12 @@ const RESUMABLE = new Set(["halted", "running", "rolling_back"]);
 const actionButton = (label, onclick, name) => make("button", { type: "button", class: name, onclick }, label);
 
 // A screen reader announces every write, even of the same text.
+/** @param {HTMLElement} node @param {string} text */
 function announce(node, text) {
   if (node.textContent !== text) node.textContent = text;
 }
 
+/** @param {ab.RunLine & { age: string }} line */
 function dashboardCells(line) {
   const note = (text) => text && make("small", {}, " ", bdi(text));
   const isAskedAbove = line.asks.length > 0;
@@ -35,9 +37,11 @@ function dashboardCells(line) {
 }
 
 class Dashboard {
+  /** @type {ab.RunLine[]} */
   lines = [];
   sorting = {};
 
+  /** @param {ab.Model<ab.DashboardMessage>} model @param {HTMLElement} el */
   constructor(model, el) {
     this.channel = new Channel(model, (message) => this.receive(message));
     this.title = make("b", {}, "Runs");
@@ -93,6 +97,7 @@ class Dashboard {
     this.channel.send({ type, runs }, (reply) => announce(this.report, reply.report ?? reply.message));
   }
 
+  /** @param {ab.DashboardMessage} message */
   receive(message) {
     if (message.type === "error") announce(this.alarm, message.message);
     if (message.type === "snapshot") {
@@ -103,6 +108,7 @@ class Dashboard {
     if (message.type === "runs" && this.state) this.update(message);
   }
 
+  /** @param {ab.Dashboard} state */
   update(state) {
     const known = new Map([...this.lines, ...state.lines].map((line) => [line.run, line]));
     const losesFocus = state.batch !== this.state?.batch && this.root.querySelector(":focus");
@@ -132,6 +138,7 @@ class Needs {
   requests = new Map(); // run -> { node, asks, waited }
   groups = new Map(); // agent and cause -> { node, runs, isOpen }, for each group of equal halts
 
+  /** @param {Dashboard} dashboard */
   constructor(dashboard) {
     this.dashboard = dashboard;
     this.halts = make("div", { class: "ab-asks" });
@@ -186,6 +193,7 @@ class Needs {
     group.node.replaceChildren(title, make("div", { class: "ab-text" }, cause), answers);
   }
 
+  /** @param {ab.RunLine} line */
   drawRequests(line) {
     if (!this.requests.has(line.run)) this.addRequests(line);
     const { asks, waited } = this.requests.get(line.run);
@@ -195,6 +203,7 @@ class Needs {
     waited.textContent = text === "now" ? "" : ` · waiting for ${text}`;
   }
 
+  /** @param {ab.RunLine} line */
   addRequests({ run, name, agent }) {
     const delayed = make("span", { class: "ab-busy", role: "status" });
     const asks = new Asks((message, ended) => {

@@ -1,16 +1,24 @@
 // DOM helpers for all widgets. Text from models, tools and users is untrusted, and is never inserted as markup.
 
+/**
+ * @template {keyof HTMLElementTagNameMap} Tag
+ * @param {Tag} tag
+ * @param {ab.Attributes} attributes
+ * @param {...ab.Child} children
+ * @returns {HTMLElementTagNameMap[Tag]}
+ */
 export function make(tag, attributes = {}, ...children) {
   const node = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
     if (value === undefined || value === false) continue;
-    if (name === "onclick") node.addEventListener("click", value);
+    if (name === "onclick") node.addEventListener("click", /** @type {EventListener} */ (value));
     else node.setAttribute(name, value === true ? "" : String(value));
   }
   node.append(...children.filter((child) => child !== undefined && child !== ""));
   return node;
 }
 
+/** @param {string | undefined} text */
 export const bdi = (text) => make("bdi", {}, text);
 
 const INERT_TAGS = new Set(
@@ -19,17 +27,20 @@ const INERT_TAGS = new Set(
   munder munderover semantics button rect svg`.split(/\s+/),
 );
 const INERT_CLASS = /^(ab|agentbook)-[\w-]+$/; // another class, such as mathjax_process, could mean something to the page
+/** @type {(names: string, pattern: RegExp) => [string, RegExp][]} */
+const allowing = (names, pattern) => names.split(" ").map((name) => [name, pattern]);
 const INERT_ATTRIBUTES = new Map([
   ["href", /^(https?:|mailto:)/i],
   ["src", /^data:image\/(png|jpeg|gif|webp);base64,[A-Za-z0-9+/=]*$/],
   ["tabindex", /^(0|-1)$/],
   ["type", /^button$/],
-  ..."aria-current aria-hidden aria-label data-column data-position scope".split(" ").map((name) => [name, /^/]),
-  ..."height rx width x".split(" ").map((name) => [name, /^[\d.]+%?$/]),
-  ..."accent alt colspan display linethickness open start stretchy title".split(" ").map((name) => [name, /^/]),
+  ...allowing("aria-current aria-hidden aria-label data-column data-position scope", /^/),
+  ...allowing("height rx width x", /^[\d.]+%?$/),
+  ...allowing("accent alt colspan display linethickness open start stretchy title", /^/),
 ]);
 
 // The server has already escaped all text in its HTML. As a second defence, copy only allowed elements and attributes.
+/** @param {string} html @returns {(Element | string)[]} */
 export function inert(html) {
   const { body } = new DOMParser().parseFromString(html, "text/html");
   return [...body.childNodes].map(inertNode);
@@ -44,12 +55,13 @@ function inertNode(node) {
   }
   const classes = [...node.classList].filter((name) => INERT_CLASS.test(name));
   if (classes.length > 0) copy.classList.add(...classes);
-  if (copy.href) Object.assign(copy, { title: copy.href, target: "_blank", rel: "noopener noreferrer" });
+  if ("href" in copy && copy.href) Object.assign(copy, { title: copy.href, target: "_blank", rel: "noopener noreferrer" });
   copy.append(...[...node.childNodes].map(inertNode));
   return copy;
 }
 
 // A button for an action that cannot be undone. The first click asks, and a second one acts, unless it is a double click.
+/** @param {string} label @param {() => void} act */
 export function confirming(label, act) {
   const reset = () => {
     button.textContent = label;
@@ -67,9 +79,11 @@ export function confirming(label, act) {
   return button;
 }
 
+/** @param {number} count @param {string} noun */
 export const plural = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
 
 // An elapsed time such as " · 5 s", which updates while it is in the page. It is hidden from screen readers.
+/** @param {string} since */
 export function counting(since) {
   const node = make("span", { class: "ab-counting", "aria-hidden": "true" });
   const count = () => {
@@ -85,6 +99,10 @@ export function counting(since) {
 // A unique prefix for a view's request ids, by which it recognizes its own replies.
 let views = 0;
 export const viewName = () => `v${(views += 1)}-${Math.random().toString(36).slice(2)}`;
+
+// The element that an event of a view's own markup comes from.
+/** @param {Event} event */
+export const targetOf = (event) => /** @type {HTMLElement} */ (event.target);
 
 // Unsent text. It is stored on the window, so that it survives when a view's cell is run again.
 export const unsent = () => (window[Symbol.for("agentbook.unsent")] ??= new Map());

@@ -7,11 +7,16 @@ const NODE_STEPS = { ArrowUp: -1, ArrowLeft: -1, ArrowDown: 1, ArrowRight: 1, Ho
 const graphButton = (label, onclick) => make("button", { type: "button", onclick }, label);
 
 export class GraphTab {
+  /** @type {ab.GraphForm[]} */
   forms = []; // the default form comes first
+  /** @type {string | undefined} */
   chosen = undefined; // the name of the form that the user has switched to
+  /** @type {ab.GraphForm | undefined} */
   shown = undefined;
+  /** @type {SVGElement[]} */
   nodes = []; // the elements that open a call, in the order of the run
 
+  /** @param {ab.Host} host @param {HTMLElement} element */
   constructor(host, element) {
     this.host = host;
     this.drawing = make("div", { class: "ab-drawing", role: "group", "aria-label": "Graph", tabindex: 0 });
@@ -29,6 +34,7 @@ export class GraphTab {
     this.root.remove();
   }
 
+  /** @param {ab.Graph | ab.Failure} message */
   receive(message) {
     if (message.type === "error") this.notice.textContent = message.message;
     if (message.type !== "graph") return;
@@ -68,6 +74,7 @@ export class GraphTab {
     this.nodes.find((node) => node.dataset.position === focused)?.focus({ preventScroll: true });
   }
 
+  /** @param {SVGElement} node @param {ab.GraphNode} call */
   activate(node, { label, position }) {
     node.setAttribute("role", "button");
     node.setAttribute("aria-label", label);

@@ -6,6 +6,7 @@ import { rendering } from "./shell.js";
 import { TimelineTab } from "./timeline.js";
 
 class LoadedRunView {
+  /** @param {ab.Model} model @param {HTMLElement} el */
   constructor(model, el) {
     this.model = model;
     this.name = viewName();
@@ -23,6 +24,7 @@ class LoadedRunView {
     this.timeline = new TimelineTab(host, pane);
   }
 
+  /** @param {ab.Request} message @param {ab.Done} [done] */
   requestPanel(message, done) {
     this.awaited = { id: `${this.name}.${message.position}`, done };
     this.model.send({ ...message, id: this.awaited.id });

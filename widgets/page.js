@@ -102,6 +102,7 @@ function runsScreen(pending, batch, mayStart) {
   return { model, query, tell, form };
 }
 
+/** @type {ab.Caller | undefined} */
 let caller; // the token's owner, once the gateway has identified it
 let screen;
 let connection;
@@ -131,7 +132,7 @@ function navigate() {
 function openScreen() {
   if (caller.run && !location.hash.startsWith("#/runs/")) history.replaceState(null, "", addressOf(caller.run));
   const address = location.hash || "#/";
-  for (const link of nav.children) link.setAttribute("aria-current", link.hash === address && "page");
+  for (const link of /** @type {HTMLAnchorElement[]} */ ([...nav.children])) link.setAttribute("aria-current", link.hash === address && "page");
   const run = new URLSearchParams(address.replace("#/runs/", "run=")).get("run");
   const batch = new URLSearchParams(address.replace("#/batches/", "batch=")).get("batch") ?? "";
   main.focus({ preventScroll: true });
@@ -171,13 +172,14 @@ async function follow(signal) {
   }
 }
 
+/** @param {ab.Caller | undefined} found */
 function showCaller(found) {
   caller = found;
   const may = caller?.may ?? [];
   document.body.dataset.may = may.join(" ");
   nav.hidden = !caller || Boolean(caller.run);
   who.hidden = !caller;
-  who.firstChild.replaceChildren(bdi(caller?.name), may.includes("run") ? "" : may.includes("talk") ? " · may answer" : " · may read");
+  who.firstElementChild.replaceChildren(bdi(caller?.name), may.includes("run") ? "" : may.includes("talk") ? " · may answer" : " · may read");
 }
 
 function notice(title, ...parts) {
@@ -185,6 +187,7 @@ function notice(title, ...parts) {
   main.append(make("section", { class: "page-panel" }, make("h2", {}, make("span", { role: "alert" }, title)), ...parts));
 }
 
+/** @param {Problem} problem */
 function refused({ status, message }) {
   if (status === 401) askForLink("This link is invalid.", "It has expired, was revoked, or is incomplete. ");
   else if (!caller) askForLink("This link does not give access to the page.", `${message} `);

@@ -5,6 +5,7 @@ const TIMEOUT = 40_000; // milliseconds; the gateway sends a keep-alive every 15
 const RETRY = 1000;
 
 export class Problem extends Error {
+  /** @param {ab.Problem} problem */
   constructor({ status, code, detail, hint }) {
     super([detail, hint].filter(Boolean).join(" "));
     this.status = status;
@@ -24,13 +25,15 @@ function stores() {
   }
 }
 
-const allowsMore = (one, other) => (Boolean(other.run) - Boolean(one.run) || one.may.length - other.may.length) > 0;
+/** @param {ab.Caller} one @param {ab.Caller} other */
+const allowsMore = (one, other) => (Number(!one.run) - Number(!other.run) || one.may.length - other.may.length) > 0;
 
 export const token = {
   value: stores().map((store) => store.getItem(KEY)).find(Boolean),
   ofBrowser: () => stores()[1]?.getItem(KEY),
   // Replace the browser's token only if it is invalid or permits less, so that trying a colleague's link signs nobody
   // out.
+  /** @param {ab.Caller} caller */
   async keep(caller) {
     const [tab, browser] = stores();
     const [value, held] = [token.value, token.ofBrowser()];
@@ -53,6 +56,7 @@ async function fetched(path, options, bearer = token.value) {
 }
 
 // Send a GET request, or POST a JSON string. Throws a `Problem`.
+/** @param {string} path @param {string} [body] @param {string} [bearer] */
 export async function request(path, body, bearer) {
   try {
     return await (await fetched(path, { method: body ? "POST" : "GET", body, signal: AbortSignal.timeout(TIMEOUT) }, bearer)).json();
@@ -62,6 +66,7 @@ export async function request(path, body, bearer) {
 }
 
 // Save a response as a file. A plain link cannot do this, because it would not send the token.
+/** @param {string} path */
 export async function download(path) {
   try {
     const response = await fetched(path, { signal: AbortSignal.timeout(TIMEOUT) });
@@ -76,6 +81,7 @@ export async function download(path) {
 }
 
 // Yield the data of server-sent events. Always ends by throwing a `Problem`, even if the stream closes or times out.
+/** @param {string} path @param {AbortSignal} signal */
 export async function* events(path, signal) {
   const ended = new AbortController();
   const patience = () => setTimeout(() => ended.abort(), TIMEOUT);

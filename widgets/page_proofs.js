@@ -3,6 +3,7 @@
 import { make } from "./dom.js";
 import { download, request } from "./page_client.js";
 
+/** @param {string} run */
 export function proofForm(run) {
   const id = encodeURIComponent(run);
   const calls = make("select", { "aria-label": "call to prove" });

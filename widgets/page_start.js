@@ -19,6 +19,7 @@ function asJson(text) {
 }
 
 export class StartForm {
+  /** @param {(run: string) => void} started */
   constructor(started) {
     this.started = started;
     this.agent = make("select", { "aria-label": "agent or workflow" });
@@ -47,6 +48,7 @@ export class StartForm {
   }
 
   // Called on every connection, because a restarted server may have different agents.
+  /** @param {ab.Caller["agents"]} agents */
   offer(agents) {
     this.agents = agents;
     const chosen = this.agent.value;
@@ -75,7 +77,8 @@ export class StartForm {
       unsent().delete(StartForm);
       if (this.root.isConnected) this.started(run);
     } catch (problem) {
-      this.error.textContent = `✗ ${problem.message}${problem.final ? "" : " Press Start again: the run is not started twice."}`;
+      const { message, final } = /** @type {import("./page_client.js").Problem} */ (problem);
+      this.error.textContent = `✗ ${message}${final ? "" : " Press Start again: the run is not started twice."}`;
     }
   }
 }

@@ -11,6 +11,7 @@ function isOpen(box) {
 
 // A widget's messages wait until the cell ends, but our prompt reads the input channel meanwhile. So send a copy there.
 // Return the message for the usual channel, with a token by which the kernel handles only one of the two.
+/** @param {ab.Model} model @param {HTMLElement} el @param {ab.Request} message */
 export function copyToPrompt(model, el, message) {
   const kernel = model.widget_manager?.kernel;
   const boxes = boxesIn(el.closest(".jp-Notebook"));
@@ -21,6 +22,7 @@ export function copyToPrompt(model, el, message) {
 }
 
 // A kernel cannot withdraw a prompt that was answered elsewhere, and JupyterLab runs no cell while one is pending.
+/** @param {ab.Kernel} kernel @param {HTMLElement} el */
 export function closeStalePrompts(kernel, el) {
   const boxes = boxesIn(el.closest(".jp-Notebook"));
   const stale = boxes.filter((box) => isOurs(box) && !isOpen(box));

@@ -3,11 +3,13 @@
 import { bdi, make, plural, viewName } from "./dom.js";
 
 // Sends a view's requests, and passes each reply to its callback. All other messages go to `onUpdate`.
+/** @template {ab.Message} Update */
 export class Channel {
   prefix = `${viewName()}.`;
   sent = 0;
   callbacks = new Map();
 
+  /** @param {ab.Model<Update>} model @param {(message: Update) => void} onUpdate */
   constructor(model, onUpdate) {
     this.model = model;
     this.receive = (message) => {
@@ -19,6 +21,7 @@ export class Channel {
     model.on("msg:custom", this.receive);
   }
 
+  /** @param {ab.Request} message @param {(reply: ab.Reply) => void} [onReply] */
   send(message, onReply) {
     this.sent += 1;
     const id = this.prefix + this.sent;
@@ -31,11 +34,13 @@ export class Channel {
   }
 }
 
+/** @template {ab.Line} Line */
 export class RunTable {
   rows = new Map(); // run -> its row
   columns = [];
 
   // `cellsOf(line)` returns the contents of the cells that follow a line's name.
+  /** @param {Channel<ab.Message>} channel @param {string} hint @param {(line: Line) => ab.Child[][]} cellsOf */
   constructor(channel, hint, cellsOf) {
     this.channel = channel;
     this.cellsOf = cellsOf;
@@ -52,6 +57,7 @@ export class RunTable {
   }
 
   // Each heading is a text or an element.
+  /** @param {ab.Child[]} headings */
   setColumns(headings) {
     const cells = headings.map((heading) => make("th", { scope: "col" }, heading));
     this.columns = cells.map((cell) => cell.textContent);
@@ -60,6 +66,7 @@ export class RunTable {
 
   // A line has a `run` and a `name`. If it has `size`, it stands for the runs of its `batch`.
   // `more` rows are hidden, and a table that `isFull` cannot show them.
+  /** @param {Line[]} lines @param {number} more */
   show(lines, more, isFull = false) {
     const focused = this.table.querySelector(":focus");
     const runs = new Set(lines.map((line) => line.run));
@@ -99,7 +106,9 @@ export class RunTable {
   }
 }
 
+/** @template {ab.Line} Line */
 class RunRow {
+  /** @param {RunTable<Line>} table */
   constructor(table) {
     this.table = table;
     this.button = make("button", { class: "ab-run", type: "button", onclick: () => this.toggle() });
@@ -108,6 +117,7 @@ class RunRow {
     this.root = make("tbody", {}, make("tr", { class: "ab-line" }, name, ...this.cells));
   }
 
+  /** @param {Line} line */
   show(line) {
     if (JSON.stringify(line) === JSON.stringify(this.line)) return;
     this.line = line;

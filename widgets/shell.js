@@ -7,9 +7,13 @@ const LOOK_AT_KERNEL = 1000; // milliseconds
 
 const KEPT = 2000; // the maximum number of messages buffered for views that open later
 
+/** @type {("keydown" | "keyup" | "keypress")[]} */
+const KEY_EVENTS = ["keydown", "keyup", "keypress"];
+
 const kept = new Map(); // model key -> the updates since its newest snapshot
 
 // Buffer a model's updates from its creation, which precedes all its views.
+/** @param {ab.Model} model */
 export function keep(model) {
   const key = model.get("key");
   const messages = [];
@@ -28,15 +32,23 @@ export function keep(model) {
   return forget;
 }
 
+/** @type {<M extends ab.Message>(model: ab.Model<M>) => M[]} */
 export const keptFor = (model) => kept.get(model.get("key")) ?? [];
 
 // Keep keystrokes from the notebook, whose shortcuts delete, run and insert cells.
+/** @param {KeyboardEvent} event */
 function keepFromNotebook(event) {
   const command = event.ctrlKey || event.metaKey || event.altKey;
   if (!command || event.key === "Enter") event.stopPropagation();
 }
 
+/** @template {ab.Message} Incoming */
 class Shell {
+  /**
+   * @param {ab.ViewClass<Incoming>} View
+   * @param {ab.Model<Incoming>} model
+   * @param {HTMLElement} el
+   */
   constructor(View, model, el) {
     this.model = model;
     this.el = el;
@@ -58,9 +70,10 @@ class Shell {
     reconnect(model);
     this.stopSaving = keepSaved(model);
     this.view = new View(this.forView(), el);
-    for (const name of ["keydown", "keyup", "keypress"]) this.view.root.addEventListener(name, keepFromNotebook);
+    for (const name of KEY_EVENTS) this.view.root.addEventListener(name, keepFromNotebook);
   }
 
+  /** @returns {ab.Model<Incoming>} */
   forView() {
     return {
       widget_manager: this.model.widget_manager,
@@ -71,16 +84,18 @@ class Shell {
     };
   }
 
+  /** @param {ab.Request} message */
   send(message) {
     try {
       if (!this.gone) return this.model.send(copyToPrompt(this.model, this.el, message));
     } catch (error) {
-      queueMicrotask(() => this.lose(`The kernel cannot be reached (${error.message}).`));
+      queueMicrotask(() => this.lose(`The kernel cannot be reached (${/** @type {Error} */ (error).message}).`));
     }
     const { id, part } = message;
     return queueMicrotask(() => this.tell({ type: "error", id, part, message: `${this.gone} Run this cell again, then retry.` }));
   }
 
+  /** @param {string} why */
   lose(why) {
     if (this.gone) return;
     this.gone = why;
@@ -108,6 +123,7 @@ class Shell {
 
 // If a widget's module takes over two seconds to load, as in a busy browser, anywidget rejects all its messages from
 // then on. Detect that with an empty message, and deliver them directly. The view requests its own snapshot.
+/** @param {ab.Model} model */
 async function reconnect(model) {
   let inner;
   try {
@@ -121,6 +137,7 @@ async function reconnect(model) {
 
 // After a reload, JupyterLab ignores the kernel's updates of earlier outputs, and would save an outdated static copy.
 // So write the copy into the notebook whenever it lags.
+/** @param {ab.Model} model */
 function keepSaved(model) {
   const notebook = model.widget_manager?.context?.model;
   if (!notebook?.cells) return () => {};
@@ -128,6 +145,7 @@ function keepSaved(model) {
     const copy = savedCopy(notebook, model.get("key"));
     if (copy && copy.number < model.get("saves")) model.send({ type: "saved" });
   };
+  /** @param {ab.Message & { data?: object }} message */
   const write = ({ type, data }) => {
     const copy = type === "saved" && savedCopy(notebook, model.get("key"));
     if (copy) copy.outputs.set(copy.index, { output_type: "display_data", data, metadata: {} });
@@ -141,6 +159,7 @@ function keepSaved(model) {
   };
 }
 
+/** @param {ab.Notebook} notebook @param {string} key */
 function savedCopy(notebook, key) {
   const marker = new RegExp(`^<div class="agentbook-saved agentbook-of-${key} agentbook-save-(\\d+)`);
   for (const { outputs } of notebook.cells) {
@@ -164,6 +183,7 @@ function freeze(root) {
 }
 
 // Make a widget's `render` function. A view has `root` and `close()`, and optionally `lose(why)`, which returns advice.
+/** @type {<M extends ab.Message>(View: ab.ViewClass<M>) => (view: { model: ab.Model<M>, el: HTMLElement }) => () => void} */
 export const rendering = (View) => ({ model, el }) => {
   const shell = new Shell(View, model, el);
   return () => shell.close();

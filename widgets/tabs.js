@@ -4,6 +4,7 @@ import { make } from "./dom.js";
 
 export class Tabs {
   // `onSelect(name, label)` shows the content of a tab. `chosen` is the tab that the user last selected.
+  /** @param {string} label @param {(name: string, label: string) => void} onSelect */
   constructor(label, onSelect) {
     this.onSelect = onSelect;
     this.root = make("div", { class: "ab-tabs", role: "tablist", "aria-label": label });
@@ -11,6 +12,7 @@ export class Tabs {
   }
 
   // `tabs` has the name and the label of each tab.
+  /** @param {string[][]} tabs */
   show(tabs) {
     const buttons = tabs.map(([name, label]) => {
       const onclick = () => {
@@ -22,9 +24,14 @@ export class Tabs {
     this.root.replaceChildren(...buttons);
   }
 
+  buttons() {
+    return /** @type {HTMLButtonElement[]} */ ([...this.root.children]);
+  }
+
   // Select a tab, or the first if none has that name, and return its button.
+  /** @param {string | undefined} name */
   select(name) {
-    const buttons = [...this.root.children];
+    const buttons = this.buttons();
     const selected = buttons.find((button) => button.name === name) ?? buttons[0];
     for (const button of buttons) {
       button.tabIndex = button === selected ? 0 : -1;
@@ -34,9 +41,10 @@ export class Tabs {
     return selected;
   }
 
+  /** @param {KeyboardEvent} event */
   move(event) {
-    const buttons = [...this.root.children];
-    const at = buttons.indexOf(event.target);
+    const buttons = this.buttons();
+    const at = buttons.findIndex((button) => button === event.target);
     const next = { ArrowLeft: at - 1, ArrowRight: (at + 1) % buttons.length, Home: 0, End: -1 }[event.key];
     if (next === undefined) return;
     event.preventDefault();

@@ -7,12 +7,14 @@ const RECORD_KEYS = { ArrowLeft: -1, ArrowRight: 1 };
 const ROW_KEYS = { ArrowUp: -1, ArrowDown: 1 };
 
 export class TimelineTab {
+  /** @param {ab.Host} host @param {HTMLElement} element */
   constructor(host, element) {
     this.host = host;
     this.name = viewName();
     this.requests = 0;
     this.records = 0;
     // What the user wants to see. An undefined record is the present, and an undefined page follows the run.
+    /** @type {{ record?: number, page?: number }} */
     this.wanted = {};
     this.table = make("div", { class: "ab-timeline-scroll", tabindex: 0, role: "region", "aria-label": "Calls" });
     this.table.addEventListener("click", (event) => this.openRow(event));
@@ -39,6 +41,7 @@ export class TimelineTab {
     return make("div", { class: "ab-bar ab-slider" }, this.player, this.slider, beside);
   }
 
+  /** @param {ab.Table | ab.Failure} message */
   receive(message) {
     const isReply = Boolean(message.id);
     if (isReply && message.id !== this.pending?.id) return;
@@ -51,8 +54,8 @@ export class TimelineTab {
       return;
     }
     this.records = Math.max(this.records, message.records);
-    this.slider.max = this.records + 1;
-    this.slider.value = this.wanted.record ?? this.slider.max;
+    this.slider.max = String(this.records + 1);
+    this.slider.value = String(this.wanted.record ?? this.slider.max);
     if (isReply) this.onReply(message, asked);
     else this.onChange(message);
   }
@@ -63,6 +66,7 @@ export class TimelineTab {
     else if (this.isPlaying) this.playNext();
   }
 
+  /** @param {ab.Table} message */
   onChange(message) {
     if (this.wanted.record !== undefined) return;
     if (this.wanted.page === undefined && !this.pending) this.draw(message);
@@ -81,13 +85,15 @@ export class TimelineTab {
     this.host.send({ type, id: this.pending.id, ...this.wanted });
   }
 
+  /** @param {number} record */
   stopAt(record) {
     this.setPlaying(false);
     this.moveTo(record);
   }
 
+  /** @param {number} record */
   moveTo(record) {
-    this.slider.value = record;
+    this.slider.value = String(record);
     if (record > this.records) {
       this.setPlaying(false);
       this.want({});
@@ -98,6 +104,7 @@ export class TimelineTab {
     this.want({ record: Math.max(record, 1) });
   }
 
+  /** @param {number} page */
   turnTo(page) {
     const { record } = this.wanted;
     const follows = record === undefined && page === this.pages.length - 1;
@@ -117,6 +124,7 @@ export class TimelineTab {
     this.timer = window.setTimeout(() => this.moveTo(this.wanted.record + 1), PLAY_INTERVAL);
   }
 
+  /** @param {ab.Table} message */
   draw({ html, caption, record, position, page, pages }) {
     const { table } = this;
     const wasAtEnd = table.scrollHeight - table.scrollTop - table.clientHeight < 8;
@@ -169,12 +177,13 @@ export class TimelineTab {
 }
 
 // Replace only the nodes that differ, so that a running run takes away neither the focus nor a selection.
+/** @param {Node} shown @param {Node} wanted */
 function patchChildren(shown, wanted) {
   const oldNodes = [...shown.childNodes];
   const newNodes = [...wanted.childNodes];
   newNodes.forEach((node, index) => {
     const old = oldNodes[index];
-    if (!old) shown.append(node);
+    if (!old) shown.appendChild(node);
     else if (!old.cloneNode().isEqualNode(node.cloneNode())) old.replaceWith(node);
     else if (!old.isEqualNode(node)) patchChildren(old, node);
   });

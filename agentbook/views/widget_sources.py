@@ -1,6 +1,7 @@
 """Loads the front-end modules from the wheel, or from beside the package in a checkout.
 
 A widget is sent to the front end as one string, which cannot import modules by path, so its imports are inlined.
+Its type annotations are left out, because saved notebooks store that string.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from agentbook.base.errors import ConfigError
 
 _IMPORT = re.compile(r'^import \{[^}]*\} from "\./([\w-]+\.js)";\n', re.MULTILINE)
 _EXPORT = re.compile(r"^export (?!default\b)", re.MULTILINE)
+# A JSDoc comment on lines of its own, or before a cast. Only the type checker reads them.
+_JSDOC = re.compile(r"^ */\*\*(?:(?!\*/).)*\*/\n|/\*\* @type (?:(?!\*/).)*\*/ ", re.MULTILINE | re.DOTALL)
 
 
 def module(name: str) -> str:
@@ -27,7 +30,7 @@ def module(name: str) -> str:
 
 
 def _with_imports(name: str, importers: list[str]) -> dict[str, str]:
-    text = _text(name)
+    text = _JSDOC.sub("", _text(name))
     found: dict[str, str] = {}
     for imported in _IMPORT.findall(text):
         if imported in [*importers, name]:

@@ -30,6 +30,11 @@ def test_imported_modules_are_inlined_once(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ENTRIES)
+def test_a_widget_is_sent_without_its_type_annotations(name: str) -> None:
+    assert not re.search(r"@(param|type|template|returns)\b", module(name))
+
+
+@pytest.mark.parametrize("name", ENTRIES)
 def test_bundled_widget_is_valid_javascript(name: str, tmp_path: Path) -> None:
     """Two of its modules that declare one name would be refused."""
     require_node()

@@ -1,0 +1,348 @@
+// The types of the widgets' boundaries, for `tsc --checkJs`. No browser loads this file.
+
+declare namespace ab {
+  // What `make` takes.
+
+  type Child = Node | string | undefined;
+  type Attributes = { onclick?: (event: MouseEvent) => unknown } & { [name: string]: unknown };
+
+  // The front end. Most front ends have only a part of the optional members.
+
+  interface State {
+    key: string;
+    saves: number;
+    heading: string;
+  }
+
+  interface Model<Incoming extends Message = Message> {
+    get<Name extends keyof State>(name: Name): State[Name];
+    on(event: string, listener: (message: Incoming) => void): unknown;
+    off(event: string, listener: (message: Incoming) => void): unknown;
+    send(message: Request): void;
+    widget_manager?: WidgetManager;
+  }
+
+  interface WidgetManager {
+    kernel?: Kernel;
+    context?: { model?: Notebook };
+    get_model(id: string): Promise<InnerModel>;
+    create_view(model: InnerModel): Promise<{ el: HTMLElement; remove(): void }>;
+  }
+
+  interface InnerModel {
+    _handle_comm_msg?(message: object): Promise<void>;
+    comm?: { on_msg(listener: (message: { content: { data: { method: string; content: Message } } }) => void): void };
+    trigger(event: string, message: Message, buffers: []): void;
+  }
+
+  interface Kernel {
+    status: string;
+    isDisposed: boolean;
+    sendInputReply(content: object, parent: object): void;
+    removeInputGuard?(): void;
+  }
+
+  interface Outputs {
+    length: number;
+    get(index: number): { data: Record<string, string> };
+    set(index: number, output: object): void;
+  }
+
+  interface Notebook {
+    cells: Iterable<{ outputs: Outputs }>;
+  }
+
+  // A widget's view, and a tab or a bar within a card.
+
+  interface View {
+    root: HTMLElement;
+    close(): void;
+    lose?(why: string): string;
+  }
+
+  type ViewClass<Incoming extends Message = Message> = new (model: Model<Incoming>, el: HTMLElement) => View;
+
+  interface Host {
+    send(message: Request): void;
+    openCall?(position: string): void;
+    forkAt?(position: string): void;
+  }
+
+  // Requests and replies: agentbook/views/chat/display.py.
+
+  interface Message {
+    type: string;
+    id?: string;
+    part?: string;
+  }
+
+  type Request = Message & { [argument: string]: unknown };
+  type Typed<Type extends string, Fields = {}> = Message & { type: Type } & Fields;
+  type Failure = Typed<"error", { message: string }>;
+
+  /** The fields of all replies. Each reply has those that its request asks for. */
+  interface Reply extends Message {
+    message: string;
+    entries: Entry[];
+    hidden: number;
+    kind: string;
+    title: string;
+    tabs: [name: string, label: string, html: string][];
+    comparison: string;
+    field: FormField | null;
+    refusal: string;
+    text: string;
+    model: string;
+    report?: string;
+    note?: string;
+  }
+
+  type Done = (error: string | undefined, reply?: Reply) => void;
+  type Send = (message: Request, done?: Done, quiet?: boolean) => void;
+  type ShowError = (error: string | undefined) => void;
+
+  // The card of a run: agentbook/views/chat/types.py, agentbook/views/card.py and agentbook/views/cell_changes.py.
+
+  type Pieces = [text: string, mark: string][];
+  type Mark = "b" | "code" | "ins" | "del";
+
+  interface Entry {
+    id: string;
+    seq: number;
+    kind: "person" | "agent" | "call" | "model" | "question" | "note" | "handover";
+    position: string | null;
+    html: string;
+  }
+
+  interface Draft {
+    id: string;
+    text: string;
+  }
+
+  interface FormField {
+    name: string;
+    label: string;
+    text: string;
+    is_json: boolean;
+    hint: string;
+    choices: string[];
+  }
+
+  interface Ask {
+    kind: "halt" | "question" | "approval" | "budget" | "limit" | "error" | "mismatch" | "rerun" | "unreadable" | "suspended";
+    subject: string;
+    title: string;
+    detail: string;
+    choices: [label: string, value: string][];
+    wanted: string;
+    since: string;
+    fields: FormField[] | null;
+    pretend: boolean;
+    held: Pieces | null;
+    html: string | null;
+  }
+
+  interface InputStatus {
+    id: string;
+    mode: string;
+    text: string;
+    delivery: string;
+    by: string | null;
+    open: boolean;
+    unread: boolean;
+  }
+
+  interface Box {
+    mode: "steer" | "follow_up" | null;
+    hint: string;
+    second: boolean;
+    only_if_typed: boolean;
+  }
+
+  interface Change {
+    part: string;
+    pieces: Pieces;
+  }
+
+  interface CellFacts {
+    tries: string[];
+    number: number;
+    unfinished: [run: string, sentence: string][];
+    changes: Change[];
+    unsafe: string;
+  }
+
+  interface Frame {
+    title: string;
+    agent: string;
+    state: string;
+    tone: string;
+    since: string | null;
+    ended: string | null;
+    recorded: boolean;
+    summary: string;
+    lead: string;
+    news: string;
+    stop: boolean;
+    cancel: boolean;
+    new_run: boolean;
+    edited: boolean;
+    original: string | null;
+    tab: string;
+    cell: CellFacts | null;
+  }
+
+  interface Chat {
+    head: { run: string };
+    frame: Frame;
+    entries: Entry[];
+    asks: Ask[];
+    queue: InputStatus[];
+    box: Box;
+  }
+
+  type CardSnapshot = Typed<"snapshot", { chat: Chat; hidden: number; drafts: Draft[] }>;
+  type CardUpdate =
+    | Typed<"entry", { entry: Entry }>
+    | Typed<"draft", { draft: Draft; at: number }>
+    | Typed<"drafts", { ids: string[] }>
+    | Typed<"asks", { asks: Ask[] }>
+    | Typed<"queue", { queue: InputStatus[] }>
+    | Typed<"box", { box: Box }>
+    | Typed<"frame", { frame: Frame }>
+    | Typed<"head" | "alive">;
+  type CardReply = Typed<"done", Reply> | Typed<"panel", Reply> | Typed<"earlier", Reply>;
+  type CardMessage = CardSnapshot | CardUpdate | Failure | Typed<"heard"> | CardReply;
+
+  // The timeline and the graph: agentbook/views/timeline/slider.py and agentbook/book/live/graph_presenter.py.
+
+  type Table = Typed<
+    "table",
+    { html: string; caption: string; records: number; page: number; pages: string[]; record?: number; position?: string | null }
+  >;
+
+  interface GraphNode {
+    id: string;
+    label: string;
+    position: string;
+  }
+
+  interface GraphForm {
+    name: string;
+    svg: string;
+    dot: string;
+    mermaid: string;
+    min_width: number;
+    nodes: GraphNode[];
+  }
+
+  type Graph = Typed<"graph", { forms: GraphForm[]; note?: string }>;
+
+  // Tables of runs: agentbook/views/dashboard.py and agentbook/book/batches/card.py.
+
+  interface Line {
+    run: string;
+    name: string;
+    size?: number;
+    batch?: string;
+  }
+
+  interface RunLine extends Line {
+    agent: string;
+    status: string;
+    status_label: string;
+    tone: string;
+    created: string;
+    turns: number;
+    tokens: number | null;
+    detail: string;
+    asked: string;
+    answer: string;
+    asks: Ask[];
+    fork: string;
+  }
+
+  interface HaltGroup {
+    agent: string;
+    cause: string;
+    runs: string[];
+  }
+
+  interface Dashboard {
+    title: string;
+    headline: string;
+    alarm: string;
+    batch: string;
+    pending: boolean;
+    lines: RunLine[];
+    order: string[];
+    more: number;
+    full: boolean;
+    halts: HaltGroup[];
+  }
+
+  type DashboardMessage = Typed<"snapshot", { dashboard: Dashboard }> | Typed<"runs", Dashboard> | Failure;
+
+  type Batch = Typed<
+    "snapshot",
+    {
+      title: string;
+      head: string;
+      summary: string;
+      fraction: number | null;
+      columns: string[];
+      lines: (Line & { cells: string[] })[];
+      more: number;
+      text: string;
+    }
+  >;
+
+  // The crash laboratory: agentbook/notebook/laboratory_widget.py.
+
+  interface LaboratoryAgent {
+    name: string;
+    tools: string[];
+    own: boolean;
+  }
+
+  interface LaboratoryForm {
+    agents: LaboratoryAgent[];
+    failpoints: Record<string, string>;
+    declarations: Record<string, string>;
+  }
+
+  type LaboratoryState = Typed<"state", { actions: string[]; status: string; counter: string; effects: string; goal: string }>;
+  type LaboratoryMessage = Typed<"snapshot", LaboratoryForm> | LaboratoryState | Failure;
+
+  // The gateway's page: agentbook/gateway/page.py.
+
+  interface Caller {
+    name: string;
+    run: string | null;
+    may: string[];
+    agents: Record<string, "agent" | "handler" | "workflow">;
+  }
+
+  interface Problem {
+    status?: number;
+    code?: string;
+    detail: string;
+    hint?: string;
+  }
+}
+
+// The DOM converts an attribute's value to a string, which suits ARIA's "true" and "false".
+interface Element {
+  setAttribute(name: `aria-${string}`, value: boolean | "page"): void;
+}
+
+// Only the graph has elements that are not HTML.
+interface ParentNode {
+  querySelector<Found extends Element = HTMLElement>(selectors: string): Found | null;
+  querySelectorAll<Found extends Element = HTMLElement>(selectors: string): NodeListOf<Found>;
+}
+
+// The widgets are always in a document or a shadow root.
+interface HTMLElement {
+  getRootNode(): Document | ShadowRoot;
+}
