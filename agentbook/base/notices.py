@@ -27,6 +27,12 @@ _redactors: list[WeakMethod[Callable[[str], str]]] = []
 # a strong reference: asyncio may log about a task after its book has been collected
 _newest_redactor: Callable[[str], str] | None = None
 
+NO_TYPESETTING = ("tex2jax_ignore", "mathjax_ignore")
+"""The classes with which MathJax 2, and MathJax 3 and 4, skip an element and its descendants.
+
+A descendant's class, such as ``mathjax_process``, would cancel them. So untrusted text must never become a class.
+"""
+
 local_redaction: ContextVar[Callable[[str], str] | None] = ContextVar("local_redaction", default=None)
 """Redacts the secrets that only the run or block around the current code knows."""
 

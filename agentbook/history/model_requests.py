@@ -12,7 +12,7 @@ from pydantic import Field, JsonValue, ValidationError
 from pydantic_core import to_json
 
 from agentbook.base import codec
-from agentbook.base.notices import printable
+from agentbook.base.notices import NO_TYPESETTING, printable
 from agentbook.durable.journal.model_requests import resolved
 from agentbook.durable.journal.records import Record, WithRequest
 from agentbook.models import AssistantMessage, Message, ModelRequest, ToolMessage, ToolRequest, ToolSpec, UserMessage
@@ -74,8 +74,6 @@ class Request(ModelRequest):
         return "\n".join(lines)
 
     def _repr_html_(self) -> str:
-        from agentbook.views.html import guarded  # lazy: a process that only runs agents loads no views
-
         style = "text-align:left;vertical-align:top;white-space:pre-wrap;overflow-wrap:anywhere"
         rows: list[str] = []
         for label, text in self.sections():
@@ -85,7 +83,9 @@ class Request(ModelRequest):
                 shown = f"<details><summary>{summary}</summary>{shown}</details>"
             heading = f'<th scope="row" style="{style};min-width:7em">{escape(printable(label))}</th>'
             rows.append(f'<tr>{heading}<td style="{style}">{shown}</td></tr>')
-        return guarded(f'<table aria-label="Model request" style="table-layout:auto">{"".join(rows)}</table>')
+        table = f'<table aria-label="Model request" style="table-layout:auto">{"".join(rows)}</table>'
+        # Like `guarded` in the views. Every text is already `printable`, so it has no direction override.
+        return f'<div class="{" ".join(NO_TYPESETTING)}">{table}</div>'
 
 
 def serialized(message: Message) -> Message:

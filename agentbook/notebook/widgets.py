@@ -24,6 +24,7 @@ from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.reloading import outdated_tools
 from agentbook.base import system
 from agentbook.base.errors import RunNotFound, UsageError
+from agentbook.base.notices import NO_TYPESETTING
 from agentbook.book import Book, Run
 from agentbook.book.listings import WaitingList
 from agentbook.book.live.chat_actions import act, act_on_book, sample
@@ -47,7 +48,7 @@ from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.exchanges import OPENING, exchange_of
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.graph import run_graph as graph
-from agentbook.views.html import NO_TYPESETTING, stylesheet
+from agentbook.views.html import stylesheet
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.widget_sources import module
 

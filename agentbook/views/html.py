@@ -14,16 +14,11 @@ from collections.abc import Sequence
 from functools import cache
 from html import escape
 
+from agentbook.base.notices import NO_TYPESETTING
 from agentbook.views.untrusted_text import prose
 from agentbook.views.widget_sources import module
 
 SCOPE = "agentbook-run"
-
-NO_TYPESETTING = ("tex2jax_ignore", "mathjax_ignore")
-"""The classes with which MathJax 2, and MathJax 3 and 4, skip an element and its descendants.
-
-A descendant's class, such as ``mathjax_process``, would cancel them. So untrusted text must never become a class.
-"""
 
 _CLASS = re.compile(r"\bab-[\w-]+")
 
