@@ -74,6 +74,7 @@ from agentbook.book.cells.block_display import show_block
 from agentbook.book.cells.run_blocks import CellRun, visit
 from agentbook.book.waiting.enclosing_runs import CellBlock, enclosing_run, entering_other_run
 from agentbook.durable.calls.approval_edits import schema_of, with_changes, with_note
+from agentbook.durable.calls.call_policy import refusing_other_options
 from agentbook.durable.calls.effect_naming import Once, check_once, properties_of, typed_by_function, typed_by_schema
 from agentbook.durable.calls.named.other_runs import admit_run, note_outcome
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
@@ -137,6 +138,7 @@ __all__ = [
     "note_outcome",
     "properties_of",
     "reducers",
+    "refusing_other_options",
     "register_wrapper",
     "remember_user_line",
     "schema_of",

@@ -12,10 +12,10 @@ import pytest
 from support.deadlines import DEADLINE, NEVER
 from support.journal_steps import Proxy, Step, outcome, through_proxy
 from support.nats_servers import deadlines_expire
+from support.tool_calls import prepared_call
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
-from agentbook.durable.calls.tool_call_types import PreparedCall
 from agentbook.durable.runs.engine import DURABLE, MAX_DELIVERED
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.streams import HISTORY, JOURNAL, PAYLOADS, TASKS
@@ -261,7 +261,7 @@ async def test_results_whose_caller_is_cancelled_are_stored_all_the_same(server,
             proxy.deaf = True
             return call.name
 
-        calling = asyncio.create_task(journal.tools([PreparedCall(ToolCall(x, {}), "unsafe", paying) for x in "ab"]))
+        calling = asyncio.create_task(journal.tools([prepared_call(ToolCall(x, {}), "unsafe", paying) for x in "ab"]))
         await proxy.swallowed.wait()
         calling.cancel()
         await outcome(calling)

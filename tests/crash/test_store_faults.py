@@ -9,8 +9,9 @@ from collections import Counter
 import pytest
 from support.faulty_network import FATES, faulty
 from support.journal_steps import Step, outcome
+from support.tool_calls import prepared_call
 
-from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall
+from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.records import Commit
 
 pytestmark = [pytest.mark.anyio]
@@ -36,7 +37,7 @@ class Turn:
         await self._call("plan", journal.model(lambda: self._effect("plan")))
         await self._call("look", journal.tool(ToolCall("look", {"at": 1}), "safe", self._tool))
         await self._call("pay", journal.tool(ToolCall("pay", {"cents": 5}), "unsafe", self._tool))
-        both = [PreparedCall(ToolCall(name, {}), "unsafe", self._tool) for name in ("mail", "ship")]
+        both = [prepared_call(ToolCall(name, {}), "unsafe", self._tool) for name in ("mail", "ship")]
         await self._call("mail ship", journal.tools(both))
         await self._call("say", journal.model(lambda: self._effect("say")))
         await journal.commit("complete", state=None, output="done")

@@ -10,10 +10,10 @@ import re
 import sys
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 from weakref import WeakValueDictionary
 
-from agentbook import ConfigError
+from agentbook import ConfigError, Tool
 from agentbook.adapters import api
 from agentbook.adapters.any_library.wire import WireRequest
 from agentbook.adapters.api import AdapterCall, AgentSession, ToolPolicy
@@ -48,7 +48,6 @@ class ToolRule:
 
     name: str
     policy: ToolPolicy
-    approve: bool
     parameters: Any = field(default=None, compare=False)
     code: Any = field(default=None, compare=False)
     key_arguments: Callable[..., Mapping[str, object]] | None = field(default=None, compare=False)
@@ -58,7 +57,7 @@ class ToolRule:
 
     def __reduce__(self) -> tuple[object, ...]:
         # Registers the name in a crash laboratory's child.
-        return ToolRule, (self.name, self.policy, self.approve, self.parameters, self.code)
+        return ToolRule, (self.name, self.policy, self.parameters, self.code)
 
     @property
     def is_outdated(self) -> bool:
@@ -82,13 +81,27 @@ def journaled_names() -> set[str]:
 
 def function_of(tool: object) -> Callable[..., Any] | None:
     """Return the function from which a tool of any library was made, without its decorators."""
-    if inspect.isclass(tool):
-        return None
-    attributes = ("func", "coroutine", "real_fn", "forward", "__wrapped__", "_run")
-    for candidate in (tool, *(getattr(tool, name, None) for name in attributes)):
-        if inspect.isfunction(candidate) or inspect.ismethod(candidate):
-            return inspect.unwrap(candidate)
+    for candidate in _callables_in(tool):
+        if isinstance(candidate, Tool) or inspect.isfunction(candidate) or inspect.ismethod(candidate):
+            return inspect.unwrap(cast("Any", candidate))
     return None
+
+
+def declared_tool_in(tool: object) -> Tool[..., Any] | None:
+    """Return the `agentbook.Tool` that a tool of any library is, or was made from."""
+    for candidate in filter(callable, _callables_in(tool)):
+        inner = inspect.unwrap(candidate, stop=lambda wrapper: isinstance(wrapper, Tool))
+        if isinstance(inner, Tool):
+            return cast("Tool[..., Any]", inner)
+    return None
+
+
+def _callables_in(tool: object) -> list[Any]:
+    """Return a tool, and the attributes in which libraries keep its function."""
+    if inspect.isclass(tool):
+        return []
+    attributes = ("func", "coroutine", "real_fn", "forward", "__wrapped__", "_run")
+    return [tool, *(getattr(tool, name, None) for name in attributes)]
 
 
 class OfferedTools:

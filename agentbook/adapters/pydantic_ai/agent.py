@@ -22,7 +22,7 @@ from agentbook.adapters import api
 from agentbook.adapters.api import OnUnknown, Replay, SessionAgent
 from agentbook.adapters.pydantic_ai.durable import Durable
 from agentbook.adapters.pydantic_ai.messages import has_library_content, history_of, history_of_stopped, prompt_of
-from agentbook.adapters.pydantic_ai.tools import function_tools
+from agentbook.adapters.pydantic_ai.tools import function_tools, metadata_of
 from agentbook.models.interop import MAX_RESULT_CHARACTERS, content_of, readable, secrets_of, truncated
 
 _OPTIONS = (
@@ -142,8 +142,10 @@ class PydanticAgent(SessionAgent):
     def replays(self) -> dict[str, Replay]:
         own = Durable.from_agent(self.agent)
         policy = own.policy if own else api.ToolPolicy(**self._policy)
-        tools = function_tools(self.agent.toolsets)
-        return {tool.name: policy.for_tool(tool.name, tool.metadata).replay for tool in tools}
+        replays: dict[str, Replay] = {}
+        for tool in function_tools(self.agent.toolsets):
+            replays[tool.name] = policy.for_tool(tool.name, metadata_of(tool.function, tool.metadata)).replay
+        return replays
 
     def _fixed_instructions(self) -> str:
         return "\n\n".join(part for part in _instructions(self.agent) if isinstance(part, str))

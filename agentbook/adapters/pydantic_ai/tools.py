@@ -22,6 +22,7 @@ from pydantic_ai.exceptions import RunCancelled, ToolRetryError
 from pydantic_ai.messages import CapabilityEvent, CustomEvent, ToolReturnPart
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset, ToolsetTool, WrapperToolset
 
+import agentbook
 from agentbook import OutcomeUnknown, ToolCall, ToolError
 from agentbook.adapters import api
 from agentbook.adapters.api import AdapterCall, AdapterResult, RunningCall, as_json
@@ -154,8 +155,37 @@ def _watched(tool: Any, running: RunningCall) -> Any:
     return replace(tool, call_func=call_func)
 
 
+def metadata_of(function: object, metadata: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Return a tool's metadata, with the options of its function if that is an `agentbook.Tool`."""
+    if not isinstance(function, agentbook.Tool):
+        return metadata
+    declared = function.policy.as_tool_options()
+    metadata = metadata or {}
+    return metadata | {"agentbook": declared | metadata.get("agentbook", {})}
+
+
+def _with_declared_options(tool: Any) -> Any:
+    """Let the step apply the options of an `agentbook.Tool`, and call its plain function."""
+    schema: Any = getattr(getattr(tool, "call_func", None), "__self__", None)
+    declared: Any = getattr(schema, "function", None)
+    if not issubclass(type(declared), agentbook.Tool):
+        return tool
+    tool_def = replace(tool.tool_def, metadata=metadata_of(declared, tool.tool_def.metadata))
+    api.ToolPolicy().for_tool(tool_def.name, tool_def.metadata)  # refuses an option before the model sees the tool
+    is_async = inspect.iscoroutinefunction(declared.function)
+    schema = replace(schema, function=declared.function, is_async=is_async)
+    return replace(tool, tool_def=tool_def, call_func=schema.call, is_async=is_async)
+
+
 class _Revealing(WrapperToolset[Any]):
-    """Reports an unknown outcome if an error of an unsafe call hides a timeout or a lost connection."""
+    """Reports an unknown outcome if an error of an unsafe call hides a timeout or a lost connection.
+
+    It also gives each tool that was made from an `agentbook.Tool` the options of that tool.
+    """
+
+    async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
+        offered = await self.wrapped.get_tools(ctx)
+        return {name: _with_declared_options(tool) for name, tool in offered.items()}
 
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]

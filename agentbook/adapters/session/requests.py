@@ -26,6 +26,7 @@ from agentbook.base.errors import (
 )
 from agentbook.base.usage import AUXILIARY, read_usage
 from agentbook.book.cells.block_display import RequestCounts
+from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.provenance import Provenance
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal.model_requests import credentials_of
@@ -124,7 +125,7 @@ class ModelRequests:
             request, role, read=lambda _: facts, sent=read_request, convert=partial(adopted_reply, adopt)
         )
         try:
-            stored = await self._steps.perform(name, described, made_by=made_by, replay=replay)
+            stored = await self._steps.perform(name, described, CallPolicy(replay=replay), made_by=made_by)
         except RunEnded as ended:
             refusal = UnrecordedRequest(str(ended))
             refusal.digest = described.with_request(described.request_parts((), {})).role.request or ""

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar, cast
 
 from agentbook.adapters import as_steps
-from agentbook.adapters.as_steps import named_step
+from agentbook.adapters.as_steps import SAFE, named_step
 from agentbook.adapters.calls import (
     AdapterCall,
     digest,
@@ -21,7 +21,8 @@ from agentbook.base.errors import (
     ToolError,
 )
 from agentbook.book.waiting.enclosing_runs import CellBlock
-from agentbook.durable.calls.named.step_functions import StepCall, StepOptions
+from agentbook.durable.calls.call_policy import CallPolicy
+from agentbook.durable.calls.named.step_functions import StepCall
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.provenance import Provenance
 from agentbook.durable.calls.step_roles import WithRole
@@ -117,13 +118,15 @@ class SessionSteps:
         self._in_flight: dict[asyncio.Task[Any], asyncio.Event] = {}
         self._closed = False
 
-    async def perform(self, name: str, work: WithRole[[], Any], **options: Any) -> Any:
-        """Run the step with the full name `name`. Replay matches it by that alone, ignoring its arguments."""
+    async def perform(self, name: str, work: WithRole[[], Any], policy: CallPolicy = SAFE, **fields: Any) -> Any:
+        """Run the step with the full name `name`. Replay matches it by that alone, ignoring its arguments.
+
+        Args:
+            fields: further fields of its `StepCall`.
+        """
         bound = replace(work, function=on_loop(self.loop, work.function))
-        call = named_step(name, digest(name), bound)
-        step_options = {option: options.pop(option) for option in StepOptions._fields if option in options}
-        options.setdefault("pinned_before", self.replied_seq)
-        call = call.with_options(**step_options)._replace(**options)
+        fields.setdefault("pinned_before", self.replied_seq)
+        call = named_step(name, digest(name), bound)._replace(options=policy, **fields)
         try:
             _, value = await self.perform_call(lambda: call)
         except Exception as error:  # not a cancellation, which delivers no outcome

@@ -28,8 +28,8 @@ from agentbook.base.errors import (
 )
 from agentbook.base.failpoints import substituted
 from agentbook.durable.calls import mismatches
+from agentbook.durable.calls.call_policy import CallPolicy, Reconcile
 from agentbook.durable.calls.named import step_functions
-from agentbook.durable.calls.named.step_functions import Reconcile
 from agentbook.durable.calls.provenance import Provenance
 from agentbook.durable.calls.reconcilers import fence_argument
 from agentbook.durable.calls.scopes import CallScope
@@ -78,23 +78,14 @@ class SessionTools:
             result = await self._tool_step(name, call, described, decision=decision, effect=effect, made_by=made_by)
         return self._noted(name, call, result)
 
-    async def _tool_step(self, name: str, call: AdapterCall, work: WithRole[[], Any], **options: Any) -> AdapterResult:
-        policy = call.policy
+    async def _tool_step(self, name: str, call: AdapterCall, work: WithRole[[], Any], **fields: Any) -> AdapterResult:
+        policy = call.policy._replace(once=None)  # the step receives the finished effect instead
         if policy.replay == "unsafe":
             self._undelivered[name] = call.turn
-        reconcile = None
-        if policy.reconcile:
-            reconcile = on_loop(self._steps.loop, partial(self._reconcile, name, call))
+        if policy.reconcile is not None:
+            policy = policy._replace(reconcile=on_loop(self._steps.loop, partial(self._reconcile, name, call)))
         try:
-            stored = await self._steps.perform(
-                name,
-                work,
-                replay=policy.replay,
-                on_unknown=policy.on_unknown,
-                read_only=policy.read_only,
-                reconcile=reconcile,
-                **options,
-            )
+            stored = await self._steps.perform(name, work, policy, **fields)
         except Exception as error:  # not a cancellation, which delivers no outcome
             self._undelivered.pop(name, None)
             if isinstance(error, ToolError):
@@ -173,7 +164,7 @@ class SessionTools:
             return None
         recorded: Exception | None = None
         try:  # matches the step, and raises its recorded error
-            await steps.perform(name, work, replay="unsafe", pinned_before=error.seq + 1)
+            await steps.perform(name, work, CallPolicy(replay="unsafe"), pinned_before=error.seq + 1)
         except JournalError:
             raise
         except Exception as raised:  # noqa: BLE001 - the recorded one

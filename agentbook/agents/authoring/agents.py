@@ -20,8 +20,9 @@ from agentbook.base.codec.annotations import output_type_error
 from agentbook.base.errors import ConfigError, InvalidOutput, UsageError
 from agentbook.base.ids import check_name
 from agentbook.base.wrappers import ForeignAgent, wrap_foreign
+from agentbook.durable.calls.call_policy import Reconcile, refusing_other_options
 from agentbook.durable.calls.code_fingerprints import Declared
-from agentbook.durable.calls.tool_call_types import Reconcile, function_name
+from agentbook.durable.calls.tool_call_types import function_name
 from agentbook.durable.journal.model_requests import credentials_of
 from agentbook.durable.journal.records import Replay
 from agentbook.durable.journal.redaction import Redactor
@@ -81,7 +82,7 @@ class BaseAgent(Declared):
 
     @property
     def replays(self) -> dict[str, Replay]:
-        return {entry.name: entry.replay for entry in self.tools}
+        return {entry.name: entry.policy.replay for entry in self.tools}
 
     @cached_property
     def toolbox(self) -> dict[str, Tool[..., object]]:
@@ -94,7 +95,7 @@ class BaseAgent(Declared):
 
     @property
     def halting(self) -> frozenset[str]:
-        return frozenset(entry.name for entry in self.tools if entry.on_unknown == "halt")
+        return frozenset(entry.name for entry in self.tools if entry.policy.on_unknown == "halt")
 
     @property
     def transactional(self) -> frozenset[str]:
@@ -103,7 +104,7 @@ class BaseAgent(Declared):
 
     @property
     def reconcilers(self) -> dict[str, Reconcile]:
-        return {entry.name: entry.reconciled for entry in self.tools if entry.reconcile is not None}
+        return {entry.name: entry.reconciled for entry in self.tools if entry.policy.reconcile is not None}
 
     def graph(self, *, direction: Direction = "LR") -> Graph:
         """Return the graph of the agent's model, tools and sub-agents.
@@ -131,10 +132,16 @@ class BaseAgent(Declared):
         entry = self.toolbox.get(name)
         if entry is None:  # a tool of another library
             return views.agent_outline.ToolOutline(name, replay)
-        key = f"{function_name(entry.once)}(…)" if callable(entry.once) else entry.once
+        key = f"{function_name(entry.policy.once)}(…)" if callable(entry.policy.once) else entry.policy.once
         below = entry.agent._outline() if isinstance(entry, SubAgent) else None
         return views.agent_outline.ToolOutline(
-            name, replay, key or "", entry.description, below, entry.read_only, has_approval=bool(entry.approve)
+            name,
+            replay,
+            key or "",
+            entry.description,
+            below,
+            entry.policy.read_only,
+            has_approval=bool(entry.policy.approve),
         )
 
 
@@ -408,7 +415,7 @@ def _check_tool(agent: str, entry: object) -> None:
 
 def may_be_unsafe(entry: Tool[..., object]) -> bool:
     """Return whether a tool is unsafe, or can start an unsafe step or another agent."""
-    return entry.replay == "unsafe" or entry.wants_call or isinstance(entry, SubAgent)
+    return entry.policy.replay == "unsafe" or entry.wants_call or isinstance(entry, SubAgent)
 
 
 class SubAgent(Tool[..., object]):
@@ -441,6 +448,7 @@ class SubAgent(Tool[..., object]):
         return {"name": self.name, "description": self.description, "agent": self.agent}
 
 
+@refusing_other_options
 def sub_agent(name: str, description: str, agent: BaseAgent | ForeignAgent) -> SubAgent:
     """Expose an agent as a tool. Each call starts a child run with its own journal.
 

@@ -21,20 +21,19 @@ from agentbook.base.codec.scalars import escape_surrogates
 from agentbook.base.errors import ConfigError, InvalidInput, OutcomeUnknown
 from agentbook.base.failpoints import substituted
 from agentbook.base.ids import check_name
-from agentbook.durable.calls.code_fingerprints import Declared
+from agentbook.durable.calls.call_policy import OPTIONS, TOOL, Approve, CallPolicy, Reconcile, refusing_other_options
 from agentbook.durable.calls.effect_naming import Effect, Once, check_once, effect_of
+from agentbook.durable.calls.named.step_functions import call as call_function
 from agentbook.durable.calls.named.step_functions import (
-    Reconcile,
     refuse_keyed_compensation,
     returns,
     routine_of,
     typed_arguments,
 )
-from agentbook.durable.calls.named.step_functions import call as call_function
 from agentbook.durable.calls.reconcilers import fence_argument
 from agentbook.durable.calls.replay.code_execution import is_replayed_code
 from agentbook.durable.calls.step_identity import without_partial
-from agentbook.durable.calls.tool_call_types import ToolCall, function_name
+from agentbook.durable.calls.tool_call_types import DeclaredTool, PreparedCall, ToolCall, function_name
 from agentbook.durable.journal.records import OnUnknown, Replay
 
 P = ParamSpec("P")
@@ -46,9 +45,6 @@ _CHOOSE = (
     "unsafe: a call is never repeated automatically (payments, emails).\n"
     "For a lookup, write @tool(read_only=True): it is safe, and also runs in forks and evaluations."
 )
-
-Approval = bool | Callable[..., object]
-"""A bool, or a sync or async predicate of the named arguments or of the whole input."""
 
 RESULT = "result"
 CALL = "call"
@@ -64,13 +60,17 @@ _EXACT = 2**53
 _SHOWN = 80
 
 
-class Tool(Declared, Generic[P, R]):
+class Tool(DeclaredTool, Generic[P, R]):
     """A function declared with `tool`, which documents the attributes. Calling it calls the plain function.
 
     Attributes:
         schema: The JSON Schema of the arguments.
         function: The undecorated function.
+        policy: The options that say how a call is executed. They apply on every route, also in a step.
     """
+
+    function: Callable[P, R]
+    compensation: Compensation | None
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class Tool(Declared, Generic[P, R]):
         description: str | None = None,
         timeout: float | None = None,
         on_unknown: OnUnknown = "ask",
-        approve: Approval = False,
+        approve: Approve = False,
         reconcile: Reconcile | None = None,
         compensate: Undo | None = None,
         read_only: bool = False,
@@ -92,31 +92,13 @@ class Tool(Declared, Generic[P, R]):
         _check_function(function, self.name)
         if replay not in get_args(Replay):
             raise ConfigError(f"Invalid replay={replay!r}. " + _CHOOSE.format(name=self.name))
-        if timeout is not None and timeout <= 0:
-            raise ConfigError(f"Tool {self.name}: timeout must be a positive number of seconds, not {timeout}.")
-        if on_unknown not in get_args(OnUnknown):
-            raise ConfigError(
-                f"Tool {self.name}: invalid on_unknown={on_unknown!r}. Expected 'ask' (a repeat needs approval), "
-                "'refuse' (a repeat is denied), 'tell_model' (a repeat runs) or 'halt' (the run halts immediately)."
-            )
-        if reconcile is not None and (replay == "safe" or not callable(reconcile)):
-            raise ConfigError(
-                f"Tool {self.name}: invalid reconcile={reconcile!r} with replay={replay!r}. reconcile must be a "
-                "function of (input, key), and only unsafe tools can have one."
-            )
         if read_only and (replay == "unsafe" or compensate is not None):
             raise ConfigError(f"Tool {self.name}: a read-only tool has no effects. Remove replay= and compensate=.")
-
-        self.replay: Replay = replay
-        self.read_only = read_only
-        self.reconcile = reconcile
-        self.on_unknown: OnUnknown = on_unknown
         if description is None:
             description = _docstring(function)
         self.description = inspect.cleandoc(description)
-        self.timeout = timeout
 
-        self._signature = Signature(function, self.name)
+        self._signature = self._read_signature()
         fault = result_type_error(returns(function))
         if fault:
             raise ConfigError(
@@ -124,38 +106,52 @@ class Tool(Declared, Generic[P, R]):
                 "annotation."
             )
 
-        arguments = self._signature.arguments
-        self.once = self._checked_once(once)
-        self._approve = approve
-        self._approve_by = _arguments_of_predicate(approve, self.name, arguments)
-        self.compensation = None if compensate is None else Compensation(compensate, self.name, function, arguments)
+        policy = CallPolicy(
+            replay=replay,
+            timeout=timeout,
+            on_unknown=on_unknown,
+            approve=approve,
+            reconcile=reconcile,
+            compensate=compensate,
+            read_only=read_only,
+            once=once,
+        )
+        self._adopt(policy)
         functools.update_wrapper(self, function)
 
-    def _checked_once(self, once: Once | None) -> Once | None:
-        if once is None:
-            return None
-        check_once(once, self._signature.arguments, self.name)
-        if self.replay == "safe":
-            raise ConfigError(f"Tool {self.name}: a tool with once= is unsafe. Remove replay= and read_only=.")
-        return once
+    def _adopt(self, policy: CallPolicy) -> None:
+        """Check a policy against the tool's arguments, and make it the tool's own."""
+        policy.checked(TOOL, f"Tool {self.name}")
+        arguments = self._signature.arguments
+        if policy.once is not None:
+            check_once(policy.once, arguments, self.name)
+        self._approve_by = _arguments_of_predicate(policy.approve, self.name, arguments)
+        self.compensation = None
+        if policy.compensate is not None:
+            self.compensation = Compensation(policy.compensate, self.name, self.function, arguments)
+        self.policy = policy
+
+    def _read_signature(self) -> Signature:
+        return Signature(self.function, self.name)
+
+    def __getattr__(self, option: str) -> Any:
+        """Read an option, such as ``tool.timeout``, from the policy."""
+        if option not in OPTIONS:
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {option!r}")
+        return getattr(self.policy, option)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name in OPTIONS:
+            self._adopt(self.policy._replace(**{name: value}))
+        else:
+            super().__setattr__(name, value)
 
     def __reduce__(self) -> str | tuple[object, ...]:
         if self._is_importable():
             return self.function.__qualname__
         # Validators cannot be pickled, so declare the tool again in the other process.
-        declare = partial(
-            Tool,
-            replay=self.replay,
-            name=self.name,
-            description=self.description,
-            timeout=self.timeout,
-            on_unknown=self.on_unknown,
-            approve=self._approve,
-            reconcile=self.reconcile,
-            compensate=self._undo_function,
-            read_only=self.read_only,
-            once=self.once,
-        )
+        options = self.policy.as_tool_options()
+        declare = partial(Tool, name=self.name, description=self.description, **options)
         return _declare_copy, (declare, self.function, _annotation_globals(self.function))
 
     def _is_importable(self) -> bool:
@@ -165,20 +161,17 @@ class Tool(Declared, Generic[P, R]):
         return module != "__main__" and getattr(sys.modules.get(module or ""), name, None) is self
 
     @property
-    def _undo_function(self) -> Undo | None:
-        return None if self.compensation is None else self.compensation.undo
-
-    @property
     def made_of(self) -> dict[str, object]:
-        functions: list[object] = [self.function, self._approve, self.reconcile, self._undo_function]
-        if self.once is not None:
-            functions.append(self.once)
-        return {"name": [self.name, self.replay], "description": self.description, "code": functions}
+        policy = self.policy
+        functions: list[object] = [self.function, policy.approve, policy.reconcile, policy.compensate]
+        if self.policy.once is not None:
+            functions.append(self.policy.once)
+        return {"name": [self.name, self.policy.replay], "description": self.description, "code": functions}
 
     @property
     def transactional(self) -> bool:
         """True if the tool is unsafe or has a compensation, so that its failure rolls back a saga run."""
-        return self.replay == "unsafe" or self.compensation is not None
+        return self.policy.replay == "unsafe" or self.compensation is not None
 
     @property
     def schema(self) -> dict[str, JsonValue]:
@@ -189,11 +182,16 @@ class Tool(Declared, Generic[P, R]):
         """True if the function declares ``call: ToolCall``, through which it can ask, sleep and run steps."""
         return self._signature.wants_call
 
+    @property
+    def is_plain_function(self) -> bool:
+        """True if `function` takes exactly the arguments in `schema`, so that another library can call it."""
+        return type(self) is Tool and not self.wants_call
+
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function without journaling it. Raise ConfigError if it has a key, or a replay would repeat it."""
-        if self.once is not None:
+        if self.policy.once is not None:
             raise self._unchecked_key()
-        if self.replay == "unsafe" and is_replayed_code():
+        if self.policy.replay == "unsafe" and is_replayed_code():
             raise ConfigError(
                 f"The unsafe tool {self.name} was not started: a direct call is not recorded, so a replay would repeat "
                 f"it. Use `await run.step({self.name!r}, {self.name}, …)`. If the calling code is journaled in another "
@@ -209,7 +207,7 @@ class Tool(Declared, Generic[P, R]):
         )
 
     def __repr__(self) -> str:
-        return f"Tool({self.name}, replay={self.replay!r})"
+        return f"Tool({self.name}, replay={self.policy.replay!r})"
 
     def validate(self, input: JsonValue) -> dict[str, object]:  # noqa: A002 - the journal's word for it
         return self._signature.validate(input)
@@ -218,13 +216,36 @@ class Tool(Declared, Generic[P, R]):
         return typed_arguments(self.function, args, kwargs)
 
     def effect(self, input: JsonValue) -> Effect:  # noqa: A002 - the journal's word for it
-        assert self.once is not None, "only a tool that has a key is asked"
-        return effect_of(self.once, self.name, self._signature.typed(input))
+        assert self.policy.once is not None, "only a tool that has a key is asked"
+        return effect_of(self.policy.once, self.name, self._signature.typed(input))
 
-    @property
-    def approve(self) -> bool | Callable[[JsonValue], object]:
-        """False, or a function of a call's input that returns whether the call needs approval."""
-        return False if self._approve is False else self.needs_approval
+    def prepare(self, call: ToolCall) -> PreparedCall:
+        policy = self.policy
+        if policy.approve is not False:
+            policy = policy._replace(approve=self.needs_approval)
+        if policy.reconcile is not None:
+            policy = policy._replace(reconcile=self.reconciled)
+        return PreparedCall(
+            call,
+            policy,
+            self._run_contained,
+            durable=self.wants_call,
+            function=function_name(self.function),
+            parameters=self.schema,
+            effect=None if policy.once is None else self.effect,
+        )
+
+    async def _run_contained(self, call: ToolCall) -> object:
+        """Run the tool so that a `CancelledError` of its own ends only its call, and not the whole turn."""
+        try:
+            return await self.run(call.input, call)
+        except asyncio.CancelledError as error:
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise
+            if self.policy.replay == "unsafe":
+                raise OutcomeUnknown(f"{self.name} raised CancelledError; it may have happened.") from error
+            raise RuntimeError("The tool raised CancelledError.") from error
 
     async def needs_approval(self, input: JsonValue) -> object:  # noqa: A002 - the journal's word for it
         """Return whether a call needs approval. A call with invalid arguments does not, because it never runs."""
@@ -232,16 +253,17 @@ class Tool(Declared, Generic[P, R]):
             typed = self.validate(input)
         except ValueError:
             return False
-        if isinstance(self._approve, bool):
-            return self._approve
+        approve = self.policy.approve
+        if isinstance(approve, bool):
+            return approve
         if self._approve_by is None:
-            return await call_function(self._approve, (input,), {})
-        return await call_function(self._approve, (), {name: typed[name] for name in self._approve_by if name in typed})
+            return await call_function(approve, (input,), {})
+        return await call_function(approve, (), {name: typed[name] for name in self._approve_by if name in typed})
 
     async def reconciled(self, input: JsonValue, key: str, fencing_token: int = 0) -> object:  # noqa: A002 - as in `run`
-        assert self.reconcile is not None, "only a tool that has one is asked"
-        reconcile = substituted(self.reconcile, self.name, role="reconcile")
-        async with asyncio.timeout(self.timeout):
+        assert self.policy.reconcile is not None, "only a tool that has one is asked"
+        reconcile = substituted(self.policy.reconcile, self.name, role="reconcile")
+        async with asyncio.timeout(self.policy.timeout):
             return await call_function(reconcile, (input, key), fence_argument(reconcile, fencing_token))
 
     async def undo(self, input: JsonValue, result: JsonValue, call: ToolCall) -> None:  # noqa: A002 - as in `run`
@@ -251,10 +273,13 @@ class Tool(Declared, Generic[P, R]):
             InvalidInput: The tool no longer accepts the input.
             TimeoutError: The compensation exceeded the tool's `timeout`.
         """
+        arguments = self._signature.validate(input, strict=False)  # a less strict version may have accepted it
+        await self.run_compensation(arguments, result, call)
+
+    async def run_compensation(self, arguments: Mapping[str, object], result: JsonValue, call: ToolCall) -> None:
         assert self.compensation is not None, "only a tool that has an undo is undone"
-        async with asyncio.timeout(self.timeout):
-            # The input was accepted earlier, possibly by a less strict version.
-            await self.compensation.run(self._signature.validate(input, strict=False), result, call)
+        async with asyncio.timeout(self.policy.timeout):
+            await self.compensation.run(arguments, result, call)
 
     async def run(self, input: JsonValue, call: ToolCall) -> object:  # noqa: A002 - the journal's word for it
         """Run the tool once. A synchronous function runs in a thread, with this task's context variables.
@@ -264,23 +289,24 @@ class Tool(Declared, Generic[P, R]):
             TimeoutError: A safe tool exceeded `timeout`. A synchronous function keeps running in its thread.
             OutcomeUnknown: An unsafe tool exceeded `timeout`, so its effect may have happened.
         """
-        if self.once is not None and not (call.name == self.name and call.binding and call.binding.once):
+        if self.policy.once is not None and not (call.name == self.name and call.binding and call.binding.once):
             raise self._unchecked_key()
         positional, keywords = self._signature.bind(self.validate(input), call)
         on_late = call.binding.on_late if call.binding and call.name == self.name else None
-        limit = asyncio.timeout(self.timeout)
+        limit = asyncio.timeout(self.policy.timeout)
         try:
             async with limit:
                 return await call_function(self.function, positional, keywords, on_late)
         except TimeoutError as error:
             if not limit.expired():
                 raise
-            late = f"Tool {self.name} exceeded its timeout of {self.timeout:g} s"
-            if self.replay == "unsafe":
+            late = f"Tool {self.name} exceeded its timeout of {self.policy.timeout:g} s"
+            if self.policy.replay == "unsafe":
                 raise OutcomeUnknown(f"{late}, so its effect may have happened.") from error
             raise TimeoutError(late) from error
 
 
+@refusing_other_options
 def tool(
     function: Callable[..., object] | None = None,
     /,
@@ -290,7 +316,7 @@ def tool(
     description: str | None = None,
     timeout: float | None = None,
     on_unknown: OnUnknown = "ask",
-    approve: Approval = False,
+    approve: Approve = False,
     reconcile: Reconcile | None = None,
     compensate: Undo | None = None,
     read_only: bool = False,
@@ -406,12 +432,10 @@ def _in_class_body(function: object) -> bool:
     return first in ("self", "cls") and bool(owner) and not owner.endswith("<locals>")
 
 
-def _arguments_of_predicate(approve: Approval, tool: str, arguments: Collection[str]) -> list[str] | None:
+def _arguments_of_predicate(approve: Approve, tool: str, arguments: Collection[str]) -> list[str] | None:
     """Return the arguments that a tool's `approve` takes by name; None if it takes the whole input, or is a bool."""
     if isinstance(approve, bool):
         return None
-    if not callable(approve):
-        raise ConfigError(f"Tool {tool}: approve must be True, False or a predicate, not {approve!r}.")
     parameters = _parameters_of(approve, f"Tool {tool}: approve=")
     if any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
         return list(arguments)

@@ -17,6 +17,7 @@ from agentbook.agents.authoring.tools import Signature
 from agentbook.base import codec
 from agentbook.base.codec.schemas import validation_error
 from agentbook.base.errors import ConfigError, InvalidInput, MissingExtra, NotStarted, OutcomeUnknown, ToolError
+from agentbook.durable.calls.call_policy import TOOL, CallPolicy, refusing_other_options
 from agentbook.durable.calls.effect_naming import Once, typed_by_schema
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.error_outcomes import names_interruption
@@ -65,39 +66,34 @@ class MCPTool(Tool[..., object]):
         remote: The tool's name on the server, which may differ from `name`.
     """
 
-    def __init__(
-        self,
-        server: McpServer,
-        listed: RemoteTool,
-        prefix: str,
-        replay: Replay,
-        approve: bool,
-        timeout: float | None,
-        once: Once | None,
-    ) -> None:
+    def __init__(self, server: McpServer, listed: RemoteTool, prefix: str, policy: CallPolicy) -> None:
         async def ask(arguments: dict[str, object]) -> object:
             return await self._ask(arguments)
 
-        name = _valid_name(prefix + listed.name)
-        description = listed.description or ""
-        super().__init__(ask, replay=replay, name=name, description=description, approve=approve, timeout=timeout)
-        self.read_only = replay == _default_replay(listed) == "safe"
         self.remote = listed.name
-        self._signature = _SchemaSignature(listed.input_schema, name)
-        self.once = self._checked_once(once)
         self._server = server
         self._listed = listed
         self._prefix = prefix
+        options = policy.as_tool_options()
+        super().__init__(ask, name=_valid_name(prefix + listed.name), description=listed.description or "", **options)
+
+    def _read_signature(self) -> Signature:
+        return _SchemaSignature(self._listed.input_schema, self.name)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return MCPTool, (self._server, self._listed, self._prefix, self.replay, self._approve, self.timeout, self.once)
+        return MCPTool, (self._server, self._listed, self._prefix, self.policy)
 
     @property
     def made_of(self) -> dict[str, object]:
         """The inputs of the tool's fingerprint. The server's address is left out, because it varies by machine."""
         connection = object()  # may be specific to one customer, and cannot be compared
         described = [self.remote, self.description, codec.digest(self.schema)]
-        return {"name": [self.name, self.replay], "description": described, "code": [self.once], "deps": connection}
+        return {
+            "name": [self.name, self.policy.replay],
+            "description": described,
+            "code": [self.policy.once],
+            "deps": connection,
+        }
 
     def step_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:
         arguments = args[0] if args else kwargs.get("arguments")
@@ -107,7 +103,7 @@ class MCPTool(Tool[..., object]):
         try:
             return await self._call_server(arguments)
         except ToolError as error:
-            if self.replay == "unsafe" and names_interruption(error.message):
+            if self.policy.replay == "unsafe" and names_interruption(error.message):
                 raise OutcomeUnknown(f"{self.name} may or may not have taken effect: {error.message}") from error
             raise
 
@@ -116,7 +112,7 @@ class MCPTool(Tool[..., object]):
 
         from agentbook.agents.mcp.connecting import ServerGone, failure, link, value_of
 
-        safe = self.replay == "safe"
+        safe = self.policy.replay == "safe"
         try:
             answer = await link(self._server).ask(lambda client: client.call_tool(self.remote, arguments), again=safe)
         except ServerGone as gone:
@@ -130,6 +126,7 @@ class MCPTool(Tool[..., object]):
         return value_of(answer)
 
 
+@refusing_other_options
 def mcp_tools(
     server: str | Sequence[str],
     *,
@@ -217,8 +214,14 @@ def mcp_tools(
         key = keys.get(remote_tool.name)
         default = _default_replay(remote_tool) if key is None else "unsafe"
         declared = replay if isinstance(replay, str) else by_name.get(remote_tool.name) or default
-        approved = approve is True or remote_tool.name in need_approval
-        tools.append(MCPTool(where, remote_tool, prefix, declared, approved, timeout, key))
+        policy = TOOL.defaults._replace(
+            replay=declared,
+            read_only=declared == _default_replay(remote_tool) == "safe",
+            approve=approve is True or remote_tool.name in need_approval,
+            timeout=timeout,
+            once=key,
+        )
+        tools.append(MCPTool(where, remote_tool, prefix, policy))
     return tools
 
 

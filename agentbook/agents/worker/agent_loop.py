@@ -33,7 +33,6 @@ from agentbook.base.errors import (
     InputsQueued,
     InvalidOutput,
     ModelError,
-    OutcomeUnknown,
     ToolError,
     UsageError,
     ValueNotJournalable,
@@ -42,9 +41,10 @@ from agentbook.base.halt_messages import DETAIL, handle_code
 from agentbook.base.ids import root_of
 from agentbook.durable.calls.approval_edits import with_note
 from agentbook.durable.calls.call_path import ms_since
+from agentbook.durable.calls.call_policy import TOOL
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
-from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall, ToolFunction, ToolOutcome, function_name
+from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall, ToolFunction, ToolOutcome
 from agentbook.durable.journal.approval_requests import denial_of
 from agentbook.durable.journal.fold import Fold, PastCall
 from agentbook.durable.journal.payloads import filled
@@ -73,6 +73,9 @@ from agentbook.models.retries_and_fallbacks import exhausted_error, following
 
 _INVALID = "Invalid final answer: "
 _EMPTY = "Your reply was empty. Answer the last message, or call a tool."
+
+_NO_EFFECT = TOOL.defaults._replace(replay="safe", read_only=True)
+"""The policy of a call that the loop answers itself."""
 
 
 async def agent_turn(turn: Turn, agent: Agent, sub_agents: SubAgents) -> None:
@@ -364,54 +367,23 @@ def _prepared(turn: Turn, agent: Agent, sub_agents: SubAgents, request: ToolRequ
         return _validating_call(turn, agent.output, call, alone=alone)
     tool = agent.toolbox.get(request.name)
     if isinstance(tool, SubAgent):
-        return PreparedCall(call, "safe", sub_agents.runs(tool), child=True, durable=False)
+        return PreparedCall(call, tool.policy, sub_agents.runs(tool), child=True, durable=False)
     if tool is None:
         # Nothing runs for an unknown name, so the call is safe; the model reads the error.
-        return PreparedCall(call, "safe", _unknown(agent), durable=False, read_only=True)
-    reconcile = tool.reconciled if tool.reconcile is not None else None
-    in_saga = turn.saga and tool.transactional
-    on_unknown = "halt" if in_saga else tool.on_unknown
-    effect = None if tool.once is None else partial(_effect, turn, tool)
-    return PreparedCall(
-        call,
-        tool.replay,
-        _contained(tool),
-        on_unknown,
-        approve=tool.approve,
-        reconcile=reconcile,
-        transactional=in_saga,
-        durable=tool.wants_call,
-        function=function_name(tool.function),
-        read_only=tool.read_only,
-        parameters=tool.schema,
-        effect=effect,
-    )
+        return PreparedCall(call, _NO_EFFECT, _unknown(agent), durable=False)
+    prepared = tool.prepare(call)
+    if prepared.effect is not None and tool.compensation is not None:
+        prepared = replace(prepared, effect=partial(_compensable_effect, turn, tool))
+    if turn.saga and tool.transactional:  # a rollback needs the outcome
+        prepared = replace(prepared, policy=prepared.policy._replace(on_unknown="halt"), transactional=True)
+    return prepared
 
 
-def _effect(turn: Turn, tool: Tool[..., object], tool_input: JsonValue) -> Effect:
+def _compensable_effect(turn: Turn, tool: Tool[..., object], tool_input: JsonValue) -> Effect:
     """Return the effect of a call with a key, and the saga that may still compensate it."""
     effect = tool.effect(tool_input)
-    if tool.compensation is None:
-        return effect
     agent_step = turn.step_in_saga()
     return effect._replace(in_saga=turn.saga or agent_step is not None, agent_step=agent_step)
-
-
-def _contained(tool: Tool[..., object]) -> ToolFunction:
-    """Wrap a tool so that a `CancelledError` raised by the tool itself ends only that call, not the whole turn."""
-
-    async def run(call: ToolCall) -> object:
-        try:
-            return await tool.run(call.input, call)
-        except asyncio.CancelledError as error:
-            task = asyncio.current_task()
-            if task is not None and task.cancelling():
-                raise
-            if tool.replay == "unsafe":
-                raise OutcomeUnknown(f"{tool.name} raised CancelledError; it may have happened.") from error
-            raise RuntimeError("The tool raised CancelledError.") from error
-
-    return run
 
 
 def _unknown(agent: Agent) -> ToolFunction:
@@ -521,7 +493,7 @@ def _validating_call(turn: Turn, output: Output, call: ToolCall, *, alone: bool)
             raise HaltSignal(turn.run, cause) from error
         return answer
 
-    return PreparedCall(call, "safe", check, durable=False, read_only=True)
+    return PreparedCall(call, _NO_EFFECT, check, durable=False)
 
 
 def _is_valid_answer(calls: Sequence[ToolRequest], outcomes: Sequence[ToolOutcome]) -> bool:

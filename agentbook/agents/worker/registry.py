@@ -16,8 +16,8 @@ from agentbook.agents.worker.sub_agents import AgentTurn, AgentTurns, SubAgents
 from agentbook.agents.worker.task_context import TaskContext
 from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import ConfigError, SagaAborted
+from agentbook.durable.calls.call_policy import Reconcile
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
-from agentbook.durable.calls.tool_call_types import Reconcile
 from agentbook.durable.journal.tool_results import error_info
 
 HandlerFunction = Callable[[Turn], Awaitable[None]]

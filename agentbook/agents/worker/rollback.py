@@ -12,13 +12,12 @@ from agentbook.agents.authoring import BaseAgent, Handler
 from agentbook.agents.worker.sub_agents import SubAgents
 from agentbook.agents.worker.task_context import TaskContext
 from agentbook.agents.worker.turn import Turn
-from agentbook.base.errors import JournalError, Paused, RollingBack, UsageError
+from agentbook.base.errors import JournalError, Paused, RollingBack
 from agentbook.base.notices import RETURNED_BUT
 from agentbook.durable.calls.named.saga import compensate_all, compensation_halt, shielded
 from agentbook.durable.calls.reconcilers import reconciled
-from agentbook.durable.calls.tool_call_types import Binding, ToolCall
+from agentbook.durable.calls.tool_call_types import ToolCall, compensation_binding
 from agentbook.durable.journal import saga_compensation
-from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import DIED, PastCall
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import read_journal
@@ -79,7 +78,8 @@ async def agent_undone(turn: Turn, agent: BaseAgent, sub_agents: SubAgents) -> N
             assert turn.undoing is not None, "it is rolled back"
             await sub_agents.undo(intent, turn.undoing)
             return
-        call = ToolCall(intent.name, intent.input, intent.call_id, binding=_binding(intent, journal.writer))
+        binding = compensation_binding(journal.writer, intent.key, intent)
+        call = ToolCall(intent.name, intent.input, intent.call_id, binding=binding)
         await agent.toolbox[intent.name].undo(intent.input, await _value(turn, made), call)
 
     async def reconcile(made: CallToUndo) -> Record | None:
@@ -126,21 +126,3 @@ async def _value(turn: Turn, made: CallToUndo) -> JsonValue:
     assert call.result is not None, "a call that is undone has returned"
     result = await filled(turn.connection, call.result)
     return replace(made, call=replace(call, result=result)).value
-
-
-def _binding(intent: ToolIntent, writer: Writer) -> Binding:
-    async def emit(chunk: object) -> None:
-        raise UsageError(f"The compensation of {intent.name} cannot emit partial output, but emitted {chunk!r:.80}.")
-
-    key = f"{intent.key}.undo"
-    return Binding(
-        intent.run,
-        intent.iteration,
-        intent.position,
-        key,
-        intent.seq,
-        emit,
-        None,
-        writer.book,
-        lambda: writer.claimed_at,
-    )

@@ -29,6 +29,7 @@ from agentbook.book.runtime.loop_thread import awaited, detached, stop_button
 from agentbook.book.runtime.notebook_origin import here
 from agentbook.book.waiting.enclosing_runs import CellBlock, CellBlockScope, entering_other_run, stopped_waiting
 from agentbook.book.waiting.waiting_reasons import watch
+from agentbook.durable.calls.call_policy import DEFAULT_REPLAY, CallPolicy
 from agentbook.durable.calls.named.parallel import Completed
 from agentbook.durable.calls.named.questions_and_sleeps import seconds_of
 from agentbook.durable.calls.named.saga import Saga
@@ -132,7 +133,7 @@ class CellRun(_Proxy):
 
     @functools.wraps(WorkflowContext.step)
     def step(
-        self, name: str, fn: Callable[..., Any], *args: object, replay: Replay = "unsafe", **more: Any
+        self, name: str, fn: Callable[..., Any], *args: object, replay: Replay = DEFAULT_REPLAY, **more: Any
     ) -> Coroutine[Any, Any, Any]:
         remember_user_line()  # as in `_forwarded`
         return self._block.call(self._workflow.step, name, fn, *args, replay=replay, **more)
@@ -220,14 +221,14 @@ async def handle_event(
     run = _run_of(key)
     title = core.written("key", key)
     refuse_in_fork("call book.once(…)", run)
-    if replay == "unsafe":
+    delivery = step_call("event", fn, args, options=CallPolicy(replay=replay), in_cell=True)
+    if delivery.replay == "unsafe":
         releases = await core.service.acall(count_releases(core.connection, key))
         if releases:
             run = _run_of(f"{key}\0{releases}")  # the earlier run keeps its result
-    delivery = step_call("event", fn, args, in_cell=True)
     event = functools.partial(WorkflowRuntime.handle_event, key=key, fn=fn, args=args, replay=replay, timeout=timeout)
     handle = functools.partial(core.cells.once, run, title, event, takeover=takeover)
-    async with entering_other_run(run, is_safe=replay == "safe"):
+    async with entering_other_run(run, is_safe=delivery.replay == "safe"):
         value, step = await _when_free(core, run, handle, f"book.once({title!r}, …, takeover=True)", wait=wait)
     other = _difference(step, delivery)
     if other:

@@ -120,7 +120,7 @@ def key_of_call(once: Once, name: str, arguments: Mapping[str, object]) -> str:
     return _filled_in(once, arguments)
 
 
-def effect_of_input(once: str, tool: str, tool_input: JsonValue) -> Effect:
+def effect_of_input(once: Once, tool: str, tool_input: JsonValue) -> Effect:
     """Return the effect of a call from a handler or a remote worker."""
     arguments = tool_input if isinstance(tool_input, dict) else {"input": tool_input}
     return Effect(key_of_call(once, tool, arguments), tool, arguments)

@@ -18,8 +18,8 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.errors import PayloadTooLarge, Signal, ValueNotJournalable
 from agentbook.base.ids import outside_key
+from agentbook.durable.calls.call_policy import Reconcile
 from agentbook.durable.calls.replay.code_tasks import is_cancelled
-from agentbook.durable.calls.tool_call_types import Reconcile
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import PastCall
 from agentbook.durable.journal.records import Resolution, StepAttempt, ToolIntent
@@ -128,7 +128,10 @@ async def _ask_about_tool(writer: Writer, intent: ToolIntent, reconcile: Reconci
     key = intent.once.outside if intent.once else outside_key(writer.book, intent.key)
     fence = fence_argument(reconcile, writer.claimed_at)
     try:
-        return verdict_of(await reconcile(value, key, **fence))
+        verdict = reconcile(value, key, **fence)
+        if inspect.isawaitable(verdict):
+            verdict = await verdict
+        return verdict_of(verdict)
     except BaseException as error:
         if isinstance(error, Signal) or (isinstance(error, asyncio.CancelledError) and is_cancelled()):
             raise

@@ -3,27 +3,42 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import types
-from collections.abc import Awaitable, Callable
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import Literal, NamedTuple, Protocol, TypeVar, overload
+from typing import Literal, NamedTuple, Protocol, TypeVar, cast, overload
 
 from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.errors import (
+    ConfigError,
     OutcomeUnknown,
     ToolError,
     UsageError,
 )
 from agentbook.base.ids import outside_key
 from agentbook.durable.calls.call_output import CallOutput
-from agentbook.durable.calls.effect_naming import Effect
+from agentbook.durable.calls.call_policy import DEFAULT_REPLAY, HANDLER, CallPolicy
+from agentbook.durable.calls.code_fingerprints import Declared
+from agentbook.durable.calls.effect_naming import Effect, effect_of_input
 from agentbook.durable.calls.step_identity import without_partial
-from agentbook.durable.journal.records import ErrorInfo, Interruption, OnUnknown, Replay, ToolResult
+from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.journal.records import (
+    ErrorInfo,
+    Interruption,
+    Replay,
+    StepAttempt,
+    StepError,
+    StepValue,
+    ToolIntent,
+    ToolResult,
+)
 
 T = TypeVar("T")
 
@@ -205,7 +220,7 @@ class ToolCall:
         self, name: str, fn: Callable[..., T], *args: object, replay: Replay = ..., **options: object
     ) -> T: ...
     async def step(
-        self, name: str, fn: Callable[..., object], *args: object, replay: Replay = "unsafe", **options: object
+        self, name: str, fn: Callable[..., object], *args: object, replay: Replay = DEFAULT_REPLAY, **options: object
     ) -> object:
         """Call a function durably, so that it is not repeated when the tool is restarted. See `WorkflowContext.step`.
 
@@ -230,42 +245,104 @@ class ToolCall:
 
 ToolFunction = Callable[[ToolCall], Awaitable[object]]
 
-Approve = bool | Callable[[JsonValue], object]
-"""Whether a call needs an approval: a flag, or a sync or async function of the call's input."""
-
-Reconcile = Callable[[JsonValue, str], Awaitable[object]]
-"""Looks up a call's outcome from its input and key. Returns `happened(value)`, `did_not_happen` or `unknown`."""
-
 
 @dataclass(frozen=True, slots=True)
 class PreparedCall:
-    """A tool call with its function and the options of its tool.
+    """A tool call with its function and its policy, whose functions take the call's JSON input.
 
     Attributes:
-        replay: the replay policy; None if the tool is no longer registered.
         child: True if the tool runs a sub-agent, which has its own journal.
         transactional: True in a saga, where the outcome of a safe call matters too.
         durable: True if the tool receives its `ToolCall`, and so may ask, sleep and run steps.
         origin: as `NewCall.origin`.
         function: the name of the tool's function, if known.
-        read_only: as `NewCall.read_only`.
         parameters: the JSON Schema of the input, if `run` takes all its arguments from the call that it receives.
+        effect: applies the policy's `once` to an input.
     """
 
     call: ToolCall
-    replay: Replay | None
+    policy: CallPolicy
     run: ToolFunction
-    on_unknown: OnUnknown = "ask"
     child: bool = False
-    approve: Approve = False
-    reconcile: Reconcile | None = None
     transactional: bool = False
     durable: bool = True
     origin: object = None
     function: str | None = None
-    read_only: bool = False
     parameters: JsonValue = None
     effect: Callable[[JsonValue], Effect] | None = None
+
+
+def prepare_by_input(call: ToolCall, policy: CallPolicy, run: ToolFunction) -> PreparedCall:
+    """Prepare a call of a handler or a remote worker. It has no declared parameters, so its key reads the input."""
+    effect = None if policy.once is None else functools.partial(effect_of_input, policy.once, call.name)
+    return PreparedCall(call, policy, run, effect=effect)
+
+
+def prepare_for_handler(call: ToolCall, policy: CallPolicy, run: Callable[[ToolCall], object]) -> PreparedCall:
+    """Prepare a call of `Journal.tool`. Raise ConfigError if its options or its effect key are invalid."""
+    caller = f"Tool {call.name}"
+    if isinstance(run, DeclaredTool):
+        if policy.once not in (None, run.policy.once):
+            raise ConfigError(f"{caller}: a Tool takes its effect key from @tool(once=…). Remove the call's once=.")
+        prepared = run.prepare(call)
+        merged = policy.with_tool(prepared.policy, HANDLER, caller)
+        return replace(prepared, policy=merged.checked(HANDLER, caller))
+
+    async def awaited(bound: ToolCall) -> object:
+        result = run(bound)
+        return await result if inspect.isawaitable(result) else result
+
+    prepared = prepare_by_input(call, policy.checked(HANDLER, caller), awaited)
+    if prepared.effect is not None:
+        prepared.effect(codec.plain(codec.encode(call.input, "input")))  # an invalid key is the handler's error
+    return prepared
+
+
+class DeclaredTool(Declared, ABC):
+    """What the routes of a call need of a `Tool`, which is defined in a higher layer."""
+
+    name: str
+    function: Callable[..., object]
+    policy: CallPolicy
+
+    @abstractmethod
+    def prepare(self, call: ToolCall) -> PreparedCall:
+        """Return a call of this tool for `TurnJournal.tools`."""
+
+    @abstractmethod
+    def step_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:
+        """Return the arguments of a step that calls this tool: by name, with their declared types and defaults."""
+
+    @abstractmethod
+    async def run_compensation(self, arguments: Mapping[str, object], result: JsonValue, call: ToolCall) -> None:
+        """Run the tool's compensation within its timeout. `result` is the call's serialized value."""
+
+
+def tool_of(function: object) -> DeclaredTool | None:
+    """Return the `Tool` that a callable is, or is a partial of."""
+    if type(function) is types.FunctionType:
+        return None  # the common case: every step asks this
+    inner = without_partial(function)
+    # Not `isinstance`, which would believe a mock or a proxy.
+    return cast("DeclaredTool", inner) if issubclass(type(inner), DeclaredTool) else None
+
+
+def compensation_binding(writer: Writer, key: str, start: ToolIntent | StepAttempt | StepValue | StepError) -> Binding:
+    """Return the context of the compensation of the call `key`, whose first record is `start`."""
+
+    async def emit(chunk: object) -> None:
+        raise UsageError(f"The compensation of {start.name} cannot emit partial output, but emitted {chunk!r:.80}.")
+
+    return Binding(
+        run=start.run,
+        iteration=start.iteration,
+        position=start.position if isinstance(start, ToolIntent) else 0,
+        key=f"{key}.undo",
+        intent=start.seq,
+        emit=emit,
+        book=writer.book,
+        fence=lambda: writer.claimed_at,
+    )
 
 
 class CallProgress(NamedTuple):

@@ -29,12 +29,12 @@ from agentbook.base.errors import (
 from agentbook.base.failpoints import failpoint
 from agentbook.base.ids import outside_key
 from agentbook.durable.calls.call_path import ms_since
-from agentbook.durable.calls.effect_naming import effect_of_input
+from agentbook.durable.calls.call_policy import HANDLER, OPTIONS, CallPolicy
 from agentbook.durable.calls.gate import NewCall
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.positional.approvals import Admitted, Settled
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
-from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall
+from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall, prepare_by_input
 from agentbook.durable.journal import approval_requests, replay_by_position
 from agentbook.durable.journal.error_outcomes import names_interruption
 from agentbook.durable.journal.fold import PastCall
@@ -99,6 +99,20 @@ class _Call(RemoteBody):
         "(`refuse`) or runs (`tell_model`). With `halt`, the run halts if the worker dies during the call.",
     )
 
+    @functools.cached_property
+    def policy(self) -> CallPolicy:
+        """The fields that are options of a call."""
+        options = self.model_dump(include=set(OPTIONS))
+        return HANDLER.defaults._replace(**options).checked(HANDLER, f"Call of {self.name}")
+
+    @model_validator(mode="after")
+    def _has_valid_policy(self) -> Self:
+        try:
+            _ = self.policy
+        except ConfigError as error:
+            raise ValueError(str(error)) from error
+        return self
+
 
 class RemoteCall(_Call):
     """A tool call that a remote worker asks to make."""
@@ -108,12 +122,6 @@ class RemoteCall(_Call):
         description="The effect key of an unsafe call, such as `refund:42`, or a template over `input`. At most one "
         "call with it takes effect in the book.",
     )
-
-    @model_validator(mode="after")
-    def _is_unsafe_if_keyed(self) -> Self:
-        if self.once is not None and self.replay == "safe":
-            raise ValueError("A call with once is unsafe. Remove replay.")
-        return self
 
 
 class CallResult(RemoteBody):
@@ -568,11 +576,7 @@ def _is_duplicate(call: PastCall) -> bool:
 
 
 def _prepared(call: _Call) -> PreparedCall:
-    named = ToolCall(call.name, call.input, call.id)
-    effect = None
-    if isinstance(call, RemoteCall) and call.once is not None:
-        effect = functools.partial(effect_of_input, call.once, call.name)
-    return PreparedCall(named, call.replay, _not_here, call.on_unknown, approve=call.approve, effect=effect)
+    return prepare_by_input(ToolCall(call.name, call.input, call.id), call.policy, _not_here)
 
 
 async def _not_here(call: ToolCall) -> object:

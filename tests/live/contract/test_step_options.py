@@ -1,9 +1,12 @@
-"""``repeat=`` and ``on_unknown=`` across the turns of a handler, in forks, and where they do not apply."""
+"""The options of a step: across the turns of a handler, in forks, and beside those of its tool."""
+
+import asyncio
+from functools import partial
 
 import pytest
 from support.deadlines import DEADLINE
 
-from agentbook import ConfigError, OutcomeUnknown, handler, workflow
+from agentbook import AgentbookWarning, ConfigError, OutcomeUnknown, ResumeHalt, handler, tool, workflow
 
 
 class Bank:
@@ -76,3 +79,74 @@ async def test_a_step_of_a_saga_refuses_on_unknown(book):
         with pytest.raises(ConfigError, match="on_unknown"):
             await saga.do("pay", bank.charge, on_unknown="raise")
     assert bank.requests == []
+
+
+def run_step(book, function, *args, run_id=None, **options):
+    """Start a workflow with one step, which returns the step's value or the name of its error."""
+
+    @workflow("checkout")
+    async def checkout(run, _):
+        try:
+            return await run.step("pay", function, *args, **options)
+        except (ConfigError, OutcomeUnknown, TimeoutError) as error:
+            return f"{type(error).__name__}: {error}"
+
+    return book.start(checkout, run_id=run_id)
+
+
+def test_a_step_keeps_its_own_options_over_those_of_its_tool(book):
+    @tool(read_only=True, timeout=DEADLINE)
+    async def look_up():
+        await asyncio.Event().wait()
+
+    run = run_step(book, look_up, replay="unsafe", timeout=0.01, on_unknown="raise")
+    assert run.wait().startswith("OutcomeUnknown")
+
+
+@pytest.mark.parametrize("options", [{"replay": "safe"}, {"read_only": True}])
+def test_a_step_cannot_make_an_unsafe_tool_safe(book, options):
+    bank = Bank()
+    pay = tool(replay="unsafe")(bank.charge)
+    assert run_step(book, pay, **options).wait().startswith("ConfigError: Step 'pay': the tool is unsafe")
+    assert bank.requests == []
+
+
+@pytest.mark.rule("at-most-once")
+@pytest.mark.anyio
+async def test_a_step_that_started_unsafe_stays_unsafe_when_its_tool_becomes_safe(book):
+    bank = Bank()
+    async with book.run("order") as run:
+        assert await run.step("pay", tool(replay="unsafe")(bank.charge)) == 1
+    pay = tool(replay="safe")(bank.charge)
+    async with book.run("order") as run:
+        assert await run.step("pay", pay) == 1
+        with pytest.warns(AgentbookWarning, match="pay"):  # a safe step would be executed for each call
+            assert await run.step("pay", pay) == 1
+    assert bank.requests == ["charge"]
+
+
+@pytest.mark.parametrize("on_unknown", ["ask", "refuse"])
+def test_a_step_halts_where_a_model_could_not_repeat_its_tool(book, on_unknown):
+    run = run_step(book, tool(replay="unsafe", on_unknown=on_unknown)(Bank().time_out))
+    assert [item.kind for item in run.pending(DEADLINE)] == ["halt"]
+
+
+@pytest.mark.anyio
+async def test_a_tool_that_tells_its_model_tells_the_code_of_a_step_but_halts_a_saga(book):
+    pay = tool(replay="unsafe", on_unknown="tell_model")(Bank().time_out)
+    async with book.run("order") as run:
+        with pytest.raises(OutcomeUnknown):
+            await run.step("pay", pay)
+    async with book.run("trip") as run:
+        with pytest.raises(ResumeHalt):
+            async with run.saga() as saga:
+                await saga.do("pay", pay)
+
+
+def test_a_function_receives_an_argument_that_has_the_name_of_an_option_only_if_it_declares_it(book):
+    def review(*, approve):
+        return approve
+
+    assert run_step(book, review, approve=True).wait() is True
+    assert "cannot apply approve=" in run_step(book, lambda **fields: fields, approve=True).wait()
+    assert run_step(book, partial(dict, approve=True)).wait() == {"approve": True}

@@ -8,8 +8,9 @@ from agentbook.base import codec
 from agentbook.base.errors import ConfigError, HaltSignal, LimitReached, Paused, ResumeHalt, RunHalted
 from agentbook.base.ids import outside_key
 from agentbook.base.wrappers import wrap_foreign
+from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.code_modes import CodeMode
-from agentbook.durable.calls.named.step_functions import StepCall, StepOptions, step_call
+from agentbook.durable.calls.named.step_functions import StepCall, step_call
 from agentbook.durable.calls.named.step_matching import take_back
 from agentbook.durable.calls.named.step_tasks import StepOutcome
 from agentbook.durable.calls.named.steps import Steps
@@ -33,7 +34,7 @@ def agent_call(name: str, agent: object, message: object, *, repeat: bool = Fals
     if not isinstance(agent, AgentLike):
         raise ConfigError(f"run.agent expected an Agent, got {agent!r:.80}. {_advice_for(agent)}")
     codec.encode(message, f"the input of agent {agent.name}")
-    call = step_call(name, _agent_signature, (agent.name, message), options=StepOptions(repeat=repeat))
+    call = step_call(name, _agent_signature, (agent.name, message), options=CallPolicy(repeat=repeat))
     return call._replace(agent=agent, returns=agent.returns, made_by=provenance_of(agent))
 
 

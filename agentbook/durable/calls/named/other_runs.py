@@ -21,7 +21,8 @@ from agentbook.base.errors import (
 )
 from agentbook.base.ids import OTHER_RUN
 from agentbook.durable.calls import gate, mismatches
-from agentbook.durable.calls.named.step_functions import LONGEST_NAME, StepCall, StepOptions, step_call
+from agentbook.durable.calls.call_policy import CallPolicy
+from agentbook.durable.calls.named.step_functions import LONGEST_NAME, StepCall, step_call
 from agentbook.durable.calls.named.step_runner import RUN_ENDINGS
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime, runtime_of
 from agentbook.durable.calls.reconcilers import has_no_effect
@@ -124,7 +125,7 @@ async def recorded_wait(
         nonlocal value
         # Matched with a plain function, because the values that `outcome` captures would identify the step.
         call = run.identify(
-            _wait_name(other), WithRole(_mark_run, Role(kind="internal")), (inputs,), {}, StepOptions(read_only=True)
+            _wait_name(other), WithRole(_mark_run, Role(kind="internal")), (inputs,), {}, CallPolicy(read_only=True)
         )
         call = call._replace(function=outcome, returns=None, attached=True)
         recorded = await run.runner.perform(call._replace(waits_for_run=True, blocks_caller=blocks_caller))
@@ -214,7 +215,7 @@ async def replaying_failure(
         raise errors[0]
 
     async def raise_in_step() -> None:
-        step = run.identify(name, WithRole(fail, Role(kind="internal")), (), {}, StepOptions(read_only=True))
+        step = run.identify(name, WithRole(fail, Role(kind="internal")), (), {}, CallPolicy(read_only=True))
         await run.runner.perform(step)
 
     call = step_call(name, fail, (), {}, prefix=run.services.prefix, in_cell=run.services.mode.captures_globals)
@@ -284,7 +285,7 @@ async def _admit_start(task: CodeTask, other: str) -> None:
     async def record() -> None:
         with code_of(task):
             marker = WithRole(_mark_run, Role(kind="internal"))
-            call = run.identify(OTHER_RUN, marker, (other,), {}, StepOptions(reconcile=has_no_effect))
+            call = run.identify(OTHER_RUN, marker, (other,), {}, CallPolicy(reconcile=has_no_effect))
             await run.runner.perform(call._replace(blocks_caller=True))  # `book.start` does, and the step has no result
         execution.matched.runs[other] = call.name
 

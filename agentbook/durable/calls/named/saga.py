@@ -12,6 +12,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from types import TracebackType
 from typing import Self, TypeVar, overload
 
@@ -30,8 +31,10 @@ from agentbook.base.errors import (
 )
 from agentbook.base.failpoints import failpoint, substituted
 from agentbook.base.halt_messages import handle_code
+from agentbook.base.ids import step_key
+from agentbook.durable.calls.call_policy import DEFAULT_REPLAY, CallPolicy, Reconcile
 from agentbook.durable.calls.effect_naming import Once
-from agentbook.durable.calls.named.step_functions import Reconcile, StepCall, StepOptions, refuse_keyed_compensation
+from agentbook.durable.calls.named.step_functions import StepCall, refuse_keyed_compensation, tool_arguments
 from agentbook.durable.calls.named.step_functions import call as call_function
 from agentbook.durable.calls.named.steps import Steps
 from agentbook.durable.calls.pausing import PauseCoordinator, UsageChecks
@@ -42,7 +45,7 @@ from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
 from agentbook.durable.calls.replay.replay_order import START_TICKS, yield_to_loop
 from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.calls.scopes import Scope
-from agentbook.durable.calls.tool_call_types import function_name
+from agentbook.durable.calls.tool_call_types import DeclaredTool, ToolCall, compensation_binding, function_name, tool_of
 from agentbook.durable.journal import saga_compensation
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.error_outcomes import ErrorTypes
@@ -106,7 +109,7 @@ class Saga:
         fn: Callable[..., Awaitable[T]],
         *args: object,
         undo: Callable[[T], object] | Callable[[], object] | None = None,
-        replay: Replay = "unsafe",
+        replay: Replay = DEFAULT_REPLAY,
         timeout: float | None = None,
         reconcile: Reconcile | None = None,
         unknown_on: ErrorTypes | None = None,
@@ -122,7 +125,7 @@ class Saga:
         fn: Callable[..., T],
         *args: object,
         undo: Callable[[T], object] | Callable[[], object] | None = None,
-        replay: Replay = "unsafe",
+        replay: Replay = DEFAULT_REPLAY,
         timeout: float | None = None,
         reconcile: Reconcile | None = None,
         unknown_on: ErrorTypes | None = None,
@@ -137,7 +140,7 @@ class Saga:
         fn: Callable[..., object],
         *args: object,
         undo: Callable[..., object] | None = None,
-        replay: Replay = "unsafe",
+        replay: Replay = DEFAULT_REPLAY,
         timeout: float | None = None,
         reconcile: Reconcile | None = None,
         unknown_on: ErrorTypes | None = None,
@@ -151,18 +154,14 @@ class Saga:
         Args:
             fn: The step's function. It must be atomic, because a step that raises is not compensated.
             undo: The compensation. It receives the step's recorded result, if it takes an argument. It may run more
-                than once, so it must be idempotent. A step without `undo` is reported as uncompensated.
+                than once, so it must be idempotent. It defaults to the ``compensate`` of a `Tool`. A step without
+                either is reported as uncompensated.
 
         Raises:
             ConfigError: An argument is invalid. Nothing was written.
             Exception: Whatever `fn` raised. The saga is rolled back if the exception leaves its block.
         """
-        if "on_unknown" in kwargs:
-            raise ConfigError(
-                f"Step {name!r} of a saga cannot take on_unknown=, because a rollback needs its outcome. Remove the "
-                "option, or use run.step for a call that needs no compensation."
-            )
-        options = StepOptions(
+        options = CallPolicy(
             replay=replay,
             timeout=timeout,
             reconcile=reconcile,
@@ -172,6 +171,10 @@ class Saga:
             repeat=repeat,
         )
         call = self._sagas.call(name, fn, args, kwargs, options, saga=self._full)
+        call = call.with_options(on_unknown="halt")  # whatever its tool says, a rollback needs the outcome
+        tool = tool_of(fn)
+        if undo is None and tool is not None and tool.policy.compensate is not None:
+            undo = partial(self._sagas.compensate_tool, tool, call)
         if call.effect is not None:
             call = call._replace(effect=call.effect._replace(in_saga=undo is not None))
         takes_value = undo is not None and _takes_value(undo, name)
@@ -272,6 +275,8 @@ class Sagas:
 
     def enlist(self, call: StepCall) -> StepCall:
         """Add an unsafe step to the sagas that enclose it, for their rollbacks. Return the updated call."""
+        if call.options.compensate is not None and call.saga is None:
+            self._refuse_lost_compensation(call)
         sagas = self._enclosing() if call.replay == "unsafe" else []
         if call.saga in sagas:
             sagas = sagas[: sagas.index(call.saga)]  # `outer.do` in an inner block belongs to the outer saga only
@@ -287,6 +292,23 @@ class Sagas:
                     f"remains, although the saga fails as before. {_NAME_SAGAS}"
                 )
         return call
+
+    def _refuse_lost_compensation(self, call: StepCall) -> None:
+        """Raise ConfigError if a saga encloses a new `run.step` of a tool with a compensation."""
+        if self._enclosing() and call.name not in self.named.facts.steps:
+            raise ConfigError(
+                f"Step {call.asked!r} was not started: run.step cannot apply compensate=, so a rollback would skip "
+                "it. Use saga.do(…)."
+            )
+
+    async def compensate_tool(self, tool: DeclaredTool, call: StepCall, result: object) -> None:
+        """Run the compensation that a step's tool declares, with the arguments that it has in an `Agent`."""
+        writer = self.journal.writer
+        key = step_key(self.id, writer.place.step, call.name)
+        binding = compensation_binding(writer, key, self.named.facts.steps[call.name].first_record)
+        arguments = tool_arguments(call, tool)
+        own_call = ToolCall(tool.name, codec.plain(codec.encode(arguments, "input")), binding=binding)
+        await tool.run_compensation(arguments, codec.encode(result), own_call)
 
     def check_outside(self, tool: str) -> None:
         """Raise ConfigError if a saga's block encloses an unsafe tool call: a rollback knows only steps."""

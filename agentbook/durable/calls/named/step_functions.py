@@ -1,4 +1,4 @@
-"""The description of a step (`StepOptions`, `StepCall`), its validation, and how its function is called."""
+"""The description of a step (`StepCall`), its validation, and how its function is called."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import contextvars
 import functools
 import hashlib
 import inspect
-import math
 import threading
 import types
 import typing
@@ -16,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from types import MappingProxyType
-from typing import Any, Literal, NamedTuple, Protocol, cast, get_args
+from typing import Any, NamedTuple, cast
 
 from pydantic import JsonValue
 from pydantic_core import from_json, to_json
@@ -25,7 +24,7 @@ from agentbook.base import codec
 from agentbook.base.codec.annotations import result_type_error
 from agentbook.base.errors import ConfigError, ValueNotJournalable
 from agentbook.durable.calls import approval_edits
-from agentbook.durable.calls.code_fingerprints import Declared
+from agentbook.durable.calls.call_policy import DEFAULT_REPLAY, STEP, CallPolicy, Reconcile, StepOnUnknown
 from agentbook.durable.calls.effect_naming import Effect, Once, effect_of, key_of_call, typed_by_function
 from agentbook.durable.calls.gate import CallKind, NewStep
 from agentbook.durable.calls.provenance import Provenance, provenance_of
@@ -34,10 +33,11 @@ from agentbook.durable.calls.run_services import AgentLike
 from agentbook.durable.calls.scopes import CallScope
 from agentbook.durable.calls.step_identity import ARGUMENT, held_by, is_serializable, stable_form, without_partial
 from agentbook.durable.calls.step_roles import WithRole
-from agentbook.durable.calls.tool_call_types import function_name, is_async
+from agentbook.durable.calls.tool_call_types import DeclaredTool, function_name, is_async, tool_of
 from agentbook.durable.journal.approval_requests import argument_lines
 from agentbook.durable.journal.error_outcomes import ErrorTypes
-from agentbook.durable.journal.records import Answer, OnUnknown, Replay
+from agentbook.durable.journal.fold import NamedStep
+from agentbook.durable.journal.records import Answer, Replay
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.workflow_records import Editable, Metadata
 
@@ -46,18 +46,7 @@ LONGEST_NAME = 200
 _SHOWN = 20_000
 """The maximum length of a refused call's arguments, which are stored inline in the pause record."""
 
-_REPLAYS = frozenset(get_args(Replay))
-
-Reconcile = Callable[..., object]
-"""A sync or async ``reconcile(input, key)`` that returns `happened(value)`, `did_not_happen` or `unknown`.
-
-`input` is ``{"args": [...], "kwargs": {...}}``, and `key` is the step's idempotency key. A reconciler that declares a
-parameter `fencing_token` also receives the fencing token.
-"""
-
 Function = Callable[..., object]
-
-StepOnUnknown = Literal["halt", "raise"]
 
 OnLate = Callable[[object], None]
 """Receives a value that a function returned after its caller had stopped waiting. Called from any thread."""
@@ -67,54 +56,17 @@ _SCALARS = (str, int, float, bytes, types.NoneType)
 _AWAITED = (collections.abc.Awaitable, collections.abc.Coroutine)
 
 
-class StepOptions(NamedTuple):
-    """The options of a step, which `WorkflowContext.step` documents. They travel together, as `StepCall.options`.
+def stored_options(policy: CallPolicy) -> dict[str, object]:
+    """Return the fields for a step's first record: the intent of an unsafe step, or the outcome of a safe one.
 
-    `WorkflowContext.step`, `Task` and `Saga.do` name each option in their signatures and overloads, for editors. They
-    pass every other keyword to the step's function, so a new option takes its name away from those functions.
+    Records reject unknown fields. Declare each on `_StepRecord`, or on `StepAttempt` if only unsafe steps have it.
     """
-
-    replay: Replay = "unsafe"
-    timeout: float | None = None
-    reconcile: Reconcile | None = None
-    unknown_on: ErrorTypes | None = None
-    failed_on: ErrorTypes | None = None
-    read_only: bool = False
-    once: Once | None = None
-    repeat: bool = False
-    on_unknown: OnUnknown | StepOnUnknown = "halt"
-
-    def checked(self, name: str) -> StepOptions:
-        """Return the options that apply to the step `name`. Raise ConfigError if one is invalid."""
-        if not self.read_only and self.replay not in _REPLAYS:
-            raise ConfigError(f"Invalid replay={self.replay!r} for step {name!r}: expected 'safe' or 'unsafe'.")
-        if self.timeout is not None and not 0 < self.timeout < math.inf:
-            raise ConfigError(
-                f"Invalid timeout={self.timeout} for step {name!r}: expected a positive number of seconds."
-            )
-        if type(self.repeat) is not bool or self.on_unknown not in ("halt", "raise"):
-            raise ConfigError(
-                f"Step {name!r}: repeat= must be True or False, and on_unknown= 'halt' or 'raise'. Use "
-                "functools.partial to pass an argument with such a name to the function."
-            )
-        if self.read_only:
-            return self._replace(replay="safe")
-        return self
-
-    def stored(self) -> dict[str, object]:
-        """Return the fields for the step's first record: the intent of an unsafe step, or the outcome of a safe one.
-
-        Records reject unknown fields. Declare each on `_StepRecord`, or on `StepAttempt` if only unsafe steps have it.
-        """
-        fields: dict[str, object] = {}
-        if self.repeat and self.replay == "unsafe":
-            fields["repeat"] = True
-        if self.reconcile is not None and self.replay == "unsafe":
-            fields["reconciles"] = True
-        return fields
-
-
-_DEFAULTS = StepOptions()
+    fields: dict[str, object] = {}
+    if policy.repeat and policy.replay == "unsafe":
+        fields["repeat"] = True
+    if policy.reconcile is not None and policy.replay == "unsafe":
+        fields["reconciles"] = True
+    return fields
 
 
 class Task:
@@ -135,7 +87,7 @@ class Task:
         name: str,
         fn: Callable[..., object],
         *args: object,
-        replay: Replay = "unsafe",
+        replay: Replay = DEFAULT_REPLAY,
         timeout: float | None = None,
         reconcile: Reconcile | None = None,
         unknown_on: ErrorTypes | None = None,
@@ -152,7 +104,7 @@ class Task:
         self.function = fn
         self.args = args
         self.kwargs = kwargs
-        self.options = StepOptions(
+        self.options = CallPolicy(
             replay=replay,
             timeout=timeout,
             reconcile=reconcile,
@@ -166,14 +118,6 @@ class Task:
 
     def __repr__(self) -> str:
         return f"Task({self.name!r}, replay={self.replay!r})"
-
-
-class _KeyedTool(Protocol):
-    """The part of a `Tool` with an effect key that a step uses."""
-
-    function: Function
-
-    def step_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]: ...
 
 
 class StepCall(NamedTuple):
@@ -204,7 +148,7 @@ class StepCall(NamedTuple):
     function: Function
     args: tuple[object, ...]
     kwargs: Mapping[str, object]
-    options: StepOptions
+    options: CallPolicy
     digest: str
     plain: str
     returns: object
@@ -315,14 +259,18 @@ def step_call(
     function: Function,
     args: tuple[object, ...] = (),
     kwargs: Mapping[str, object] | None = None,
-    options: StepOptions = _DEFAULTS,
+    options: CallPolicy = STEP.defaults,
     *,
     prefix: str = "",
     in_cell: bool = False,
+    recorded: Mapping[str, NamedStep] = MappingProxyType({}),
 ) -> StepCall:
-    """Validate the arguments of a step. Raise ConfigError if the name, the function or an option is invalid."""
+    """Validate the arguments of a step. Raise ConfigError if the name, the function or an option is invalid.
+
+    Args:
+        recorded: the steps in the run's journal.
+    """
     check_name("step", name)
-    options = options.checked(name)
     described = None
     if isinstance(function, WithRole):
         described = cast("WithRole[..., object]", function)
@@ -330,10 +278,13 @@ def step_call(
     kwargs = kwargs or {}
     inner, all_args, all_kwargs = _unwrapped(function, args, kwargs)
     _check_function(name, inner)
+    tool = tool_of(inner)
+    options = _policy_of_step(name, options, tool, recorded.get(prefix + name))
     stable, mutable = held_by(inner, in_cell=in_cell)
     effect = None
-    if options.once is not None or declared_once(inner) is not None:
-        _check_keyed(name, options)
+    if options.once is not None or (tool is not None and tool.policy.once is not None):
+        if options.repeat:
+            raise ConfigError(f"Step {name!r} has both once= and repeat=True. Put the round into the key instead.")
         effect = _effect(options.once, inner, all_args, all_kwargs, stable)._replace(step=prefix + name)
         if options.once is not None:
             stable = {**stable, "once=": effect.key}  # another key is other work, even with equal arguments
@@ -365,18 +316,21 @@ def _check_function(name: str, function: object) -> None:
             f"Step {name!r}: {function!r} is not callable. Pass the function and its arguments separately, so that a "
             f"replay can skip the call: run.step({name!r}, function, argument, …)"
         )
-    if issubclass(type(function), Declared) and getattr(function, "approve", False):
-        raise ConfigError(
-            f"Step {name!r} was not started: its tool has approve=, and a step asks for no approval. Ask with "
-            "`await run.ask(…)`, and pass the tool's `.function` to the step."
-        )
 
 
-def _check_keyed(name: str, options: StepOptions) -> None:
-    if options.replay == "safe":
-        raise ConfigError(f"Step {name!r}: a step with once= is unsafe. Remove replay= and read_only=.")
-    if options.repeat:
-        raise ConfigError(f"Step {name!r} has both once= and repeat=True. Put the round into the key instead.")
+def _policy_of_step(name: str, own: CallPolicy, tool: DeclaredTool | None, recorded: NamedStep | None) -> CallPolicy:
+    """Return the checked policy of a step: its `own` options, and those of its tool where it gives none."""
+    caller = f"Step {name!r}"
+    policy = own._replace(replay="safe") if own.read_only else own
+    if tool is None:
+        return policy.checked(STEP, caller)
+    if policy.replay == "unsafe" and recorded is not None and recorded.marker is not None:
+        policy = policy._replace(replay="unsafe")  # a tool that became safe does not change a step that started unsafe
+    # No model can be told of an unknown outcome, so the code is told instead, or else the run halts.
+    on_unknown = "raise" if tool.policy.on_unknown == "tell_model" else "halt"
+    # `_effect` reads the tool's key from the tool. As the step's own key, it would become part of the step's identity.
+    declared = tool.policy._replace(on_unknown=on_unknown, once=None)
+    return policy.with_tool(declared, STEP, caller).checked(STEP, caller)
 
 
 def _effect(
@@ -388,13 +342,13 @@ def _effect(
 ) -> Effect:
     """Return the effect of a step that has a key, or whose function is a tool with one."""
     name = function_name(function)
-    declared = declared_once(function)
-    if declared is None:
+    tool = tool_of(function)
+    if tool is None or tool.policy.once is None:
         assert once is not None, "the step has a key"
         arguments = typed_arguments(function, args, kwargs)
         key = key_of_call(once, name, _nested(captured) | arguments)
         return Effect(key, name, arguments, captured=captured)
-    effect = effect_of(declared, name, cast("_KeyedTool", function).step_arguments(args, kwargs))
+    effect = effect_of(tool.policy.once, name, tool.step_arguments(args, kwargs))
     key = effect.key if once is None else key_of_call(once, name, effect.arguments)
     if key != effect.key:
         raise ConfigError(
@@ -425,23 +379,25 @@ def typed_arguments(function: Function, args: Sequence[object], kwargs: Mapping[
     return typed_by_function(function, {**positional, **kwargs})
 
 
-def declared_once(function: object) -> Once | None:
-    """Return the ``once=`` of a `Tool`, or of a partial of one. Return None for any other function."""
-    inner = without_partial(function)
-    return getattr(inner, "once", None) if issubclass(type(inner), Declared) else None
-
-
 def function_to_call(call: StepCall) -> Function:
-    """Return a step's function. A tool with a key refuses direct calls, so the step that holds its key unwraps it."""
-    if call.effect is None or declared_once(call.function) is None:
+    """Return a step's function. The step applies the options of a tool, and so calls the tool's plain function."""
+    tool = tool_of(call.function)
+    if tool is None:
         return call.function
-    tool, args, kwargs = _unwrapped(call.function, (), {})
-    return functools.partial(cast("_KeyedTool", tool).function, *args, **kwargs)
+    _, args, kwargs = _unwrapped(call.function, (), {})
+    return functools.partial(tool.function, *args, **kwargs)
+
+
+def tool_arguments(call: StepCall, tool: DeclaredTool) -> dict[str, object]:
+    """Return the arguments of a step whose function is `tool`, as the tool's other functions take them."""
+    _, args, kwargs = _unwrapped(call.function, call.args, call.kwargs)
+    return tool.step_arguments(args, kwargs)
 
 
 def refuse_keyed_compensation(undo: object) -> None:
     """Raise ConfigError for a tool with an effect key, which would otherwise be refused only during a rollback."""
-    if declared_once(undo) is not None:
+    tool = tool_of(undo)
+    if tool is not None and tool.policy.once is not None:
         name = function_name(undo)
         raise ConfigError(
             f"Tool {name} has an effect key, so it cannot be a compensation, which may run twice. Pass "

@@ -21,7 +21,7 @@ from agentbook.base import codec
 from agentbook.base.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.base.errors import ConfigError
 from agentbook.durable.calls.code_modes import CodeMode
-from agentbook.durable.calls.named.step_functions import StepCall, check_returns
+from agentbook.durable.calls.named.step_functions import StepCall, check_returns, stored_options
 from agentbook.durable.calls.replay.code_execution import CodeExecution, MatchedSteps, StepRequest, execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask
 from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
@@ -175,7 +175,7 @@ class StepMatcher:
 
         fields = caller_fields(name, call.asked, task)
         fields["args"] = call.digest
-        fields |= call.options.stored()
+        fields |= stored_options(call.options)
         if classes:
             fields["classes"] = classes
         if call.options.replay == "unsafe":

@@ -52,6 +52,7 @@ from agentbook.durable.calls.named.step_functions import (
     is_argument,
     shown_arguments,
     shown_input,
+    tool_arguments,
 )
 from agentbook.durable.calls.named.step_tasks import InFlightStep, StepOutcome, recorded_outcome
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
@@ -62,7 +63,7 @@ from agentbook.durable.calls.replay.replay_check import ReplayCheck
 from agentbook.durable.calls.replay.replay_order import yield_to_loop
 from agentbook.durable.calls.run_services import AgentsPort, RunServices
 from agentbook.durable.calls.step_roles import step_span
-from agentbook.durable.calls.tool_call_types import function_name
+from agentbook.durable.calls.tool_call_types import function_name, tool_of
 from agentbook.durable.journal.approval_requests import changed_arguments, verdict
 from agentbook.durable.journal.error_outcomes import classify
 from agentbook.durable.journal.fenced_writer import Before
@@ -747,10 +748,16 @@ class DurableStep(DurableCall[StepOutcome]):
 
     async def _ask_reconciler(self, reconcile: Function) -> Verdict | str:
         call = self.call
+        arguments: object = call.input
+        timeout = None
+        tool = tool_of(call.function)
+        if tool is not None and reconcile is tool.policy.reconcile:
+            arguments = codec.plain(codec.encode(tool_arguments(call, tool), "input"))
+            timeout = tool.policy.timeout
         reconcile = substituted(reconcile, call, self._services.prefix, "reconcile")
         key = self._steps.started_key(call.name)
         fence = fence_argument(reconcile, self.writer.claimed_at)
-        result = await self._running.call(reconcile, (call.input, key), fence)
+        result = await self._running.call(reconcile, (arguments, key), fence, timeout)
         if self._running.cancelled:
             return "reconcile was cancelled"
         return verdict_of(result.value, result.error)

@@ -18,6 +18,13 @@ from agentbook.base.errors import (
     ConfigError,
 )
 from agentbook.base.wrappers import ForeignAgent
+from agentbook.durable.calls.call_policy import (
+    DEFAULT_REPLAY,
+    CallPolicy,
+    Reconcile,
+    StepOnUnknown,
+    refusing_other_options,
+)
 from agentbook.durable.calls.effect_naming import Once
 from agentbook.durable.calls.named import agent_calls, parallel
 from agentbook.durable.calls.named.parallel import Completed
@@ -27,13 +34,7 @@ from agentbook.durable.calls.named.questions_and_sleeps import (
     seconds_of,
 )
 from agentbook.durable.calls.named.saga import Saga
-from agentbook.durable.calls.named.step_functions import (
-    Reconcile,
-    StepOnUnknown,
-    StepOptions,
-    Task,
-    check_name,
-)
+from agentbook.durable.calls.named.step_functions import Task, check_name
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.replay.code_execution import (
     calling_code,
@@ -142,7 +143,7 @@ class WorkflowContext:
         name: str,
         fn: Callable[..., Awaitable[T]],
         *args: object,
-        replay: Replay = "unsafe",
+        replay: Replay = DEFAULT_REPLAY,
         timeout: float | None = None,
         reconcile: Reconcile | None = None,
         unknown_on: ErrorTypes | None = None,
@@ -159,7 +160,7 @@ class WorkflowContext:
         name: str,
         fn: Callable[..., T],
         *args: object,
-        replay: Replay = "unsafe",
+        replay: Replay = DEFAULT_REPLAY,
         timeout: float | None = None,
         reconcile: Reconcile | None = None,
         unknown_on: ErrorTypes | None = None,
@@ -175,7 +176,7 @@ class WorkflowContext:
         name: str,
         fn: Callable[..., object],
         *args: object,
-        replay: Replay = "unsafe",
+        replay: Replay = DEFAULT_REPLAY,
         timeout: float | None = None,
         reconcile: Reconcile | None = None,
         unknown_on: ErrorTypes | None = None,
@@ -191,6 +192,7 @@ class WorkflowContext:
         Args:
             name: The name of the step, 1 to 200 characters. The same name with different arguments is another step.
             fn: An async function, or a regular one, which runs in a thread. Its return annotation types the result.
+                A `Tool` keeps its options, except for those that this call gives.
             args: The positional arguments of `fn`. `kwargs` are its keyword arguments.
             replay: ``unsafe`` (at-most-once): never restarted if it may have had an effect. ``safe`` (idempotent,
                 at-least-once): restarted after a crash.
@@ -218,7 +220,7 @@ class WorkflowContext:
             ...     invoice = await run.step("fetch", shop.fetch_invoice, 42, read_only=True)
             ...     await run.step("send", shop.send, invoice)
         """
-        options = StepOptions(
+        options = CallPolicy(
             replay=replay,
             timeout=timeout,
             reconcile=reconcile,
@@ -232,6 +234,7 @@ class WorkflowContext:
         call = self._runtime.identify(name, fn, args, kwargs, options)
         return await self._runtime.runner.perform(call)
 
+    @refusing_other_options
     async def agent(
         self,
         name: str,

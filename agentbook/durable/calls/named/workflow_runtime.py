@@ -14,19 +14,13 @@ from agentbook.base.errors import (
 )
 from agentbook.base.ids import step_key, subject_of
 from agentbook.durable.calls import gate, mismatches
+from agentbook.durable.calls.call_policy import CallPolicy, refuse_stray_options
 from agentbook.durable.calls.named import reruns
 from agentbook.durable.calls.named.questions_and_sleeps import (
     QuestionsAndSleeps,
 )
 from agentbook.durable.calls.named.saga import Sagas
-from agentbook.durable.calls.named.step_functions import (
-    StepCall,
-    StepOptions,
-    Task,
-    check_unique,
-    effect_of_event,
-    step_call,
-)
+from agentbook.durable.calls.named.step_functions import StepCall, Task, check_unique, effect_of_event, step_call
 from agentbook.durable.calls.named.step_matching import StepMatcher
 from agentbook.durable.calls.named.step_runner import StepRunner
 from agentbook.durable.calls.named.steps import Steps
@@ -168,7 +162,7 @@ class WorkflowRuntime:
         fn: Callable[..., object],
         args: tuple[object, ...],
         kwargs: dict[str, object],
-        options: StepOptions,
+        options: CallPolicy,
         *,
         saga: str | None = None,
         is_event: bool = False,
@@ -176,7 +170,12 @@ class WorkflowRuntime:
     ) -> StepCall:
         """Validate a step, and find its name in the journal."""
         with_globals = self.services.mode.captures_globals
-        call = step_call(name, fn, args, kwargs, options, prefix=self.services.prefix, in_cell=with_globals)
+        prefix = self.services.prefix
+        call = step_call(
+            name, fn, args, kwargs, options, prefix=prefix, in_cell=with_globals, recorded=self.facts.steps
+        )
+        if kwargs:
+            refuse_stray_options(f"Step {name!r}", fn, kwargs)
         if saga is not None or is_event:
             call = call._replace(saga=saga, is_event=is_event)
         if call.options.replay == "unsafe":
@@ -288,8 +287,8 @@ class WorkflowRuntime:
         self, key: str, fn: Callable[..., object], args: tuple[object, ...], *, replay: Replay, timeout: float | None
     ) -> tuple[object, NamedStep]:
         """Run the only step of a `book.once` run with this delivery's arguments. Return its value and its records."""
-        call = self.identify("event", fn, args, {}, StepOptions(replay=replay, timeout=timeout), is_event=True)
-        if replay == "unsafe":
+        call = self.identify("event", fn, args, {}, CallPolicy(replay=replay, timeout=timeout), is_event=True)
+        if call.replay == "unsafe":
             effect = call.effect or effect_of_event(key, fn, args)  # a tool keeps its own key
             call = call._replace(effect=effect._replace(any_arguments=True))
         return await self.runner.perform(call), self.facts.steps[call.name]

@@ -94,7 +94,11 @@ class Approvals:
         if not pending:
             return settled
         for (_, prepared), match in zip(places, matches, strict=True):
-            if isinstance(match, RunNow) and callable(prepared.approve) and not self._is_asked(prepared, match.key):
+            if (
+                isinstance(match, RunNow)
+                and callable(prepared.policy.approve)
+                and not self._is_asked(prepared, match.key)
+            ):
                 # The rule is evaluated only once, so its result must survive the pause.
                 await self._ask(prepared, match.key)
                 await self._named.store_answer(
@@ -112,10 +116,10 @@ class Approvals:
         approval = None
         repeat_check = None
         if intent is None:  # an intent proves that the tool's own rule has already passed the call
-            if prepared.approve is not False:
+            if prepared.policy.approve is not False:
                 approval = await _required_approval(prepared)
-            has_no_effect = prepared.replay == "safe" and not prepared.durable
-            if prepared.on_unknown != "tell_model" and not has_no_effect:
+            has_no_effect = prepared.policy.replay == "safe" and not prepared.durable
+            if prepared.policy.on_unknown != "tell_model" and not has_no_effect:
                 repeat_check = partial(self._repeat_check, position, prepared, batch)
         decision = await self._journal.admit(_for_gate(prepared, key, approval, repeat_check))
         if not isinstance(decision, AskApproval):
@@ -130,7 +134,7 @@ class Approvals:
     async def _apply_answer(self, prepared: PreparedCall, key: str, intent: int | None) -> Settled | QuestionPending:
         """Decide about a call whose approval has been requested."""
         question = self._named.facts.questions[approval_requests.approval_id(key)]
-        if question.repeats and prepared.on_unknown == "refuse":
+        if question.repeats and prepared.policy.on_unknown == "refuse":
             await self._named.store_answer(question.id, False, "agentbook", REFUSED)
         answer = await self._answer(key)
         if answer is None:
@@ -204,11 +208,11 @@ def _for_gate(
     return NewToolCall(
         kind=kind,
         name=prepared.call.name,
-        replay=prepared.replay or "unsafe",
+        replay=prepared.policy.replay,
         input=prepared.call.input,
         key=key,
         origin=prepared.origin,
-        read_only=prepared.read_only,
+        read_only=prepared.policy.read_only,
         approval=approval,
         repeat_check=repeat_check,
     )
@@ -247,7 +251,7 @@ async def answer_for_stop(answers: Answers, by: str | None, question: str) -> Su
 async def _required_approval(prepared: PreparedCall) -> str | None:
     """Evaluate a tool's `approve=`, for `NewToolCall.approval`. A rule that cannot decide requires an approval."""
     try:
-        required = prepared.approve
+        required = prepared.policy.approve
         if callable(required):
             required = required(prepared.call.input)
         if inspect.isawaitable(required):

@@ -13,10 +13,10 @@ from agentbook.base.errors import Committed, RestartLimit, Stale
 from agentbook.base.failpoints import failpoint
 from agentbook.base.halt_messages import handle_code
 from agentbook.base.ids import new_claim_id
+from agentbook.durable.calls.call_policy import Reconcile
 from agentbook.durable.calls.journal_services import WITHOUT_WORKER, JournalServices
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.reconcilers import reconciled
-from agentbook.durable.calls.tool_call_types import Reconcile
 from agentbook.durable.journal.approval_requests import denial_of
 from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer, fenced_by
 from agentbook.durable.journal.fold import DIED, Fold

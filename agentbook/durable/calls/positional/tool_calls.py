@@ -46,7 +46,14 @@ from agentbook.durable.journal.approval_requests import approved_input, denial_o
 from agentbook.durable.journal.error_outcomes import why_unknown
 from agentbook.durable.journal.fenced_writer import Before
 from agentbook.durable.journal.fold import DIED, PastCall
-from agentbook.durable.journal.records import Interruption, Replay, Resolution, ToolIntent, ToolPartial, ToolResult
+from agentbook.durable.journal.records import (
+    Interruption,
+    Replay,
+    Resolution,
+    ToolIntent,
+    ToolPartial,
+    ToolResult,
+)
 from agentbook.durable.journal.tool_results import (
     append_result,
     cancelled_outcome,
@@ -82,8 +89,9 @@ class ToolRunner:
         for position, prepared in places:
             name = prepared.call.name
             value = recorded_input(self._writer, prepared.call)
+            on_unknown = prepared.policy.tool_on_unknown
             decision = replay_by_position.decide_tool_call(
-                fold, attempt, position, name, value, prepared.replay, prepared.on_unknown, batch=decisions
+                fold, attempt, position, name, value, prepared.policy.replay, on_unknown, batch=decisions
             )
             decisions.append(decision)
             past = fold.attempt(attempt).calls.get(position)
@@ -175,7 +183,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         self._decision = decision
         self._slots = slots
         self._name = prepared.call.name
-        self._replay: Replay = prepared.replay or "unsafe"
+        self._replay: Replay = prepared.policy.replay
         self._may_not_repeat = self._replay == "unsafe" or prepared.transactional
         self._how: How = "ran"
         self._why_unknown = DIED
@@ -281,14 +289,14 @@ class DurableToolCall(DurableCall[ToolOutcome]):
             fields["requested"] = codec.digest(requested)
         if self.use is not None:
             fields["source"] = self.use.source
-        if prepared.reconcile is not None:
+        if prepared.policy.reconcile is not None:
             fields["reconciles"] = True
         if prepared.child:
             fields["child"] = child_id(self._key)
-        if prepared.replay == "unsafe" and prepared.function not in (None, self._name):
+        if prepared.policy.replay == "unsafe" and prepared.function not in (None, self._name):
             fields["function"] = prepared.function
-        if prepared.on_unknown != "ask":
-            fields["on_unknown"] = prepared.on_unknown
+        if prepared.policy.on_unknown != "ask":
+            fields["on_unknown"] = prepared.policy.on_unknown
         return fields
 
     async def start_as_duplicate(self, duplicate: effect_keys.Duplicate) -> None:
@@ -424,7 +432,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         past = self._past
         assert past.intent is not None, "a call that was started has an intent"
         value = self._approved_input(past.intent.key)
-        return await reconciled(self.writer, past, self._prepared.reconcile, value, live=live)
+        return await reconciled(self.writer, past, self._prepared.policy.reconcile, value, live=live)
 
     async def apply_resolution(self, resolution: Resolution) -> ToolOutcome | Hold:
         if resolution.outcome != "did_not_happen":
@@ -441,7 +449,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         why = self._why_unknown
         if reason:
             why += f"; {reason}"
-        if self._prepared.on_unknown == "halt":
+        if self._prepared.policy.on_unknown == "halt":
             past.abandoned = True
             halt = unpaused_halt(Halted(past, why), brief=True)
             return Hold(signals=(halt,))
@@ -466,7 +474,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
 
 def _refuse_changed_kind(prepared: PreparedCall, intent: ToolIntent) -> None:
     was_sub_agent = intent.child is not None
-    if prepared.replay and intent.source is None and prepared.child != was_sub_agent:
+    if intent.source is None and prepared.child != was_sub_agent:
         raise JournalError(
             f"Cannot resume call {intent.key}: tool {prepared.call.name!r} has changed to or from a sub-agent, and "
             "would not see what the call has done so far. Restore the old tool and resume."

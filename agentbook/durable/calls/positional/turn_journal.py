@@ -7,7 +7,6 @@ call runs and is recorded (internals/journal.md, Replay rules).
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
@@ -15,11 +14,9 @@ from typing import Literal, Protocol
 
 from pydantic import JsonValue
 
-from agentbook.base import codec
 from agentbook.base.errors import (
     CancelSignal,
     Committed,
-    ConfigError,
     Fenced,
     JournalError,
     Paused,
@@ -32,8 +29,8 @@ from agentbook.base.errors import (
 from agentbook.base.failpoints import failpoint
 from agentbook.base.usage import Spent
 from agentbook.durable.calls import gate
+from agentbook.durable.calls.call_policy import Approve, CallPolicy, Reconcile, refusing_other_options
 from agentbook.durable.calls.call_progress import CallCounts, Positions
-from agentbook.durable.calls.effect_naming import effect_of_input
 from agentbook.durable.calls.holds import pause_of
 from agentbook.durable.calls.journal_services import WITHOUT_WORKER, JournalServices, LateResult
 from agentbook.durable.calls.pausing import PauseCoordinator
@@ -44,7 +41,7 @@ from agentbook.durable.calls.replay.code_execution import CodeExecution
 from agentbook.durable.calls.replay.code_tasks import library
 from agentbook.durable.calls.replay.replay_check import ReplayCheck
 from agentbook.durable.calls.run_services import AgentsPort
-from agentbook.durable.calls.tool_call_types import Approve, PreparedCall, Reconcile, ToolCall, ToolOutcome
+from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall, ToolOutcome, prepare_for_handler
 from agentbook.durable.journal import replay_by_position
 from agentbook.durable.journal.checkpoints import copied
 from agentbook.durable.journal.fenced_writer import Writer
@@ -243,6 +240,7 @@ class TurnJournal:
             await self.writer.append(failure, what=f"a failed request of {failure.model}")
 
     @library
+    @refusing_other_options
     async def tool(
         self,
         call: ToolCall,
@@ -260,6 +258,7 @@ class TurnJournal:
             call: The name and input of the tool.
             replay: ``safe`` if the call is idempotent (at-least-once), otherwise ``unsafe`` (at-most-once).
             run: The tool's function, async or not. It runs on the event loop, and receives the call with its key.
+                Or a `Tool`, which runs as in an `Agent`, and keeps the options that this call does not give.
             on_unknown: What to do if the outcome is unknown; see `agentbook.tool`.
             approve: True if the call needs an approval, or a function of the input that decides.
             reconcile: ``reconcile(input, key)`` looks up an unknown outcome before an operator is asked.
@@ -273,18 +272,8 @@ class TurnJournal:
             ReplayMismatch: A different call is recorded at this position.
             Fenced: Another worker has claimed the run.
         """
-
-        async def awaited(bound: ToolCall) -> object:
-            result = run(bound)
-            return await result if inspect.isawaitable(result) else result
-
-        if once is not None and replay == "safe":
-            raise ConfigError(f"Tool {call.name}: a call with once= is unsafe. Pass replay='unsafe'.")
-        effect = None
-        if once is not None:
-            effect = partial(effect_of_input, once, call.name)
-            effect(codec.plain(codec.encode(call.input, "input")))  # an invalid key is the handler's error
-        prepared = PreparedCall(call, replay, awaited, on_unknown, approve=approve, reconcile=reconcile, effect=effect)
+        policy = CallPolicy(replay=replay, on_unknown=on_unknown, approve=approve, reconcile=reconcile, once=once)
+        prepared = prepare_for_handler(call, policy, run)
         return (await self.tools([prepared]))[0]
 
     @library
@@ -309,7 +298,7 @@ class TurnJournal:
         """
         if self._check_unsafe_tool is not None:
             for prepared in calls:
-                if prepared.replay != "safe":
+                if prepared.policy.replay != "safe":
                     self._check_unsafe_tool(prepared.call.name)
         with self._using():
             places = [(self.positions.take(), prepared) for prepared in calls]

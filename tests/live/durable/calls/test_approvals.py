@@ -4,6 +4,7 @@ import pytest
 from support.journal_steps import Step, outcome
 from support.processes import wait_until
 from support.reasons import raises_reason
+from support.tool_calls import prepared_call
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, sub_agent, tool
 from agentbook.base import failpoints
@@ -17,7 +18,7 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.durable.calls.journal_services import JournalServices
-from agentbook.durable.calls.tool_call_types import PreparedCall, SubmittedAnswer
+from agentbook.durable.calls.tool_call_types import SubmittedAnswer
 from agentbook.durable.journal.records import Answer, Pause, Question, ToolIntent, ToolResult
 
 
@@ -237,7 +238,7 @@ class Made(list):
             self.append(call.input)
             return value
 
-        return PreparedCall(ToolCall("charge", {"cents": value}), replay, run, approve=approve)
+        return prepared_call(ToolCall("charge", {"cents": value}), replay, run, approve=approve)
 
 
 async def opened(step, answers=None, **more):

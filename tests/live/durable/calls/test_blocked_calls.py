@@ -6,10 +6,10 @@ from datetime import timedelta
 import pytest
 from support.journal_steps import Step, outcome
 from support.processes import wait_until
+from support.tool_calls import prepared_call
 
 from agentbook import Agent, ScriptedModel, ToolCall, handler, tool
 from agentbook.base.errors import CancelSignal, Fenced, OutcomeUnknown, QuestionPending, ResumeHalt, Sleeping
-from agentbook.durable.calls.tool_call_types import PreparedCall
 from agentbook.durable.journal.records import ToolResult, timestamp
 
 SOON, LATER = "2026-03-01T09:30:00.000Z", "2026-03-01T10:30:00.000Z"
@@ -30,7 +30,7 @@ def ends(name, end, replay="safe", on_unknown="tell_model"):
             raise end
         return end
 
-    return PreparedCall(ToolCall(name), replay, run, on_unknown)
+    return prepared_call(ToolCall(name), replay, run, on_unknown=on_unknown)
 
 
 def asks(name):
@@ -68,7 +68,7 @@ async def test_siblings_finish_and_are_recorded_before_the_pause(step):
         await slow.wait()
         return "slow"
 
-    turn = asyncio.create_task(paused(step, asks("a"), PreparedCall(ToolCall("b"), "unsafe", last), sleeps("c", SOON)))
+    turn = asyncio.create_task(paused(step, asks("a"), prepared_call(ToolCall("b"), "unsafe", last), sleeps("c", SOON)))
     await asyncio.sleep(0.05)  # the blocked calls must have no effect meanwhile, so there is nothing to await
     assert "pause" not in await step.kinds()
     slow.set()
@@ -126,7 +126,7 @@ async def test_a_signal_that_ends_the_holder_outranks_blocked_calls(step, dies):
         return 1
 
     kind = {"fenced": Fenced, "cancelled": CancelSignal}[dies]
-    assert isinstance(await outcome(journal.tools([asks("a"), PreparedCall(ToolCall("b"), "safe", ended)])), kind)
+    assert isinstance(await outcome(journal.tools([asks("a"), prepared_call(ToolCall("b"), "safe", ended)])), kind)
     assert "pause" not in await step.kinds()
 
 

@@ -7,10 +7,11 @@ import pytest
 from support.compose_runs import until
 from support.journal_steps import Step, outcome, through_proxy
 from support.reasons import raises_reason
+from support.tool_calls import prepared_call
 
 from agentbook.base.errors import CancelSignal, Fenced, JournalError, OutcomeUnknown, ReplayMismatch, ToolError
 from agentbook.durable.calls.positional.claiming import Limits
-from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall
+from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.records import ToolIntent, ToolResult
 from agentbook.jetstream.client.connection import connect
 
@@ -45,7 +46,7 @@ class Effects:
         raise asyncio.CancelledError
 
     def executions(self, *names, replay="unsafe", run=None):
-        return [PreparedCall(ToolCall(name, {"n": 1}), replay, run or self.run) for name in names]
+        return [prepared_call(ToolCall(name, {"n": 1}), replay, run or self.run) for name in names]
 
 
 @pytest.fixture
@@ -299,9 +300,9 @@ async def test_interrupted_batch_reruns_the_safe_call_and_leaves_the_unsafe_one_
 
     def executions(run):
         return [
-            PreparedCall(ToolCall("first"), "unsafe", finishes),
-            PreparedCall(ToolCall("safe"), "safe", run),
-            PreparedCall(ToolCall("charge"), "unsafe", run),
+            prepared_call(ToolCall("first"), "unsafe", finishes),
+            prepared_call(ToolCall("safe"), "safe", run),
+            prepared_call(ToolCall("charge"), "unsafe", run),
         ]
 
     journal = await step.open()
@@ -331,7 +332,7 @@ async def test_batch_runs_concurrently_with_positions_and_results_in_call_order(
         return call.position
 
     journal = await step.open()
-    results = await journal.tools([PreparedCall(ToolCall(name), "safe", run) for name in names])
+    results = await journal.tools([prepared_call(ToolCall(name), "safe", run) for name in names])
     assert ended == ["d", "c", "b", "a"]
     assert [(result.name, result.value()) for result in results] == list(zip(names, range(4), strict=True))
     records = await step.records()
@@ -365,7 +366,7 @@ async def test_failing_tool_does_not_affect_its_siblings(step, effects):
     async def raises(call):
         raise ValueError("no")
 
-    executions = [PreparedCall(ToolCall("bad"), "safe", raises), *effects.executions("a", "b")]
+    executions = [prepared_call(ToolCall("bad"), "safe", raises), *effects.executions("a", "b")]
     results = await (await step.open()).tools(executions)
     assert results[0].error.type == "ValueError"
     assert [result.value()["did"] for result in results[1:]] == ["a", "b"]
@@ -473,7 +474,10 @@ async def test_cancelled_caller_can_close_its_interrupted_calls(step, effects):
         await begun.wait()
         await asyncio.Event().wait()
 
-    executions = [PreparedCall(ToolCall("search"), "safe", blocks), PreparedCall(ToolCall("charge"), "unsafe", blocks)]
+    executions = [
+        prepared_call(ToolCall("search"), "safe", blocks),
+        prepared_call(ToolCall("charge"), "unsafe", blocks),
+    ]
     running = asyncio.create_task(journal.tools(executions))
     await begun.wait()
     running.cancel()

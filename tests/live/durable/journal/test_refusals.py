@@ -5,9 +5,10 @@ import contextlib
 
 import pytest
 from support.journal_steps import Step, outcome, through_proxy
+from support.tool_calls import prepared_call
 
 from agentbook.base.errors import Fenced, JournalFull, JournalTruncated, Stale
-from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall
+from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.records import ToolIntent, ToolResult
 
 pytestmark = [pytest.mark.anyio]
@@ -34,7 +35,7 @@ async def answer():
 async def test_a_batch_of_a_new_attempt_gives_different_calls_different_keys(step):
     await (await step.open()).commit("fail", retriable=True)
     journal = await step.open(attempt=2, dispatch=2)
-    executions = [PreparedCall(ToolCall("charge", {"cents": n}), "unsafe", done) for n in (10, 20)]
+    executions = [prepared_call(ToolCall("charge", {"cents": n}), "unsafe", done) for n in (10, 20)]
     await journal.tools(executions)
     keys = [record.key for record in await step.records() if isinstance(record, ToolIntent)]
     assert len(set(keys)) == 2, keys
@@ -46,7 +47,7 @@ async def test_batch_of_a_new_attempt_reuses_an_unsafe_result_once(step):
     await first.tool(charge, "unsafe", done)
     await first.commit("fail", retriable=True)
     journal = await step.open(attempt=2, dispatch=2)
-    results = await journal.tools([PreparedCall(charge, "unsafe", done)] * 2)
+    results = await journal.tools([prepared_call(charge, "unsafe", done)] * 2)
     assert sorted(result.source for result in results) == ["ran", "reused"]
     await step.audit()
 

@@ -9,6 +9,7 @@ import pytest
 from support.deadlines import DEADLINE
 from support.journal_steps import Step, outcome, through_proxy
 from support.reasons import raises_reason
+from support.tool_calls import prepared_call
 from typer.testing import CliRunner
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, tool
@@ -27,7 +28,6 @@ from agentbook.base.errors import (
     ValueNotJournalable,
 )
 from agentbook.cli.app import app
-from agentbook.durable.calls.tool_call_types import PreparedCall
 from agentbook.durable.journal.reader import FoldCache, read_fold
 from agentbook.durable.journal.records import Claim, ErrorInfo, Pause, Resolution, ToolIntent, ToolResult
 from agentbook.durable.journal.redaction import Redactor
@@ -52,7 +52,7 @@ class Charges:
         return journal.tool(ToolCall("charge", {"cents": cents}), "unsafe", self.run, on_unknown="halt")
 
     def execution(self, cents=100):
-        return PreparedCall(ToolCall("charge", {"cents": cents}), "unsafe", self.run, "halt")
+        return prepared_call(ToolCall("charge", {"cents": cents}), "unsafe", self.run, on_unknown="halt")
 
     def as_tool(self):
         async def charge(cents: int, *, call: ToolCall) -> str:
@@ -147,9 +147,9 @@ async def test_siblings_finish_first_and_one_pause_names_every_halted_call(step)
                 unknown.set()
 
     executions = [
-        PreparedCall(ToolCall("charge", {"cents": 1}), "unsafe", also, "halt"),
-        PreparedCall(ToolCall("search"), "safe", slow),
-        PreparedCall(ToolCall("charge", {"cents": 2}), "unsafe", also, "halt"),
+        prepared_call(ToolCall("charge", {"cents": 1}), "unsafe", also, on_unknown="halt"),
+        prepared_call(ToolCall("search"), "safe", slow),
+        prepared_call(ToolCall("charge", {"cents": 2}), "unsafe", also, on_unknown="halt"),
     ]
     halt = await outcome((await step.open()).tools(executions))
     assert isinstance(halt, ResumeHalt)
@@ -171,7 +171,7 @@ async def test_a_new_attempt_halts_at_its_claim_and_closes_the_rest(step):
         raise asyncio.CancelledError
 
     journal = await step.open()
-    await outcome(journal.tools([charges.execution(), PreparedCall(ToolCall("mail"), "unsafe", dies)]))
+    await outcome(journal.tools([charges.execution(), prepared_call(ToolCall("mail"), "unsafe", dies)]))
     halt = await outcome(step.open(attempt=2, dispatch=2, halting=frozenset({"charge"})))
     assert isinstance(halt, ResumeHalt)
     assert halt.subject == f"{step.run}.agent.0.0"

@@ -1,4 +1,4 @@
-"""The public signatures name each of `StepOptions`, so that editors can show them."""
+"""The public signatures name each option that a step can take, so that editors can show them."""
 
 import inspect
 import typing
@@ -6,15 +6,17 @@ import typing
 import pytest
 
 from agentbook import Task, WorkflowContext
+from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.named.saga import Saga
-from agentbook.durable.calls.named.step_functions import StepOptions
+
+OF_TOOLS = ("approve", "compensate")
 
 
 @pytest.mark.parametrize(
     ("function", "omitted"), [(WorkflowContext.step, ()), (Task, ()), (Saga.do, ("read_only", "on_unknown"))]
 )
 def test_a_signature_has_every_option_with_its_default(function, omitted):
-    expected = {name: default for name, default in StepOptions()._asdict().items() if name not in omitted}
+    expected = {name: default for name, default in CallPolicy()._asdict().items() if name not in omitted + OF_TOOLS}
     for variant in (function, *typing.get_overloads(function)):
         defaults = {name: parameter.default for name, parameter in inspect.signature(variant).parameters.items()}
         assert expected.items() <= defaults.items()

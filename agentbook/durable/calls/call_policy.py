@@ -1,0 +1,223 @@
+"""`CallPolicy`: the options of a call, whichever route the call takes (internals/calls.md, Policy).
+
+A route is a way to make a call: a tool of an `Agent`, a step, a tool of another library. **An option applies, or the
+route refuses it.** A `Tool` keeps its policy on every route, so no route may call a tool as a plain function.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import math
+from collections.abc import Callable, Mapping
+from numbers import Real
+from typing import Any, Literal, NamedTuple, Self, TypeVar, cast, get_args
+
+from agentbook.base.errors import ConfigError
+from agentbook.durable.calls.effect_naming import Once
+from agentbook.durable.journal.error_outcomes import ErrorTypes
+from agentbook.durable.journal.records import OnUnknown, Replay
+
+F = TypeVar("F", bound=Callable[..., object])
+
+Approve = bool | Callable[..., object]
+"""Whether a call needs an approval: a flag, or a sync or async predicate of the call's input."""
+
+Reconcile = Callable[..., object]
+"""A sync or async ``reconcile(input, key)`` that returns `happened(value)`, `did_not_happen` or `unknown`.
+
+The `input` of a tool's reconciler has the arguments by name, on every route. That of a step's own reconciler is
+``{"args": [...], "kwargs": {...}}``. `key` is the call's idempotency key. A reconciler that declares a parameter
+`fencing_token` also receives the fencing token.
+"""
+
+StepOnUnknown = Literal["halt", "raise"]
+
+DEFAULT_REPLAY = cast("Replay", "".join(["un", "safe"]))  # a literal would be interned
+"""The default of ``replay=``. It equals ``"unsafe"`` but is another object, so that an explicit value is recognized."""
+
+_REPLAYS = get_args(Replay)
+
+_ON_UNKNOWN = {
+    "ask": "a repeat needs approval",
+    "refuse": "a repeat is denied",
+    "tell_model": "a repeat runs",
+    "halt": "the run halts",
+    "raise": "the code gets OutcomeUnknown",
+}
+
+
+class CallPolicy(NamedTuple):
+    """The options of a call. `agentbook.tool` and `WorkflowContext.step` document them.
+
+    The defaults are the most cautious values. A route calls `checked` once, where it receives the user's options.
+    """
+
+    replay: Replay = DEFAULT_REPLAY
+    on_unknown: OnUnknown | StepOnUnknown = "halt"
+    reconcile: Reconcile | None = None
+    read_only: bool = False
+    once: Once | None = None
+    timeout: float | None = None
+    approve: Approve = False
+    compensate: Callable[..., object] | None = None
+    repeat: bool = False
+    unknown_on: ErrorTypes | None = None
+    failed_on: ErrorTypes | None = None
+
+    @property
+    def tool_on_unknown(self) -> OnUnknown:
+        """`on_unknown`, with the type that it has for a tool."""
+        assert self.on_unknown != "raise", "only a step accepts it"
+        return self.on_unknown
+
+    def given(self, route: Route) -> dict[str, Any]:
+        """Return the options that differ from the defaults of a route."""
+        values = zip(self._fields, self, route.defaults, strict=True)
+        return {option: value for option, value, default in values if value != default}
+
+    def as_tool_options(self) -> dict[str, Any]:
+        """Return the keywords with which `agentbook.tool` declares this policy."""
+        return self.given(TOOL) | {"replay": self.replay}
+
+    def checked(self, route: Route, caller: str) -> Self:
+        """Return this policy. Raise ConfigError if an option is invalid, or if the route cannot apply it.
+
+        Args:
+            caller: the subject of the error's message, such as ``Tool refund``.
+        """
+        fault = self._fault(route)
+        if fault:
+            raise ConfigError(f"{caller}: {fault}")
+        for option, advice in route.refused.items():
+            if getattr(self, option) != getattr(route.defaults, option):
+                raise ConfigError(f"{caller}: {route.name} cannot apply {option}=. {advice}")
+        return self
+
+    def _fault(self, route: Route) -> str:
+        if self.replay not in _REPLAYS:
+            return f"invalid replay={self.replay!r}: expected 'safe' (at-least-once) or 'unsafe' (at-most-once)."
+        if self.on_unknown not in route.on_unknown:
+            choices = ", ".join(f"{value!r} ({_ON_UNKNOWN[value]})" for value in route.on_unknown)
+            return f"invalid on_unknown={self.on_unknown!r}: expected one of {choices}.{route.hint}"
+        if self.timeout is not None and not _is_duration(self.timeout):
+            return f"invalid timeout={self.timeout!r}: expected a positive number of seconds, or None."
+        if type(self.repeat) is not bool:
+            return f"invalid repeat={self.repeat!r}: expected True or False.{route.hint}"
+        if self.approve is not False and not (self.approve is True or callable(self.approve)):
+            return f"approve must be True, False or a predicate, not {self.approve!r}."
+        if self.reconcile is not None and not callable(self.reconcile):
+            return f"invalid reconcile={self.reconcile!r}: expected a function of (input, key)."
+        if self.reconcile is not None and self.replay == "safe" and not route.reconciles_when_safe:
+            return "reconcile= needs an unsafe call: only that can have an unknown outcome."
+        if self.once is not None and (self.replay == "safe" or self.read_only):
+            return "a call with once= is unsafe. Remove replay= and read_only=."
+        return ""
+
+    def with_tool(self, tool: CallPolicy, route: Route, caller: str) -> Self:
+        """Return this policy of one call, with the options of its tool wherever the call gives none.
+
+        Raises:
+            ConfigError: The call is declared safe, and its tool unsafe.
+        """
+        if self.replay == "safe" and tool.replay == "unsafe":
+            raise ConfigError(
+                f"{caller}: the tool is unsafe, so its call cannot be safe or read-only. Declare that with @tool, or "
+                "pass the tool's `.function`, which has no options."
+            )
+        inherited = tool.given(TOOL)
+        may_become_safe = self.replay is DEFAULT_REPLAY and self.once is None
+        if self.replay == "unsafe" and not may_become_safe:
+            inherited |= {"replay": "unsafe", "read_only": False}
+        return self._replace(**inherited | self.given(route))
+
+
+OPTIONS = frozenset(CallPolicy._fields)
+
+
+def _is_duration(seconds: object) -> bool:
+    return isinstance(seconds, int | float | Real) and 0 < float(seconds) < math.inf
+
+
+class Route(NamedTuple):
+    """A way to make a call. It applies every option that it does not list as refused.
+
+    Attributes:
+        name: the subject of "cannot apply" in a message.
+        on_unknown: the values that it accepts.
+        refused: the options that it cannot apply, each with advice for the user.
+        reconciles_when_safe: True if a safe call may have been recorded as unsafe, and so may need its reconciler.
+        hint: follows the message about an invalid value, which may have been meant for the function.
+    """
+
+    name: str
+    defaults: CallPolicy
+    on_unknown: tuple[str, ...]
+    refused: Mapping[str, str]
+    reconciles_when_safe: bool = False
+    hint: str = ""
+
+
+_ONLY_STEPS: dict[str, str] = dict.fromkeys(("repeat", "unknown_on", "failed_on"), "It is an option of `run.step`.")
+_NO_SAGA = {"compensate": "Give the tool to an Agent, or to `saga.do`."}
+
+STEP = Route(
+    "a step",
+    CallPolicy(),
+    get_args(StepOnUnknown),
+    {"approve": "Ask with `await run.ask(…)`, and pass the tool's `.function` to the step."},
+    reconciles_when_safe=True,
+    hint=" Use functools.partial to pass an argument of that name to the function.",
+)
+"""`run.step`, `Task`, `saga.do` and `Book.once`."""
+
+TOOL = Route("a tool", CallPolicy(on_unknown="ask"), get_args(OnUnknown), _ONLY_STEPS)
+"""A tool of an `Agent`, also of an MCP server or a sub-agent."""
+
+HANDLER = TOOL._replace(name="a handler's call", refused=_ONLY_STEPS | _NO_SAGA)
+"""`Journal.tool`, and the calls of a remote worker."""
+
+LIBRARY = TOOL._replace(
+    name="a tool of another library",
+    refused=_ONLY_STEPS | _NO_SAGA | {"timeout": "That library runs the function, so set the limit there."},
+)
+"""The tool calls that an adapter journals."""
+
+
+def refuse_stray_options(caller: str, function: Callable[..., object], kwargs: Mapping[str, object]) -> None:
+    """Raise ConfigError if a keyword for a step's function is an option, unless the function has such a parameter.
+
+    A function that takes ``**kwargs`` would otherwise swallow ``approve=True``, and run without an approval.
+    """
+    if OPTIONS.isdisjoint(kwargs):
+        return
+    try:
+        parameters = set(inspect.signature(function).parameters)
+    except (TypeError, ValueError):
+        parameters = set[str]()
+    stray = sorted(OPTIONS.intersection(kwargs) - parameters)
+    if stray:
+        raise ConfigError(f"{caller} cannot apply {stray[0]}=, and its function has no such parameter.{STEP.hint}")
+
+
+def refusing_other_options(function: F) -> F:
+    """Make a route's public function raise ConfigError, and not TypeError, for an option that it does not have."""
+    parameters = inspect.signature(function).parameters
+    missing = OPTIONS - parameters.keys()
+
+    def check(kwargs: Mapping[str, object]) -> None:
+        if missing.isdisjoint(kwargs):
+            return
+        option = min(missing.intersection(kwargs))
+        own = ", ".join(f"{name}=" for name in parameters if name in OPTIONS) or "none"
+        raise ConfigError(f"{function.__name__}() cannot apply {option}=. Of the options of a call, it has {own}.")
+
+    def call(*args: object, **kwargs: object) -> object:
+        check(kwargs)
+        return function(*args, **kwargs)
+
+    async def async_call(*args: object, **kwargs: object) -> object:
+        return await cast("Any", call(*args, **kwargs))
+
+    wrapper = async_call if inspect.iscoroutinefunction(function) else call
+    return cast("F", functools.wraps(function)(wrapper))

@@ -1,0 +1,473 @@
+"""Every option of a call, on every route: the option applies, or `ConfigError` says that it cannot.
+
+A *route* starts a run that calls ``pay(order=…)`` once with the given options. A *check* passes one option to a route,
+and asserts its effect. `APPLIES` is the table.
+"""
+
+import asyncio
+import itertools
+import os
+from contextlib import ExitStack
+from functools import cached_property, partial
+
+import pydantic_ai
+import pytest
+from mcp.server.mcpserver import MCPServer
+from mcp.server.mcpserver.exceptions import ToolError as McpToolError
+from pydantic_ai.models.function import FunctionModel
+from support.deadlines import NEVER
+from support.gateways import serving
+from support.processes import wait_until
+
+import agentbook
+from agentbook import (
+    Agent,
+    ConfigError,
+    Failure,
+    PydanticAgent,
+    RunHalted,
+    ScriptedModel,
+    Settings,
+    Task,
+    ToolCall,
+    ToolError,
+    handler,
+    happened,
+    journaled,
+    journaled_tools,
+    mcp_tools,
+    sub_agent,
+    tool,
+    workflow,
+)
+from agentbook.durable.calls.call_policy import OPTIONS
+from agentbook.durable.journal.records import TERMINAL
+from agentbook.durable.runs.storage import note_remote_agent
+from agentbook.testing import audit
+
+pytestmark = pytest.mark.filterwarnings("ignore:Tool pay was called before any model request")
+
+_orders = itertools.count(1)
+
+
+class Bank:
+    """The function behind every route. It raises `error`, or never answers if it `hangs`."""
+
+    def __init__(self, shop):
+        self.shop = shop
+        self.book = shop.book
+        self.order = next(_orders)
+        self.payments = 0
+        self.error = None
+        self.hangs = False
+        self.rolls_back = False
+        self.calls_twice = False
+        shop.banks[self.order] = self
+
+        async def pay(order: int) -> str:
+            """Pay an order."""
+            assert order == self.order
+            self.payments += 1
+            if self.error is not None:
+                raise self.error
+            if self.hangs:
+                await asyncio.Event().wait()
+            return "paid"
+
+        self.pay = pay
+
+    def declared(self, options):
+        replay = {} if "read_only" in options else {"replay": "unsafe"}
+        return tool(**replay | options)(self.pay)
+
+    def name(self):
+        return f"order-{self.order}-{os.urandom(3).hex()}"
+
+
+class Shop(ExitStack):
+    """One book for all cases, with a gateway and an MCP server that start when a case needs them."""
+
+    def __init__(self, book):
+        super().__init__()
+        self.book = book
+        self.banks = {}
+
+    @cached_property
+    def gateway(self):
+        return self.enter_context(serving(self.book))
+
+    @cached_property
+    def mcp_url(self):
+        server = MCPServer("bank", log_level="CRITICAL")
+
+        @server.tool()
+        async def pay(order: int) -> str:
+            try:
+                return await self.banks[order].pay(order)
+            except Exception as error:
+                raise McpToolError(str(error)) from error
+
+        return self.enter_context(serving(self.book, server.streamable_http_app())).url + "/mcp"
+
+
+@pytest.fixture(scope="module")
+def shop(server):
+    namespace = f"t{os.urandom(4).hex()}"
+    settings = Settings(dir=server.dir, durability="process", server_grace=2.0, ack_wait=NEVER, namespace=namespace)
+    book = agentbook.open(settings=settings)
+    with Shop(book) as opened, book:  # the book closes first, and with it the connection to the MCP server
+        yield opened
+    audit(settings)
+
+
+# The routes.
+
+
+def clerk(bank, tools, call=None):
+    """Return an agent that makes one call. If the bank `rolls_back`, it then fails its saga."""
+
+    @tool(replay="unsafe")
+    def ship() -> None:
+        """Ship the order."""
+        raise ValueError("out of stock")
+
+    script = [call or ToolCall("pay", {"order": bank.order})]
+    if bank.rolls_back:
+        script.append(ToolCall("ship"))
+    return Agent(bank.name(), model=ScriptedModel([*script, "Done."]), tools=[*tools, ship])
+
+
+def of_agent(bank, options):
+    return bank.book.start(clerk(bank, [bank.declared(options)]), "Pay.", saga=bank.rolls_back)
+
+
+def through_sub_agent(bank, child, **options):
+    delegate = sub_agent("clerk", "Pays.", child, **options)
+    boss = clerk(bank, [delegate], ToolCall("clerk", {"input": "Pay."}))
+    return bank.book.start(boss, "Pay.", saga=bank.rolls_back)
+
+
+def paying_agent(bank, options):
+    script = [ToolCall("pay", {"order": bank.order}), "Done."]
+    return Agent(bank.name(), model=ScriptedModel(script), tools=[bank.declared(options)])
+
+
+def in_sub_agent(bank, options):
+    return through_sub_agent(bank, paying_agent(bank, options))
+
+
+def on_sub_agent(bank, options):
+    return through_sub_agent(bank, paying_agent(bank, {}), **options)
+
+
+def in_workflow(bank, call):
+    """Start a workflow that makes ``call(run, saga)`` in a saga."""
+
+    @workflow(bank.name())
+    async def checkout(run, _):
+        async with run.saga() as saga:
+            for _ in range(1 + bank.calls_twice):
+                try:
+                    await call(run, saga)
+                except ConfigError as refusal:
+                    return f"refused: {refusal}"
+                except (TimeoutError, ValueError, ToolError):
+                    pass  # the call's status says how it ended
+            if bank.rolls_back:
+                raise Failure("out of stock")
+        return "Done."
+
+    return bank.book.start(checkout)
+
+
+def on_run_agent(bank, options):
+    agent = paying_agent(bank, {})
+    return in_workflow(bank, lambda run, _: run.agent("clerk", agent, "Pay.", **options))
+
+
+def on_step(bank, options):
+    return in_workflow(bank, lambda run, _: run.step("pay", bank.pay, bank.order, **options))
+
+
+def as_step(bank, options):
+    pay = bank.declared(options)
+    return in_workflow(bank, lambda run, _: run.step("pay", pay, bank.order))
+
+
+def as_task(bank, options):
+    pay = partial(bank.declared(options), order=bank.order)
+
+    async def call(run, _):
+        await run.parallel(Task("pay", pay), return_exceptions=True)
+
+    return in_workflow(bank, call)
+
+
+def on_saga_step(bank, options):
+    return in_workflow(bank, lambda _, saga: saga.do("pay", bank.pay, bank.order, **options))
+
+
+def as_saga_step(bank, options):
+    pay = bank.declared(options)
+    return in_workflow(bank, lambda _, saga: saga.do("pay", pay, bank.order))
+
+
+def with_pydantic_ai(bank, pay):
+    async def reply(messages, _):
+        if len(messages) == 1:
+            return pydantic_ai.ModelResponse([pydantic_ai.ToolCallPart("pay", {"order": bank.order})])
+        return pydantic_ai.ModelResponse([pydantic_ai.TextPart("Done.")])
+
+    agent = pydantic_ai.Agent(FunctionModel(reply), name=bank.name(), tools=[pay])
+    return bank.book.start(PydanticAgent(agent), "Pay.")
+
+
+def in_metadata(bank, options):
+    return with_pydantic_ai(bank, pydantic_ai.Tool(bank.pay, metadata={"agentbook": options}))
+
+
+def of_pydantic_ai(bank, options):
+    return with_pydantic_ai(bank, bank.declared(options))
+
+
+def in_block(bank, pay):
+    async def call(*_):
+        async with journaled():
+            await pay(order=bank.order)
+
+    return in_workflow(bank, call)
+
+
+def on_journaled_tools(bank, options):
+    ((option, value),) = options.items()
+    by_name = {
+        "replay": {"safe": ["pay"]},
+        "read_only": {"read_only": ["pay"]},
+        "approve": {"approve": ["pay"]},
+        "reconcile": {"reconcile": {"pay": value}},
+        "once": {"once": {"pay": value}},
+    }
+    return in_block(bank, *journaled_tools([bank.pay], **by_name.get(option, options)))
+
+
+def of_journaled_tools(bank, options):
+    return in_block(bank, *journaled_tools([bank.declared(options)]))
+
+
+def on_mcp_tools(bank, options):
+    if "once" in options:
+        options = {"once": {"pay": options["once"]}}
+    return bank.book.start(clerk(bank, mcp_tools(bank.shop.mcp_url, **options)), "Pay.")
+
+
+def in_handler(bank, run, replay="unsafe", **options):
+    @handler(bank.name())
+    async def checkout(ctx):
+        journal = await ctx.journal()
+        try:
+            await journal.tool(ToolCall("pay", {"order": bank.order}), replay, run, **options)
+        except ConfigError as refusal:
+            return await ctx.complete(f"refused: {refusal}")
+        return await ctx.complete("Done.")
+
+    return bank.book.start(checkout)
+
+
+def on_handler_call(bank, options):
+    return in_handler(bank, lambda call: bank.pay(**call.input), **options)
+
+
+def as_handler_call(bank, options):
+    pay = bank.declared(options)
+    return in_handler(bank, pay, pay.replay)
+
+
+class RemoteWorker:
+    """A remote worker that dies once, in a call that times out."""
+
+    def __init__(self, bank, options):
+        self.bank = bank
+        self.agent = bank.name()
+        self.http = bank.shop.gateway.http
+        as_json = {
+            option: value if isinstance(value, str | float) else bool(value) for option, value in options.items()
+        }
+        self.call = {"name": "pay", "input": {"order": bank.order}, **as_json}
+        bank.book.core.service.call(note_remote_agent, bank.book.core.connection, self.agent)
+        self.run = bank.book.start(self.agent, "Pay.")
+
+    def work(self, *, may_die=True):
+        task = self.http.post("/tasks/poll?wait=50s", json={"agents": [self.agent]}).json()
+        url = f"/tasks/{task['id']}"
+        answer = self.http.put(f"{url}/calls/0/tools", json=[self.call])
+        if answer.status_code in (400, 422):
+            self.run.cancel()
+            raise ConfigError(answer.text)
+        if not answer.is_success:
+            return  # the run has paused
+        if answer.json()[0]["do"] == "run":
+            try:
+                result = {"output": asyncio.run(self.bank.pay(self.bank.order))}
+            except TimeoutError:
+                if may_die:
+                    self.run.resume(force=True)
+                    self.work(may_die=False)
+                    return
+                result = {"error": {"message": "the bank says no"}}
+            self.http.put(f"{url}/calls/0/result", json=result).raise_for_status()
+        self.http.post(f"{url}/complete", json={"output": "Done."}).raise_for_status()
+
+
+def on_bridge(bank, options):
+    worker = RemoteWorker(bank, options)
+    worker.work()
+    bank.after_approval = worker.work
+    return worker.run
+
+
+# The checks.
+
+
+def settled(run):
+    """Return a run once it has ended or needs the user. Raise the `ConfigError` of its code, if there is one."""
+    wait_until(lambda: run.status in (*TERMINAL, "halted") or run.pending())
+    if run.status == "completed" and str(run.wait()).startswith("refused: "):
+        raise ConfigError(run.wait())
+    if run.status == "halted":
+        try:
+            run.wait()
+        except RunHalted as halt:
+            if "ConfigError" in str(halt):
+                raise ConfigError(str(halt)) from halt
+        except agentbook.ResumeHalt:
+            pass
+    return run
+
+
+def payment_in(run):
+    return [call for call in run.calls() if call.name == "pay" and call.kind in ("tool", "step")][-1]
+
+
+def check_replay(bank, start):
+    bank.error = TimeoutError("The request timed out")
+    assert payment_in(start(replay="safe")).status == "failed"
+
+
+def check_read_only(bank, start):
+    run = start(read_only=True)
+    fork = run.fork(at=payment_in(run).position)
+    assert settled(fork).pending() == []
+    assert bank.payments == 2
+
+
+def check_timeout(bank, start):
+    bank.hangs = True
+    assert payment_in(start(timeout=0.05)).status == "unknown"
+
+
+def check_on_unknown(bank, start):
+    bank.error = TimeoutError("The request timed out")
+    run = start(on_unknown="halt")
+    assert run.status == "halted"
+    assert [item.kind for item in run.pending()] == ["halt"]
+
+
+def check_approve(bank, start):
+    bank.after_approval = lambda: None
+    run = start(approve=True)
+    assert ([item.kind for item in run.pending()], bank.payments) == (["approval"], 0)
+    run.approve(run.pending()[0].subject)
+    bank.after_approval()
+    assert (run.wait(), bank.payments) == ("Done.", 1)
+
+
+def check_reconcile(bank, start):
+    bank.error = TimeoutError("The request timed out")
+    inputs = []
+
+    def look_up(input, key):  # noqa: A002 - as documented
+        inputs.append(input)
+        return happened("found")
+
+    assert payment_in(start(reconcile=look_up)).output == "found"
+    is_own_option_of_step = start.route in (on_step, on_saga_step)
+    assert inputs == [{"args": [bank.order], "kwargs": {}} if is_own_option_of_step else {"order": bank.order}]
+
+
+def check_once(bank, start):
+    results = [start(once="pay:{order}").wait() for _ in range(2)]
+    assert (results, bank.payments) == (["Done.", "Done."], 1)
+
+
+def check_compensate(bank, start):
+    bank.rolls_back = True
+    refunds = []
+
+    def refund(order, result, call):
+        refunds.append((order, result, call.key.endswith(".undo")))
+
+    run = start(compensate=refund)
+    assert run.status in ("aborted", "failed")
+    assert refunds == [(bank.order, "paid", True)]
+
+
+def check_repeat(bank, start):
+    bank.calls_twice = True
+    start(repeat=True)
+    assert bank.payments == 2
+
+
+def check_unknown_on(bank, start):
+    bank.error = ValueError("a garbled receipt")
+    assert payment_in(start(unknown_on=ValueError)).status == "unknown"
+
+
+def check_failed_on(bank, start):
+    bank.error = TimeoutError("The request timed out")
+    assert payment_in(start(failed_on=TimeoutError)).status == "failed"
+
+
+# The table. A route named `on_…` or `in_metadata` takes the options as its own keywords. The others get a `Tool`.
+
+OF_TOOL = {"replay", "read_only", "timeout", "on_unknown", "approve", "reconcile", "once", "compensate"}
+OF_STEP = OPTIONS - {"approve", "compensate"}
+OF_LIBRARY = OF_TOOL - {"timeout", "compensate"}
+
+APPLIES = {
+    of_agent: OF_TOOL,
+    in_sub_agent: OF_TOOL,
+    on_sub_agent: set(),
+    on_run_agent: {"repeat"},
+    on_step: OF_STEP,
+    as_step: OF_TOOL - {"approve", "compensate"},
+    as_task: OF_TOOL - {"approve", "compensate"},
+    on_saga_step: OF_STEP - {"read_only", "on_unknown"},
+    as_saga_step: OF_TOOL - {"approve"},
+    in_metadata: OF_LIBRARY - {"approve"},
+    of_pydantic_ai: OF_LIBRARY - {"approve"},
+    on_journaled_tools: OF_LIBRARY,
+    of_journaled_tools: OF_LIBRARY,
+    on_mcp_tools: {"replay", "timeout", "approve", "once"},
+    on_handler_call: {"replay", "on_unknown", "approve", "reconcile", "once"},
+    as_handler_call: OF_TOOL - {"compensate"},
+    on_bridge: {"replay", "on_unknown", "approve", "once"},
+}
+
+
+@pytest.mark.rule("an-option-applies-or-is-refused")
+@pytest.mark.parametrize("option", sorted(OPTIONS))
+@pytest.mark.parametrize("route", APPLIES, ids=lambda route: route.__name__)
+def test_an_option_applies_or_is_refused(shop, route, option):
+    bank = Bank(shop)
+    check = globals()[f"check_{option}"]  # a new option needs its check
+
+    def start(**options):
+        return settled(route(bank, options))
+
+    start.route = route
+    if option in APPLIES[route]:
+        check(bank, start)
+        return
+    with pytest.raises(ConfigError, match=option):
+        check(bank, start)
+    assert bank.payments == 0
