@@ -126,7 +126,7 @@ class SessionSteps:
         """
         bound = replace(work, function=on_loop(self.loop, work.function))
         fields.setdefault("pinned_before", self.replied_seq)
-        call = named_step(name, digest(name), bound)._replace(options=policy, **fields)
+        call = named_step(name, digest(name), bound)._replace(policy=policy, **fields)
         try:
             _, value = await self.perform_call(lambda: call)
         except Exception as error:  # not a cancellation, which delivers no outcome

@@ -17,6 +17,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from agentbook.base.errors import Signal
 from agentbook.durable.calls import effect_keys
+from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.journal.fenced_writer import Before, Writer
@@ -40,11 +41,17 @@ class DurableCall(ABC, Generic[Outcome]):
     A phase returns an outcome or a `Hold` to end the pass, or None to continue with the next phase.
 
     Attributes:
+        name: the name of the tool or step, as the user's code or the model gives it.
+        policy: the call's options.
+        is_answered: True if a given outcome replaces the function, as in a fork. The call then has no effect.
         on_late: receives a value that this turn can no longer record (internals/calls.md, Late results). `execute`
             sets it if the call must not be repeated.
     """
 
     writer: Writer
+    name: str
+    policy: CallPolicy
+    is_answered = False
     on_late: Callable[[object], None] | None = None
 
     async def perform(self) -> Outcome | Hold:
@@ -76,7 +83,12 @@ class DurableCall(ABC, Generic[Outcome]):
         return await self.supervise(run)
 
     async def record_intent(self) -> Outcome | Hold | None:
-        """Take the call's effect key, if it has one, and record that the call starts."""
+        """Take the call's effect key, if it has one, and record that the call starts.
+
+        Every route comes here just before a call starts, so this is the place to return a `Hold` that delays the start.
+        """
+        if self.is_answered:
+            return await self.start()
         effect = self.effect_to_take()
         if effect is None:
             return await self.start()

@@ -34,7 +34,7 @@ def agent_call(name: str, agent: object, message: object, *, repeat: bool = Fals
     if not isinstance(agent, AgentLike):
         raise ConfigError(f"run.agent expected an Agent, got {agent!r:.80}. {_advice_for(agent)}")
     codec.encode(message, f"the input of agent {agent.name}")
-    call = step_call(name, _agent_signature, (agent.name, message), options=CallPolicy(repeat=repeat))
+    call = step_call(name, _agent_signature, (agent.name, message), policy=CallPolicy(repeat=repeat))
     return call._replace(agent=agent, returns=agent.returns, made_by=provenance_of(agent))
 
 

@@ -161,7 +161,7 @@ class Saga:
             ConfigError: An argument is invalid. Nothing was written.
             Exception: Whatever `fn` raised. The saga is rolled back if the exception leaves its block.
         """
-        options = CallPolicy(
+        policy = CallPolicy(
             replay=replay,
             timeout=timeout,
             reconcile=reconcile,
@@ -170,7 +170,7 @@ class Saga:
             once=once,
             repeat=repeat,
         )
-        call = self._sagas.call(name, fn, args, kwargs, options, saga=self._full)
+        call = self._sagas.call(name, fn, args, kwargs, policy, saga=self._full)
         call = call.with_options(on_unknown="halt")  # whatever its tool says, a rollback needs the outcome
         tool = tool_of(fn)
         if undo is None and tool is not None and tool.policy.compensate is not None:
@@ -275,7 +275,7 @@ class Sagas:
 
     def enlist(self, call: StepCall) -> StepCall:
         """Add an unsafe step to the sagas that enclose it, for their rollbacks. Return the updated call."""
-        if call.options.compensate is not None and call.saga is None:
+        if call.policy.compensate is not None and call.saga is None:
             self._refuse_lost_compensation(call)
         sagas = self._enclosing() if call.replay == "unsafe" else []
         if call.saga in sagas:
@@ -503,7 +503,7 @@ class Sagas:
 
         async def reconcile(planned: CallToUndo) -> Record | None:
             call = known.steps.get(planned.start.name)
-            if call is None or call.options.reconcile is None:
+            if call is None or call.policy.reconcile is None:
                 return None
             return await self.steps.reconcile(call)
 

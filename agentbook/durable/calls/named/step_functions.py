@@ -104,7 +104,7 @@ class Task:
         self.function = fn
         self.args = args
         self.kwargs = kwargs
-        self.options = CallPolicy(
+        self.policy = CallPolicy(
             replay=replay,
             timeout=timeout,
             reconcile=reconcile,
@@ -148,7 +148,7 @@ class StepCall(NamedTuple):
     function: Function
     args: tuple[object, ...]
     kwargs: Mapping[str, object]
-    options: CallPolicy
+    policy: CallPolicy
     digest: str
     plain: str
     returns: object
@@ -175,12 +175,12 @@ class StepCall(NamedTuple):
 
     @property
     def replay(self) -> Replay:
-        return self.options.replay
+        return self.policy.replay
 
     @property
     def has_effects(self) -> bool:
         """True for an unsafe step, unless it runs an agent that only reads."""
-        return self.options.replay == "unsafe" and not (self.agent and self.agent.read_only)
+        return self.policy.replay == "unsafe" and not (self.agent and self.agent.read_only)
 
     @property
     def is_answered(self) -> bool:
@@ -192,10 +192,16 @@ class StepCall(NamedTuple):
         return bool(self.described and self.described.role.form)
 
     def with_options(self, **options: Any) -> StepCall:
-        return self._replace(options=self.options._replace(**options))
+        return self._replace(policy=self.policy._replace(**options))
 
     def with_metadata(self, **fields: object) -> StepCall:
         return self._replace(metadata={**self.metadata, **fields})
+
+    def name_for_user(self, prefix: str) -> str:
+        """Return the name of the step's tool or model if it has a role, and otherwise its name in the code."""
+        if self.described is not None and self.described.role.name:
+            return self.described.role.name
+        return self.asked.removeprefix(prefix)
 
     def for_gate(self, prefix: str, key: str = "", within: str = "", *, halts_on_unknown: bool = False) -> NewStep:
         """Describe the call to the gate. A step with a role counts as a model request or a tool call."""
@@ -207,7 +213,7 @@ class StepCall(NamedTuple):
             self.input,
             key,
             within=within,
-            read_only=self.options.read_only,
+            read_only=self.policy.read_only,
             asked=self.asked,
             arguments=self._digest_with_keys,
             halts_on_unknown=halts_on_unknown,
@@ -259,7 +265,7 @@ def step_call(
     function: Function,
     args: tuple[object, ...] = (),
     kwargs: Mapping[str, object] | None = None,
-    options: CallPolicy = STEP.defaults,
+    policy: CallPolicy = STEP.defaults,
     *,
     prefix: str = "",
     in_cell: bool = False,
@@ -279,14 +285,14 @@ def step_call(
     inner, all_args, all_kwargs = _unwrapped(function, args, kwargs)
     _check_function(name, inner)
     tool = tool_of(inner)
-    options = _policy_of_step(name, options, tool, recorded.get(prefix + name))
+    policy = _policy_of_step(name, policy, tool, recorded.get(prefix + name))
     stable, mutable = held_by(inner, in_cell=in_cell)
     effect = None
-    if options.once is not None or (tool is not None and tool.policy.once is not None):
-        if options.repeat:
+    if policy.once is not None or (tool is not None and tool.policy.once is not None):
+        if policy.repeat:
             raise ConfigError(f"Step {name!r} has both once= and repeat=True. Put the round into the key instead.")
-        effect = _effect(options.once, inner, all_args, all_kwargs, stable)._replace(step=prefix + name)
-        if options.once is not None:
+        effect = _effect(policy.once, inner, all_args, all_kwargs, stable)._replace(step=prefix + name)
+        if policy.once is not None:
             stable = {**stable, "once=": effect.key}  # another key is other work, even with equal arguments
     digest, plain, typed = _digests(all_args, all_kwargs, stable, mutable)
     if inner is not function:
@@ -298,7 +304,7 @@ def step_call(
         function,
         args,
         kwargs,
-        options,
+        policy,
         digest,
         plain,
         returns(function),
@@ -510,8 +516,8 @@ def edited(call: StepCall, changes: Mapping[str, JsonValue], *, in_cell: bool) -
     args, kwargs = approval_edits.with_changes(function, (args, kwargs), changes)
     new = step_call(call.asked[-LONGEST_NAME:], function, args, kwargs, in_cell=in_cell)
     effect = call.effect
-    if effect is not None and (call.options.once is not None or new.effect is not None):
-        changed = _effect(call.options.once, function, args, kwargs, effect.captured)  # a template follows the edit
+    if effect is not None and (call.policy.once is not None or new.effect is not None):
+        changed = _effect(call.policy.once, function, args, kwargs, effect.captured)  # a template follows the edit
         effect = effect._replace(key=changed.key, arguments=changed.arguments)
     elif effect is not None:
         effect = effect._replace(arguments=typed_arguments(function, args, kwargs))

@@ -175,10 +175,10 @@ class StepMatcher:
 
         fields = caller_fields(name, call.asked, task)
         fields["args"] = call.digest
-        fields |= stored_options(call.options)
+        fields |= stored_options(call.policy)
         if classes:
             fields["classes"] = classes
-        if call.options.replay == "unsafe":
+        if call.policy.replay == "unsafe":
             fields |= self._intent_fields(call, name, function, execution)
         return call._replace(name=name, caller=task, metadata=fields)
 
@@ -234,7 +234,7 @@ class StepMatcher:
             check_returns(call)
         assert call.caller is not None, "`match` has set it"
         execution_of(call.caller).unmatched.match(call.name)
-        if call.options.replay == "unsafe":
+        if call.policy.replay == "unsafe":
             return call.with_metadata(args=call.digest, after=[], function=function)
         return call.with_metadata(args=call.digest)
 
@@ -259,12 +259,12 @@ class StepMatcher:
         self, call: StepCall, arguments: Hashable, task: CodeTask, execution: CodeExecution
     ) -> tuple[StepCall, Hashable | None]:
         """Return the call, and the key of the counter that numbers equal calls. Unsafe steps have no counter: None."""
-        if call.has_effects and not call.options.repeat:
+        if call.has_effects and not call.policy.repeat:
             return call, None
-        if (call.agent is not None or call.attached) and not call.options.repeat:
+        if (call.agent is not None or call.attached) and not call.policy.repeat:
             return call, arguments
         turn = self._named.writer.place.iteration
-        if call.options.repeat and turn:  # each turn of a handler is an execution of its own, which counts from 0
+        if call.policy.repeat and turn:  # each turn of a handler is an execution of its own, which counts from 0
             call = call._replace(digest=codec.digest([call.digest, turn]))
         # The first caller's digest does not depend on its task, so that a reordered list reuses its results. Nor does
         # that of a step inside another step, whose function may not run in a replay.
@@ -328,13 +328,13 @@ class StepMatcher:
         name = self._shown(call)
         check_returns(call)
         self._named.writer.redactor.refuse_in_name(name)
-        if task.after_block and call.options.replay == "unsafe" and call.asked in self._named.facts.steps:
+        if task.after_block and call.policy.replay == "unsafe" and call.asked in self._named.facts.steps:
             raise ConfigError(
                 f"Step {name!r} is recorded, and is called again outside of the run's block, where a rerun of the "
                 "cell is indistinguishable from a new call. Make the call inside `async with book.run(…) as run:`."
             )
         seen = ()
-        if task.execution.left and call.options.replay == "unsafe":
+        if task.execution.left and call.policy.replay == "unsafe":
             seen = execution_of(task).errors.observed()
         if seen and not {record.seq for record in self._named.facts.records()}.issuperset(seen):
             raise ConfigError(
@@ -346,7 +346,7 @@ class StepMatcher:
             if first is None:
                 is_other_work = call.asked in self._named.facts.steps
             else:
-                is_other_work = call.options.repeat or first.arguments != request.arguments
+                is_other_work = call.policy.repeat or first.arguments != request.arguments
             if is_other_work:
                 raise ConfigError(
                     f"Step {name!r} is called again for other work after run.key({name!r}) was read outside of "

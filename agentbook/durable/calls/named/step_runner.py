@@ -110,10 +110,10 @@ class StepRunner:
                     raise ended.error
                 return self._steps.value(call)
         except asyncio.CancelledError:
-            if call.options.replay == "safe":
+            if call.policy.replay == "safe":
                 may_be_unrecorded = not self._services.mode.detaches_steps
             else:
-                may_be_unrecorded = call.options.repeat and not (entered and call.agent)
+                may_be_unrecorded = call.policy.repeat and not (entered and call.agent)
             if may_be_unrecorded and not received:
                 # A repetition must reuse the step's name, or a replay would confuse the two.
                 take_back([call], caller)
@@ -132,7 +132,7 @@ class StepRunner:
         execution = execution_of(caller)
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
-        unsafe = [call.name for call in calls if call.options.replay == "unsafe"]
+        unsafe = [call.name for call in calls if call.policy.replay == "unsafe"]
         shielded = len(unsafe) == len(calls) and group is None and not (calls and calls[0].agent)
         cancellations = task.cancelling()
         returned = False
@@ -291,7 +291,7 @@ class StepRunner:
 
     async def _ask_approval(self, call: StepCall, reason: str) -> None:
         """Wait until the user has approved or denied a step."""
-        name = call.for_gate(self._services.prefix).name
+        name = call.name_for_user(self._services.prefix)
         self._checks.not_inside("a step that needs an approval, such as", name)
         prompt = approval_prompt(name, named_arguments(call, self._journal.writer.redactor), reason)
         id_ = approval_id(step_key(self._place.run, self._place.step, call.name))
@@ -351,7 +351,7 @@ class StepRunner:
             keeps_waiting = self._delivers_results if shielded else None
             await execution.receive(last.seq, last.at, keeps_waiting)
         for call in calls:
-            if call.options.replay == "unsafe":
+            if call.policy.replay == "unsafe":
                 self._note_finished(execution, call)
         failed = [end for end in ends if end.error is not None and end.seq]
         if failed:

@@ -67,7 +67,7 @@ def _resolved_error(resolution: Resolution, call: StepCall | None) -> Exception:
     error = resolution.error or ErrorInfo(type="Failed", message=f"resolved as failed by {resolution.by}")
     if resolution.outcome != "unknown" or call is None:
         return ToolError(error.type, error.message)
-    if call.described is not None and call.options.on_unknown != "raise":
+    if call.described is not None and call.policy.on_unknown != "raise":
         return ToolError(error.type, error.message)  # an adapter passes it to its model
     return OutcomeUnknown(f"Step {call.asked!r} may or may not have taken effect: {error.message}")
 

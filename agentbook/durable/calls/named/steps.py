@@ -155,7 +155,7 @@ class Steps:
 
         Interrupting it would leave its effect unknown, and the code might repeat that effect in a fallback.
         """
-        return call.options.replay == "unsafe" and call.agent is None and not self.journal.stopped
+        return call.policy.replay == "unsafe" and call.agent is None and not self.journal.stopped
 
     @property
     def has_tool_calls(self) -> bool:
@@ -175,7 +175,7 @@ class Steps:
         return call.for_gate(self.services.prefix, key, within, halts_on_unknown=self._halts_on_unknown(call))
 
     def _halts_on_unknown(self, call: StepCall) -> bool:
-        if not self.has_tool_calls or call.options.replay == "safe" or call.agent is not None:
+        if not self.has_tool_calls or call.policy.replay == "safe" or call.agent is not None:
             return False
         if self.services.prefix:
             return False  # a step inside a tool is covered by the check of that tool's call
@@ -190,7 +190,7 @@ class Steps:
             why += f"; {reason}"
         has_timed_out = step.error is not None and step.error.error.type == "TimeoutError"
         is_plain = not (call.described or call.is_event or call.saga)
-        if has_timed_out and is_plain and call.options.on_unknown == "halt":
+        if has_timed_out and is_plain and call.policy.on_unknown == "halt":
             why += f"{DETAIL}to catch this in the code, pass on_unknown='raise'"
         if f"{call.asked}·2" in self.facts.steps:  # only its arguments tell the operator which of the calls it is
             arguments = shown_arguments(call, self.writer.redactor)
@@ -302,6 +302,9 @@ class DurableStep(DurableCall[StepOutcome]):
     def __init__(self, steps: Steps, call: StepCall) -> None:
         self.call = call
         self.writer = steps.writer
+        self.name = call.name_for_user(steps.services.prefix)
+        self.policy = call.policy
+        self.is_answered = call.is_answered
         self._steps = steps
         self._journal = steps.journal
         self._named = steps.named
@@ -371,7 +374,7 @@ class DurableStep(DurableCall[StepOutcome]):
         if call.decision or self._journal.services.interceptors() or self.writer.before_call:
             return True
         code = execution_behind(call)
-        if call.options.replay == "safe":
+        if call.policy.replay == "safe":
             return code.unmatched.was_unsafe(self._facts, call)
         in_doubt = code.unmatched or code.abandoned or code.refusals.error or self._facts.refused_fallbacks
         return bool(in_doubt or len(code.tasks) > 1 or self._steps.has_tool_calls)
@@ -405,7 +408,7 @@ class DurableStep(DurableCall[StepOutcome]):
         if answer is not None:
             new = replace(new, approved=True)
         execution = execution_behind(call)
-        if call.options.replay == "safe":
+        if call.policy.replay == "safe":
             if not execution.unmatched.was_unsafe(self._facts, call):
                 return await self._journal.admit(new)
             new = replace(new, replay="unsafe")
@@ -418,7 +421,7 @@ class DurableStep(DurableCall[StepOutcome]):
             return None
         call = self.call
         execution = execution_behind(call)
-        if call.options.replay == "unsafe" and execution.unmatched:
+        if call.policy.replay == "unsafe" and execution.unmatched:
             markers = execution.unmatched.relevant_to(self.writer, call.asked, call, execution.order.first_released)
             newest = max((marker.seq for marker in markers), default=None)
             self.call = call.with_metadata(unmatched=newest)
@@ -437,6 +440,7 @@ class DurableStep(DurableCall[StepOutcome]):
         """Replace the step's function with one that only delivers a given outcome."""
         steps = self._steps
         call = self.call
+        self.is_answered = True
         self._running.order = use.order
         if call.described is not None:
             use = call.described.convert(use)
@@ -512,7 +516,7 @@ class DurableStep(DurableCall[StepOutcome]):
         return recorded_outcome(step.final_record, self.call)
 
     def effect_to_take(self) -> Effect | None:
-        if self.call.effect is None or self.call.is_answered or self._stop_reason():
+        if self.call.effect is None or self._stop_reason():
             return None
         return self.call.effect
 
@@ -566,7 +570,7 @@ class DurableStep(DurableCall[StepOutcome]):
     async def start(self) -> StepOutcome | None:
         call = self.call
         if not (self._has_intent or self._stop_reason()):
-            if call.options.replay == "unsafe":
+            if call.policy.replay == "unsafe":
                 await self.write_intent()
             elif call.described is not None and call.role == "tool":
                 await self._running.unless_cancelled(self._named.announce(call.name, call.described.start))
@@ -587,7 +591,7 @@ class DurableStep(DurableCall[StepOutcome]):
 
     async def execute(self) -> FunctionResult:
         call = self.call
-        if call.options.replay == "unsafe":
+        if call.policy.replay == "unsafe":
             self.on_late = self._late_result_handler()
         if call.mutable:
             self._fields_before = fields_of_self(call)
@@ -611,17 +615,17 @@ class DurableStep(DurableCall[StepOutcome]):
         if call.described is not None:
             self._role_failpoint(call.described.role, tool="after_intent")
             request = call.described.request_parts(call.args, call.kwargs)
-        with step_span(call.name, call.described, call.options.replay, redact) as span:
+        with step_span(call.name, call.described, call.policy.replay, redact) as span:
             started = perf_counter()
             function = substituted(function_to_call(call), call, self._services.prefix)
-            result = await self._running.call(function, call.args, call.kwargs, call.options.timeout, self.on_late)
+            result = await self._running.call(function, call.args, call.kwargs, call.policy.timeout, self.on_late)
             if call.described is not None and call.role != "tool":
                 role = call.described.with_request(request).ended(result.value, result.error, ms_since(started))
                 tracing.used(span, role.usage)
                 self._note_request(role, request, result)
             if result.error is not None:
                 tracing.failed(span, result.error, redact)
-        self._running.storing_outcome = call.options.replay == "safe" and not self._running.cancelled
+        self._running.storing_outcome = call.policy.replay == "safe" and not self._running.cancelled
         failpoint("inside_step", self.writer.place.iteration, call.name)
         if call.described is not None:
             self._role_failpoint(call.described.role, tool="inside_tool", model="inside_model")
@@ -632,7 +636,7 @@ class DurableStep(DurableCall[StepOutcome]):
         call = self.call
         self.call = call.with_metadata(role=role, **self.writer.fold.request_fields(request))
         is_cancelled = self._running.cancelled and result.started and result.error is not None
-        if is_cancelled and role.kind == "model" and call.options.replay == "safe" and not call.is_answered:
+        if is_cancelled and role.kind == "model" and call.policy.replay == "safe" and not call.is_answered:
             self._journal.requests.note_cancelled(role.name, request, role.ms, name=call.name, role=role)
 
     def _role_failpoint(self, role: Role, **by_kind: str) -> None:
@@ -658,7 +662,7 @@ class DurableStep(DurableCall[StepOutcome]):
             stored = codec.encode(value, f"the value of step {call.name}")
             record = await self._named.store_value(call.name, stored, call.saga, self._value_fields(stored))
         except (ValueNotJournalable, PayloadTooLarge) as error:
-            if call.options.replay == "safe":
+            if call.policy.replay == "safe":
                 return StepOutcome(error=error)
             # The effect happened, so the step must not run again, and an operator supplies a value. The code must not
             # see an error, or it might repeat the effect in a fallback.
@@ -672,7 +676,7 @@ class DurableStep(DurableCall[StepOutcome]):
     def _value_fields(self, stored: JsonValue) -> dict[str, object]:
         call = self.call
         fields: dict[str, object] = {}
-        if call.options.replay == "safe":  # it has no intent that holds them
+        if call.policy.replay == "safe":  # it has no intent that holds them
             fields.update(call.metadata)
         elif call.role == "model":  # an intent cannot have the usage, and does not have the request
             fields = {name: call.metadata[name] for name in ("role", "parts", "sent") if name in call.metadata}
@@ -687,7 +691,7 @@ class DurableStep(DurableCall[StepOutcome]):
     def _warn_of_mutation(self) -> None:
         call = self.call
         execution_behind(call).warn(
-            f"step {call.asked.removeprefix(self._services.prefix)!r}: {function_name(call.function)} has changed one "
+            f"step {self.name!r}: {function_name(call.function)} has changed one "
             "of its arguments or its `self`. Only the return value is recorded, so the change will be missing in a "
             "replay after a crash. Return the data from the function instead: `data = await run.step(…)`"
         )
@@ -698,15 +702,15 @@ class DurableStep(DurableCall[StepOutcome]):
         if advice:
             error.args = (f"{advice}{error}",)  # in a cell, the user sees only the exception
         is_own_signal = call.role == "internal" and isinstance(error, Signal)
-        if call.options.replay == "safe" and (self._running.cancelled or is_own_signal):
+        if call.policy.replay == "safe" and (self._running.cancelled or is_own_signal):
             return StepOutcome(error=error)
         outcome = self._classify(error, result)
         fields: dict[str, object] = {}
-        if call.options.replay == "safe":
+        if call.policy.replay == "safe":
             fields.update(call.metadata)
         if self._output is not None:
             fields.update(self._output.fields())
-        if call.made_by is not None and call.options.read_only and call.role == "tool":
+        if call.made_by is not None and call.policy.read_only and call.role == "tool":
             fields["made_by"] = call.made_by.stored
         if outcome != "unknown" and not self._running.cancelled:
             return await self._store_failure(error, outcome, fields)
@@ -724,17 +728,17 @@ class DurableStep(DurableCall[StepOutcome]):
         return StepOutcome(error=as_recorded(error, record), seq=record.seq, at=record.at)
 
     def _classify(self, error: BaseException, result: FunctionResult) -> ErrorOutcome:
-        options = self.call.options
-        if options.replay == "safe":
+        policy = self.call.policy
+        if policy.replay == "safe":
             return "failed"
         if not result.started:
             return "not_started"
         unknown_errors = self._services.settings.unknown_errors
         outcome = classify(
-            error, unknown_errors=unknown_errors, unknown_on=options.unknown_on, failed_on=options.failed_on
+            error, unknown_errors=unknown_errors, unknown_on=policy.unknown_on, failed_on=policy.failed_on
         )
         interrupted = self._running.cancelled or result.timed_out
-        if interrupted and outcome == "failed" and not isinstance(error, options.failed_on or ()):
+        if interrupted and outcome == "failed" and not isinstance(error, policy.failed_on or ()):
             return "unknown"  # an error caused by the interruption says nothing about the effect
         return outcome
 
@@ -742,8 +746,8 @@ class DurableStep(DurableCall[StepOutcome]):
         step = self._facts.steps[self.call.name]
         assert step.marker is not None, "only a step with an intent can be unknown"
         ask = None
-        if self.call.options.reconcile is not None:
-            ask = partial(self._ask_reconciler, self.call.options.reconcile)
+        if self.call.policy.reconcile is not None:
+            ask = partial(self._ask_reconciler, self.call.policy.reconcile)
         return await resolve(self.writer, step.marker, ask, is_unexecuted=step.is_unexecuted(live=live), live=live)
 
     async def _ask_reconciler(self, reconcile: Function) -> Verdict | str:
@@ -772,7 +776,7 @@ class DurableStep(DurableCall[StepOutcome]):
         if reason and self._running.cancelled:  # the reconciler may still decide when it is asked again
             return StepOutcome(error=self._running.cancellation())
         halted = self._steps.halted(call, reason)
-        if call.options.on_unknown == "halt":
+        if call.policy.on_unknown == "halt":
             return StepOutcome(error=error, halted=halted)
         start = self._facts.steps[call.name].start_record
         resolution = await self._named.store_unknown(start.seq, halted.why)

@@ -220,7 +220,7 @@ class WorkflowContext:
             ...     invoice = await run.step("fetch", shop.fetch_invoice, 42, read_only=True)
             ...     await run.step("send", shop.send, invoice)
         """
-        options = CallPolicy(
+        policy = CallPolicy(
             replay=replay,
             timeout=timeout,
             reconcile=reconcile,
@@ -231,7 +231,7 @@ class WorkflowContext:
             repeat=repeat,
             on_unknown=on_unknown,
         )
-        call = self._runtime.identify(name, fn, args, kwargs, options)
+        call = self._runtime.identify(name, fn, args, kwargs, policy)
         return await self._runtime.runner.perform(call)
 
     @refusing_other_options
@@ -353,7 +353,7 @@ class WorkflowContext:
             if call is None:  # the code no longer has the task that won
                 value = codec.decode(known.final_record.value)
                 return Completed(str(winner).removeprefix(runtime.services.prefix), value)
-            if call.options.replay == "safe":
+            if call.policy.replay == "safe":
                 execution_of(caller).abandoned.abandon(loser.name for loser in calls if loser.replay == "unsafe")
             value = codec.decode(known.final_record.value, call.returns)
             return Completed(call.asked.removeprefix(runtime.services.prefix), value)

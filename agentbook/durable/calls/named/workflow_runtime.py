@@ -162,7 +162,7 @@ class WorkflowRuntime:
         fn: Callable[..., object],
         args: tuple[object, ...],
         kwargs: dict[str, object],
-        options: CallPolicy,
+        policy: CallPolicy,
         *,
         saga: str | None = None,
         is_event: bool = False,
@@ -171,14 +171,12 @@ class WorkflowRuntime:
         """Validate a step, and find its name in the journal."""
         with_globals = self.services.mode.captures_globals
         prefix = self.services.prefix
-        call = step_call(
-            name, fn, args, kwargs, options, prefix=prefix, in_cell=with_globals, recorded=self.facts.steps
-        )
+        call = step_call(name, fn, args, kwargs, policy, prefix=prefix, in_cell=with_globals, recorded=self.facts.steps)
         if kwargs:
             refuse_stray_options(f"Step {name!r}", fn, kwargs)
         if saga is not None or is_event:
             call = call._replace(saga=saga, is_event=is_event)
-        if call.options.replay == "unsafe":
+        if call.policy.replay == "unsafe":
             self.checks.not_inside("unsafe step", name)
         return self.match(call, may_rerun=may_rerun)
 
@@ -189,7 +187,7 @@ class WorkflowRuntime:
         check_unique([*(task.name for task in tasks), *others])
         may_rerun = not others  # a recorded winner or order depends on the recorded values
         calls = [
-            self.identify(task.name, task.function, task.args, task.kwargs, task.options, may_rerun=may_rerun)
+            self.identify(task.name, task.function, task.args, task.kwargs, task.policy, may_rerun=may_rerun)
             for task in tasks
         ]
         return [call.with_metadata(parallel=calls[0].name) for call in calls]
@@ -217,7 +215,7 @@ class WorkflowRuntime:
             )
         if step is not None and (step.final_record or facts.seen_error(call.name, call.since, call.pinned_before)):
             return call
-        if facts.fired and call.options.replay == "safe" and self.waits.has_timed_out(call.name):
+        if facts.fired and call.policy.replay == "safe" and self.waits.has_timed_out(call.name):
             return call  # it times out again, and never starts
         if not facts.failed or facts.failed.keys().isdisjoint(call.sagas):
             self.checks.not_ended()
@@ -230,7 +228,7 @@ class WorkflowRuntime:
         if call.described is not None:
             return False
         if self.services.undoing is not None:
-            return call.options.replay == "unsafe" and not call.sagas
+            return call.policy.replay == "unsafe" and not call.sagas
         return self.journal.cancelled
 
     def _check_for_edits(self, call: StepCall, step: NamedStep, name: str, *, may_rerun: bool) -> StepCall:

@@ -48,7 +48,6 @@ from agentbook.durable.journal.fenced_writer import Before
 from agentbook.durable.journal.fold import DIED, PastCall
 from agentbook.durable.journal.records import (
     Interruption,
-    Replay,
     Resolution,
     ToolIntent,
     ToolPartial,
@@ -182,9 +181,9 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         self._prepared = prepared
         self._decision = decision
         self._slots = slots
-        self._name = prepared.call.name
-        self._replay: Replay = prepared.policy.replay
-        self._may_not_repeat = self._replay == "unsafe" or prepared.transactional
+        self.name = prepared.call.name
+        self.policy = prepared.policy
+        self._may_not_repeat = self.policy.replay == "unsafe" or prepared.transactional
         self._how: How = "ran"
         self._why_unknown = DIED
         self._key = ""
@@ -238,6 +237,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
 
     def _answer_with(self, use: Use) -> None:
         self.use = use
+        self.is_answered = True
         self._prepared = replace(self._prepared, run=use.outcome, child=False, durable=False)
 
     def was_interrupted(self) -> bool:
@@ -251,7 +251,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         return await super().recover()
 
     def effect_to_take(self) -> Effect | None:
-        if self._prepared.effect is None or self.use is not None or self._intent is not None:
+        if self._prepared.effect is None or self._intent is not None:
             return None
         try:
             return self._prepared.effect(self._approved_input(self._key))
@@ -267,8 +267,8 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         if once is not None:
             fields["once"] = once
         intent = ToolIntent.model_validate(fields)
-        record = await self.writer.append(intent, what=f"the input of {self._name}", before=before)
-        failpoint("after_intent", record.iteration, self._name)
+        record = await self.writer.append(intent, what=f"the input of {self.name}", before=before)
+        failpoint("after_intent", record.iteration, self.name)
         self._intent = record.seq
         return record.seq
 
@@ -279,9 +279,9 @@ class DurableToolCall(DurableCall[ToolOutcome]):
             "position": self._position,
             "key": self._key,
             "call_id": prepared.call.id,
-            "name": self._name,
+            "name": self.name,
             "input": requested,
-            "replay": self._replay,
+            "replay": self.policy.replay,
         }
         approved = self._approved_input(self._key)
         if approved is not prepared.call.input:
@@ -289,13 +289,13 @@ class DurableToolCall(DurableCall[ToolOutcome]):
             fields["requested"] = codec.digest(requested)
         if self.use is not None:
             fields["source"] = self.use.source
-        if prepared.policy.reconcile is not None:
+        if self.policy.reconcile is not None:
             fields["reconciles"] = True
         if prepared.child:
             fields["child"] = child_id(self._key)
-        if prepared.policy.replay == "unsafe" and prepared.function not in (None, self._name):
+        if self.policy.replay == "unsafe" and prepared.function not in (None, self.name):
             fields["function"] = prepared.function
-        if prepared.policy.on_unknown != "ask":
+        if self.policy.on_unknown != "ask":
             fields["on_unknown"] = prepared.policy.on_unknown
         return fields
 
@@ -312,11 +312,11 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         """Call the tool. The result's value is serialized, because a failure to do so counts as the tool's error."""
         past = self._past  # the fold is dropped while a tool waits
         binding = self._binding()
-        self._journal.counts.report(CallProgress(self._position, "tool", self._name, "started"))
+        self._journal.counts.report(CallProgress(self._position, "tool", self.name, "started"))
         self._started_at = time.perf_counter()
         self._output = CallOutput(self.writer.redactor)
         try:
-            with self._span(), ToolScope(self.writer, self._name, self._replay), CallScope(), self._output:
+            with self._span(), ToolScope(self.writer, self.name, self.policy.replay), CallScope(), self._output:
                 returned = await self._call_tool(binding)
             stored = _encoded(returned, self._may_not_repeat)
         except (OutcomeUnknown, Paused) as error:
@@ -339,7 +339,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         assert intent is not None, "the call has started"
         inside = None
         if self._journal.services.inside is not None:
-            inside = self._journal.services.inside(self._key, self._name, self._replay)
+            inside = self._journal.services.inside(self._key, self.name, self.policy.replay)
         on_late = None
         if self._may_not_repeat:
             on_late = partial(self._journal.late_result, intent)
@@ -361,24 +361,24 @@ class DurableToolCall(DurableCall[ToolOutcome]):
 
     async def _emit(self, intent: int, chunk: object) -> None:
         if self._has_returned:
-            raise UsageError(f"Tool {self._name} has already returned, so it cannot emit more output.")
-        output = codec.encode(chunk, f"{self._name} partial output")
-        await self.writer.append(ToolPartial(intent=intent, output=output), what=f"partial output of {self._name}")
+            raise UsageError(f"Tool {self.name} has already returned, so it cannot emit more output.")
+        output = codec.encode(chunk, f"{self.name} partial output")
+        await self.writer.append(ToolPartial(intent=intent, output=output), what=f"partial output of {self.name}")
 
     def _span(self) -> AbstractContextManager[tracing.Span]:
         attributes = {
             "agentbook.position": self._position,
             "agentbook.key": self._key,
-            "agentbook.replay": self._replay,
+            "agentbook.replay": self.policy.replay,
             "agentbook.how": self._how,
         }
         call_id = self._prepared.call.id or self._key
-        return tracing.tool_span(self._name, call_id, attributes, self.writer.redactor.report)
+        return tracing.tool_span(self.name, call_id, attributes, self.writer.redactor.report)
 
     async def _call_tool(self, binding: Binding) -> object:
         """Call the tool, and return its value once every durable call that it started has finished."""
         prepared = self._prepared
-        call = ToolCall(self._name, self._approved_input(self._key), prepared.call.id, binding=binding)
+        call = ToolCall(self.name, self._approved_input(self._key), prepared.call.id, binding=binding)
         run = substituted(prepared.run, prepared)
         inside = binding.inside
         if inside is None or not (prepared.durable or self._key in self.writer.fold.step_owners):
@@ -398,7 +398,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
 
     async def _wait_until_writable(self) -> None:
         await self._journal.admitted()
-        failpoint("inside_tool", self.writer.place.iteration, self._name)
+        failpoint("inside_tool", self.writer.place.iteration, self.name)
 
     async def record_value(self, value: object) -> ToolOutcome:
         return await self._store_result(output=value, **self._output.fields(cast("JsonValue", value)))
@@ -408,7 +408,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
             signal = halt_for_other_run(error, self.writer.place.run) or error
             if not is_unpaused(signal):
                 raise error
-            if self._replay == "safe":
+            if self.policy.replay == "safe":
                 return Hold(signals=signal.together or (signal,))  # its intent stays open, so that it runs again
         why = self._leaves_unknown(error)
         if why is not None:
@@ -432,7 +432,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         past = self._past
         assert past.intent is not None, "a call that was started has an intent"
         value = self._approved_input(past.intent.key)
-        return await reconciled(self.writer, past, self._prepared.policy.reconcile, value, live=live)
+        return await reconciled(self.writer, past, self.policy.reconcile, value, live=live)
 
     async def apply_resolution(self, resolution: Resolution) -> ToolOutcome | Hold:
         if resolution.outcome != "did_not_happen":
@@ -449,7 +449,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         why = self._why_unknown
         if reason:
             why += f"; {reason}"
-        if self._prepared.policy.on_unknown == "halt":
+        if self.policy.on_unknown == "halt":
             past.abandoned = True
             halt = unpaused_halt(Halted(past, why), brief=True)
             return Hold(signals=(halt,))
@@ -462,13 +462,13 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         return await self._store(ToolResult.model_validate(fields), self._how)
 
     async def _store(self, result: ToolResult, how: How) -> ToolOutcome:
-        record = await append_result(self.writer, result, self._name)
-        failpoint("after_result", record.iteration, self._name)
+        record = await append_result(self.writer, result, self.name)
+        failpoint("after_result", record.iteration, self.name)
         return self._report(record, how)
 
     def _report(self, record: ToolResult, how: How) -> ToolOutcome:
-        outcome = outcome_of(self._name, record, how)
-        self._journal.counts.report(CallProgress(self._position, "tool", self._name, how))
+        outcome = outcome_of(self.name, record, how)
+        self._journal.counts.report(CallProgress(self._position, "tool", self.name, how))
         return outcome
 
 
