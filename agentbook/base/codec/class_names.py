@@ -116,6 +116,8 @@ def _possible_modules(module: str) -> list[list[str]]:
     if module in ("__main__", NOTEBOOK):
         of_user = [name for name, file in files.items() if _is_user_file(file)]
         return [["__main__", *served], of_user]
+    if module.startswith("agentbook."):  # its internal modules move between versions
+        return [[name for name in files if name.startswith("agentbook.")]]
     ending = f"/{module.rstrip('_').replace('.', '/')}.py"
     of_same_file = [name for name, file in files.items() if f"/{file}".replace("\\", "/").endswith(ending)]
     return [of_same_file]
