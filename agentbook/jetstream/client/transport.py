@@ -5,8 +5,11 @@ nats-py handles connecting, TLS, authentication and reconnecting. It also passes
 task and every publish through a flusher task, and those event loop iterations dominated the cost of a step. This module
 therefore writes directly to the socket and dispatches replies as they are read.
 
-No other module uses nats-py's private names, which `NATS_PY_PRIVATE` lists. nats-py's annotations are too loose for
-strict type checking, so other modules see only `Message`, `Subscription` and the outcomes in refusals.py.
+No other module uses nats-py's private names, which tests/unit/test_private_names.py lists with their reasons. They may
+change in any minor release, and a missing name must fail loudly: never catch `AttributeError` around one.
+
+nats-py's annotations are too loose for strict type checking, so other modules see only `Message`, `Subscription` and
+the outcomes in refusals.py.
 """
 
 from __future__ import annotations
@@ -28,33 +31,6 @@ from agentbook.jetstream.client.refusals import NotConnected, TooLarge
 
 log = logging.getLogger(__name__)
 
-NATS_PY_PRIVATE = {
-    "Client._server_info": "the server's full INFO; the public properties expose only a few fields",
-    "Client._send_ping": "`flush` waits for its full timeout when the connection drops",
-    "Client._subs": "`close` cancels the subscription tasks without awaiting them",
-    "Client._reading_task": "like `_subs`: stopping the loop right after `close` would warn about pending tasks",
-    "Client._ping_interval_task": "like `_reading_task`",
-    "Client._flusher_task": "like `_reading_task`",
-    "Client._reconnection_task": "like `_reading_task`",
-    "Client._pending": "`publish` copies the message and leaves it to the flusher task",
-    "Client._pending_data_size": "must be kept consistent with `_pending`",
-    "Client._flush_pending": "overridden: every nats-py write ends here, and would wait for the flusher task",
-    "Client._read_loop": "overridden: no hook sees incoming bytes before the parser",
-    "Client._process_err": "overridden: nats-py does not reconnect after most server errors",
-    "Client._connect_to_server": "overridden: nats-py believes a server's greeting before it has seen its certificate",
-    "Client._transport_encrypted": "keeps nats-py from starting TLS a second time",
-    "Client._process_op_err": "starts a reconnect",
-    "Client._transport": "gives access to the socket's reader and writer",
-    "Subscription._id": "incoming messages identify their subscription by this number",
-    "Subscription._wait_for_msgs_task": "like `Client._subs`",
-    "TcpTransport._io_reader": "receives the incoming bytes, which the fast path intercepts",
-    "TcpTransport._io_writer": "exposes the size of the write buffer, and drains it",
-}
-"""Every private nats-py name in use, with the reason why the public API is not enough.
-
-These names may change in any minor release, so pyproject.toml allows only tested versions and a unit test reports
-missing names. A missing name must fail loudly: never catch `AttributeError` around one.
-"""
 
 Handler = Callable[[Message], Awaitable[None]]
 """Handles messages in a task, one at a time."""
