@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from pkgutil import resolve_name
 from typing import Any, Protocol, TypeVar, cast
 
 from agentbook import BUILTIN_WRAPPERS
 from agentbook.base.errors import MissingExtra
+from agentbook.base.optional_libraries import loaded_class
 
 T = TypeVar("T")
 
@@ -40,7 +40,7 @@ def wrap_foreign(value: T | ForeignAgent) -> T:
     """Wrap `value` if it is another library's agent with a registered wrapper. Otherwise return it unchanged."""
     for agent_class, wrap in _wrappers.items():
         module, _, name = agent_class.partition(":")
-        if issubclass(type(value), getattr(sys.modules.get(module), name, ())):  # `isinstance` would wake lazy proxies
+        if issubclass(type(value), loaded_class(module, name)):  # `isinstance` would wake lazy proxies
             wrapper = resolve_name(wrap) if isinstance(wrap, str) else wrap
             return cast("T", wrapper(value))
     return cast("T", value)

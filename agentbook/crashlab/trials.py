@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -10,6 +9,7 @@ from dataclasses import dataclass, field
 from html import escape
 
 from agentbook.base.notices import printable
+from agentbook.base.optional_libraries import ipython_display
 from agentbook.book import LoadedRun
 from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.crashlab.faults import Fault, failpoints, place
@@ -152,7 +152,7 @@ def progress(result: Exploration, notice: str) -> Generator[Callable[[int], obje
             shown = tables.framed(result.name, f"{done} of {total} runs", f"{bar}<div>{escape(notice)}</div>")
             return {"text/html": shown, "text/plain": f"{notice}\n{done} of {total} runs"}
 
-        handle = sys.modules["IPython.display"].display(bundle(1), raw=True, display_id=True)
+        handle = ipython_display(bundle(1), raw=True, display_id=True)
         yield lambda total: handle.update(bundle(total), raw=True)
         return
     from rich.console import Console

@@ -20,6 +20,7 @@ from pydantic import BaseModel
 
 from agentbook.agents.authoring.agents import Agent, BaseAgent, SubAgent
 from agentbook.base.codec.class_names import user_modules
+from agentbook.base.optional_libraries import ipython_shell
 from agentbook.durable.calls.code_fingerprints import Declared
 from agentbook.durable.calls.provenance import provenance_of
 
@@ -70,8 +71,7 @@ class Reloader:
 
 def follow_autoreload() -> None:
     """Install a `Reloader` if this process is an IPython session."""
-    get_ipython = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)
-    shell = get_ipython()
+    shell = ipython_shell()
     if shell is not None:
         shell.events.register("post_run_cell", Reloader(shell).after_cell)
 

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from pydantic import JsonValue
 
 from agentbook.base.codec.scalars import TAG, Fields, Reader, Unstorable, bytes_to_text
+from agentbook.base.optional_libraries import loaded_class
 
 LIBRARIES = frozenset({"pyarrow", "polars", "PIL", "matplotlib"})
 
@@ -74,17 +75,17 @@ def to_stored(value: Any) -> Fields | None:
     """Serialize a table, an image or a figure, or return None for any other value. May raise `Unstorable`."""
     for library, names in _ARROW_CLASSES.items():
         for name in names:
-            if _is(value, library, name):
+            if isinstance(value, loaded_class(library, name)):
                 to_ipc = _polars_ipc if library == "polars" else _pyarrow_ipc
                 data = bytes_to_text(to_ipc(value))
                 return {TAG: ARROW, "kind": f"{library}.{name}", "rows": len(value), "dtype": "ipc", "base64": data}
-    if _is(value, "PIL.Image", "Image"):
+    if isinstance(value, loaded_class("PIL.Image", "Image")):
         if getattr(value, "n_frames", 1) > 1:
             raise Unstorable("an image with several frames is not serializable; pass a list of its frames")
         url = image_url(value, "png" if value.mode in _PNG_MODES else "tiff")
         return {TAG: "PIL.Image", "fields": {"url": url}}
-    figure = value.figure.figure if _is(value, "matplotlib.axes", "Axes") else value
-    if _is(figure, "matplotlib.figure", "Figure"):
+    figure = value.figure.figure if isinstance(value, loaded_class("matplotlib.axes", "Axes")) else value
+    if isinstance(figure, loaded_class("matplotlib.figure", "Figure")):
         file = BytesIO()
         figure.savefig(file, format="png", bbox_inches="tight")
         return {TAG: "pydantic", "class": IMAGE_CLASS, "fields": {"url": _url("png", file)}}
@@ -102,10 +103,6 @@ def image_url(image: Any, kind: str = "png") -> str:
 
 def _url(kind: str, file: BytesIO) -> str:
     return f"data:image/{kind};base64,{bytes_to_text(file.getvalue())}"
-
-
-def _is(value: object, module: str, name: str) -> bool:
-    return isinstance(value, getattr(sys.modules.get(module), name, ()))
 
 
 def _pyarrow_ipc(value: Any) -> bytes:

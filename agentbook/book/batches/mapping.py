@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
@@ -19,6 +18,7 @@ from agentbook.agents.worker.who_executes_a_run import Started
 from agentbook.base import codec, system
 from agentbook.base.errors import MissingExtra
 from agentbook.base.ids import first_run_of_row
+from agentbook.base.optional_libraries import ipython_shell
 from agentbook.base.wrappers import ForeignAgent
 from agentbook.book.batches.batch import Batch, BatchRow, read_table
 from agentbook.book.batches.rows import for_each, read_existing, read_result
@@ -276,7 +276,7 @@ def case_batch(
 
 def _cell_execution() -> object:
     """Return the id of the kernel's request to execute the current cell."""
-    return sys.modules["IPython"].get_ipython().get_parent().get("msg_id", "")
+    return ipython_shell().get_parent().get("msg_id", "")
 
 
 def _stopped(batch: Batch) -> str:

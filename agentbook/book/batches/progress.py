@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
+from agentbook.base.optional_libraries import ipython_display
 from agentbook.book.batches.batch import Batch
 from agentbook.book.batches.card import BatchCard
 
@@ -21,7 +22,7 @@ Refresh = Callable[[], object]
 def display_static(batch: Batch) -> Refresh:
     """Display a batch's card as plain HTML, which needs no widget, and return the function that refreshes it."""
     card = BatchCard(batch)
-    handle = sys.modules["IPython.display"].display(card.to_bundle(), raw=True, display_id=True)
+    handle = ipython_display(card.to_bundle(), raw=True, display_id=True)
     return lambda: handle.update(card.to_bundle(), raw=True)
 
 

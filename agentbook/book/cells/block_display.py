@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 from concurrent import futures
 from contextlib import suppress
@@ -11,6 +10,7 @@ from dataclasses import dataclass, field
 from agentbook.agents.worker.event_loops import within_run
 from agentbook.base.errors import AgentbookError
 from agentbook.base.notices import echo
+from agentbook.base.optional_libraries import ipython_display
 from agentbook.base.usage import Usage
 from agentbook.book.reading.export import live_views
 from agentbook.book.run import Run
@@ -72,7 +72,7 @@ show_block = _CellBlocks().add
 def _finish_card(run: Run) -> None:
     run.book.core.check_open()
     if "run" not in live_views:
-        sys.modules["IPython.display"].display(run.chat)
+        ipython_display(run.chat)
     elif run.id not in run.book.core.cells.held:
         # Tools that execute notebooks drop the updates of a cell that has ended.
         futures.wait([live_views["settle"](run)], _SAVE_SECONDS)

@@ -11,7 +11,6 @@ To add a command, write one function here, and declare its options in `options.p
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -22,6 +21,7 @@ from agentbook.base import codec
 from agentbook.base.errors import AgentbookError, ConfigError, JournalError, OperationRejected, RunHalted, UsageError
 from agentbook.base.ids import check_any_run_id, subject_of
 from agentbook.base.notices import one_message
+from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.commands import effects
 from agentbook.book.commands.options import ResumeFilters, ResumeReason
 from agentbook.book.commands.typed_answers import NOT_GIVEN, Input, TypedText, current_user, json_or_text, read
@@ -577,8 +577,7 @@ async def _update_code(core: Core, run: str, **options: bool) -> None:
 
 def _interactive() -> bool:
     """Return whether this process is an IPython session, whose variables a command refers to."""
-    ipython = sys.modules.get("IPython")
-    return ipython is not None and ipython.get_ipython() is not None
+    return ipython_shell() is not None
 
 
 async def _snapshot(core: Core, run: str) -> RunSnapshot:

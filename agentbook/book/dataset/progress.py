@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 
+from agentbook.base.optional_libraries import ipython_display
 from agentbook.book.runtime.loop_thread import process_kind
 
 REFRESH_SECONDS = 0.5
@@ -46,7 +47,7 @@ def _text(done: int, total: int) -> str:
 @contextmanager
 def _notebook_bar() -> Generator[Report]:
     empty = {"text/plain": "", "text/html": ""}
-    handle = sys.modules["IPython.display"].display(empty, raw=True, display_id=True)
+    handle = ipython_display(empty, raw=True, display_id=True)
 
     def draw(done: int, total: int) -> None:
         text = _text(done, total)

@@ -27,6 +27,7 @@ from agentbook.base.clock import SystemClock
 from agentbook.base.errors import NotFound, OperationRejected
 from agentbook.base.ids import root_of
 from agentbook.base.notices import notify
+from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.runtime.loop_thread import process_kind, refuse_on_our_loops
 from agentbook.book.runtime.notebook_origin import here, name_now, whose
 from agentbook.book.runtime.services import Runtime
@@ -295,7 +296,7 @@ class Definitions:
         self.changes.reset()
         self._outlived_cell.update(declared_in(vars(sys.modules["__main__"])).values())
         if self._runtime.service.closing:
-            sys.modules["IPython"].get_ipython().events.unregister("post_run_cell", self._after_cell)
+            ipython_shell().events.unregister("post_run_cell", self._after_cell)
         elif not self._runtime.connection.trouble:
             self.warn_of_replaced()
 
@@ -433,7 +434,7 @@ class Definitions:
         if origin is not None:
             self._runtime.worker.known.notebook = origin.notebook
             if process_kind() == "kernel":
-                sys.modules["IPython"].get_ipython().events.register("post_run_cell", self._after_cell)
+                ipython_shell().events.register("post_run_cell", self._after_cell)
         return origin
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from agentbook.base import system
+from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.runs.snapshots import Origin, RunSnapshot
@@ -37,7 +38,7 @@ def here() -> Origin | None:
     """Return the notebook and cell that are executing, or None outside a kernel."""
     if _acting.origin is not None or process_kind() != "kernel":
         return _acting.origin
-    shell = sys.modules["IPython"].get_ipython()
+    shell = ipython_shell()
     request = shell.get_parent()
     metadata = request.get("metadata", {})
     cell = str(metadata.get("cellId") or metadata.get("colab", {}).get("cell_id") or "")

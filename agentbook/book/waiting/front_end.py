@@ -19,6 +19,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from agentbook.base import system
+from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.runtime.loop_thread import process_kind
 
 _POLL_SECONDS = 0.05
@@ -78,7 +79,7 @@ class KernelCell:
 
     def __init__(self) -> None:
         self.context = copy_context()
-        self.shell: Any = sys.modules["IPython"].get_ipython()
+        self.shell = ipython_shell()
         self._kernel = self.shell.kernel
         self._number = self.shell.execution_count
         self._request = self._kernel.get_parent("shell")

@@ -11,6 +11,7 @@ from contextvars import Context, ContextVar
 from pathlib import Path, PureWindowsPath
 
 from agentbook.base.notices import AgentbookWarning
+from agentbook.base.optional_libraries import ipython_shell
 from agentbook.durable.journal.records import ErrorInfo
 
 _FRAME = re.compile(
@@ -57,8 +58,7 @@ def inherit_user_line(caller: Context) -> None:
 
 def with_cell_numbers(trace: str) -> str:
     """Replace cell file names in a traceback with cell numbers, which only this kernel knows."""
-    get_ipython = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)
-    compiler = getattr(get_ipython(), "compile", None)
+    compiler = getattr(ipython_shell(), "compile", None)
     name_of = getattr(compiler, "format_code_name", None)  # missing in IPython 7
     if name_of is None:
         return trace

@@ -1,0 +1,26 @@
+"""Uses optional libraries only if the program has imported them already.
+
+Importing IPython, pandas or an agent library is slow, and fails if it is not installed. It is also unnecessary: until
+the program has imported a library, there is no shell and no value of its classes.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+
+def loaded_class(module: str, name: str) -> type[Any] | tuple[()]:
+    """Return a class for `isinstance` or `issubclass`. If its module is not imported, the result matches nothing."""
+    return getattr(sys.modules.get(module), name, ())
+
+
+def ipython_shell() -> Any:
+    """Return the shell of this process's IPython session, or None if there is none."""
+    get_ipython = getattr(sys.modules.get("IPython"), "get_ipython", None)
+    return None if get_ipython is None else get_ipython()
+
+
+def ipython_display(value: object, **options: object) -> Any:
+    """Call IPython's ``display``, and return its handle. The caller must know that it runs in IPython."""
+    return sys.modules["IPython.display"].display(value, **options)
