@@ -53,7 +53,9 @@ def test_a_worker_that_stops_at_a_failpoint_is_replaced_and_nothing_happens_twic
     with place.fleet(stormy.SERVED) as (reader, member, ledger):
         member("engine")
         victim = member("worker", failpoint, 1, kind)
-        reader.core.service.call(reader._start, first_snapshot(stormy.KINDS[name], "r", "r", book=reader.core.id))
+        reader.core.service.call(
+            reader._starter.create, first_snapshot(stormy.KINDS[name], "r", "r", book=reader.core.id)
+        )
         run = reader.get("r")
         for number, said in enumerate(stormy.TOLD if name == "reader" else ()):
             run.steer(said, request_id=f"r-{number}")
@@ -88,7 +90,7 @@ def test_a_mistake_halts_its_run_though_its_worker_stops_before_that_is_told(pla
     with place.fleet() as (reader, member, ledger):
         member("engine")
         victim = member("worker", failpoint, 1, kind)
-        reader.core.service.call(reader._start, first_snapshot(fleet.clumsy, "r", "r", book=reader.core.id))
+        reader.core.service.call(reader._starter.create, first_snapshot(fleet.clumsy, "r", "r", book=reader.core.id))
         run = reader.get("r")
         if kind == "crash":
             assert victim.wait(DEADLINE) == system.KILLED
@@ -123,7 +125,7 @@ def test_what_stands_around_waits_is_left_once_though_a_worker_stops_before_with
     with place.fleet(("agents.fleet:seller",)) as (reader, member, ledger):
         member("engine")
         victim = member("worker", "after_append", nth, kind)
-        reader.core.service.call(reader._start, first_snapshot(fleet.seller, "r", "r", book=reader.core.id))
+        reader.core.service.call(reader._starter.create, first_snapshot(fleet.seller, "r", "r", book=reader.core.id))
         run = reader.get("r")
 
         def agree():
@@ -169,7 +171,7 @@ def test_a_holder_that_wakes_up_in_an_ended_run_leaves_its_code_unless_nobody_el
     with place.fleet(("agents.fleet:dozer",)) as (reader, member, ledger):
         member("engine")
         victim = member("worker")
-        reader.core.service.call(reader._start, first_snapshot(fleet.dozer, "r", "r", book=reader.core.id))
+        reader.core.service.call(reader._starter.create, first_snapshot(fleet.dozer, "r", "r", book=reader.core.id))
         run = reader.get("r")
         wait_until(lambda: victim.state == "stalled")
         if ended == "completed":

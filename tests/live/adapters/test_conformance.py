@@ -197,7 +197,7 @@ def test_after_a_kill_only_unrecorded_safe_work_is_repeated(place, name, fault):
         wait_until(attend)
 
     with place.book(engine=False) as reader:
-        reader.core.service.call(reader._start, first_snapshot(agent, "r", str(ledger), book=reader.core.id))
+        reader.core.service.call(reader._starter.create, first_snapshot(agent, "r", str(ledger), book=reader.core.id))
         run = reader.get("r")
         steers = [] if name.replace("_", "-") in LOOPS else ["hurry"]
         for steer in steers:

@@ -82,7 +82,9 @@ def test_among_old_and_new_workers_a_run_finds_one_with_its_code(new_book):
     old.register(counter("one", turns=1))
     new.register(counter("two", turns=1))
     for run in "abcd":
-        starter.core.service.call(starter._start, first_snapshot(counter("one"), run, None, book=starter.core.id))
+        starter.core.service.call(
+            starter._starter.create, first_snapshot(counter("one"), run, None, book=starter.core.id)
+        )
     assert [starter.get(run).wait() for run in "abcd"] == [["one"]] * 4
 
 
@@ -261,7 +263,7 @@ def test_a_book_that_knows_the_same_code_takes_the_run_of_another(new_book):
     one, two = new_book(), new_book()
     two.register(counter("one", turns=1))
     # Started but not claimed: this book pulls no tasks of that name.
-    one.core.service.call(one._start, first_snapshot(counter("one", turns=1), "r", None, book=one.core.id))
+    one.core.service.call(one._starter.create, first_snapshot(counter("one", turns=1), "r", None, book=one.core.id))
     assert two.get("r").wait() == ["one"]
 
 
