@@ -12,7 +12,7 @@ from __future__ import annotations
 import pydantic
 
 from agentbook.base.codec.canonical_json import canonical, digest, equal
-from agentbook.base.codec.changed_classes import same
+from agentbook.base.codec.changed_classes import same, with_current_names
 from agentbook.base.codec.encoding import Encoded, decode, encode, is_tabular, plain, shown
 from agentbook.base.codec.untrusted_files import untrusted
 
@@ -29,6 +29,7 @@ __all__ = [
     "same",
     "shown",
     "untrusted",
+    "with_current_names",
 ]
 
 _PYDANTIC_VERSION = tuple(map(int, pydantic.VERSION.split(".")[:2]))

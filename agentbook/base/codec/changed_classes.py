@@ -65,6 +65,19 @@ def as_of(stored: JsonValue, classes: Classes) -> JsonValue:
     return {**converted, "class": name}
 
 
+def with_current_names(stored: JsonValue) -> JsonValue:
+    """Return a serialized value in which each class has the name under which this process would store it."""
+    if isinstance(stored, list):
+        return [with_current_names(item) for item in stored]
+    if not isinstance(stored, dict):
+        return stored
+    renamed = {name: with_current_names(item) for name, item in stored.items()}
+    cls = known_class(str(stored["class"])) if TAG in stored and "class" in stored else None
+    if isinstance(cls, type):
+        renamed["class"] = f"{cls.__module__}:{cls.__qualname__}"
+    return renamed
+
+
 def same(recorded: JsonValue, current: JsonValue) -> bool:
     """Return whether two serialized values are equal, allowing for compatible changes to their classes."""
     if equal(recorded, current):

@@ -172,11 +172,16 @@ class _Comparison:
         return _between(_NOTHING_MORE, _describe(written))
 
     def _changed_commit(self, fold: Fold, recorded: Commit, written: Commit) -> _Drift | None:
-        if recorded.action != written.action or not codec.equal(recorded.output, written.output):
+        outputs = map(codec.with_current_names, (recorded.output, written.output))
+        if recorded.action != written.action or not codec.equal(*outputs):
             return _between(_describe(recorded), _describe(written))
-        if self._strict and codec.canonical(fold.state_after(recorded)) != codec.canonical(fold.state_after(written)):
+        if self._strict and _state_after(fold, recorded) != _state_after(fold, written):
             return _between(f"the state {_shown(recorded.state)}", _shown(written.state))
         return None
+
+
+def _state_after(fold: Fold, commit: Commit) -> bytes:
+    return codec.canonical(codec.with_current_names(fold.state_after(commit)))
 
 
 def _turns(records: list[Record]) -> Iterator[_RecordedTurn]:

@@ -9,7 +9,7 @@ import pytest
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 
-from agentbook import Agent, ScriptedModel, ToolCall, handler, tool, workflow
+from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, tool, workflow
 from agentbook.testing import assert_replays
 
 
@@ -84,3 +84,18 @@ def test_a_fork_replays_without_its_original(book, monkeypatch):
     fork.wait()
     monkeypatch.setattr("agentbook.agents.worker.forks._originals", {})  # as in another process
     assert_replays(fork, clerk)
+
+
+def test_an_export_replays_after_a_class_of_agentbook_has_moved(book, tmp_path):
+    @workflow()
+    async def race(run, _):
+        return await run.first_completed("race", Task("only", int, read_only=True))
+
+    run = book.start(race)
+    winner = run.wait()
+    path = tmp_path / "race.jsonl"
+    run.export(path)
+    exported = path.read_text("utf-8")
+    assert type(winner).__module__ in exported
+    path.write_text(exported.replace(type(winner).__module__, "agentbook.races"), "utf-8")
+    assert_replays(path, race)
