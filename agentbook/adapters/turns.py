@@ -12,6 +12,7 @@ from agentbook.agents.authoring.agents import WrappedAgent
 from agentbook.agents.authoring.workflows import check_timeout, check_version
 from agentbook.agents.worker.stopping import end_stopped, original_stop, record_stop
 from agentbook.agents.worker.turn import Turn
+from agentbook.agents.worker.turn_inputs import TurnInputs
 from agentbook.base import codec
 from agentbook.base.codec.annotations import output_type_error
 from agentbook.base.errors import AgentbookError, AnswerStopped, ConfigError, HaltSignal, InputsQueued, RunEnded
@@ -113,20 +114,21 @@ class SessionAgent(WrappedAgent):
     async def turn(self, turn: Turn) -> None:
         turn.redactor.learn(self.secrets)
         run = await turn.durable_run()
-        await turn.tally(self.budget)
+        inputs = await turn.inputs()
+        await turn.budget.load(run.journal.writer, turn.task.snapshot, self.budget)
         state = await self._load_state(turn)
         history = None
         messages: list[object] = []
         if state is not None:
             history = state["history"]
-            messages = [message.content for message in await turn.opening_inputs()]
+            messages = [message.content for message in await inputs.opening()]
             if not messages:  # they were withdrawn
-                await _end_turn(turn, codec.decode(state["answer"], self.returns))
+                await _end_turn(turn, inputs, codec.decode(state["answer"], self.returns))
                 return
         limit = (turn.task.snapshot.step.loop or LoopBounds()).max_iterations  # an operator may have raised it
         try:
             with run.code():
-                request = ConversationTurn(turn.input, history, messages, limit)
+                request = ConversationTurn(turn.task.input, history, messages, limit)
                 if turn.task.stop or original_stop(await turn.journal()):
                     request = request._replace(stopped=await record_stop(turn))
                 answer, history = await self.answer(request)
@@ -136,13 +138,13 @@ class SessionAgent(WrappedAgent):
             journal = await turn.journal()
             raise await journal.block([HaltSignal(turn.run, cause, over=over)]) from None
         if isinstance(answer, AnswerStopped):
-            turn.checkpoint({"history": history, "answer": None})
+            turn.state.set({"history": history, "answer": None})
             await end_stopped(turn)
             return
         if not is_serializable(answer):
             answer = as_json(answer)
-        turn.checkpoint({"history": history, "answer": codec.encode(answer, "answer")})
-        await _end_turn(turn, answer)
+        turn.state.set({"history": history, "answer": codec.encode(answer, "answer")})
+        await _end_turn(turn, inputs, answer)
 
     async def _load_state(self, turn: Turn) -> dict[str, Any] | None:
         checkpoint = await turn.load_checkpoint()
@@ -169,11 +171,11 @@ def _variable_holding(agent: object) -> str:
     return ""
 
 
-async def _end_turn(turn: Turn, answer: object) -> None:
+async def _end_turn(turn: Turn, inputs: TurnInputs, answer: object) -> None:
     """Start another turn for queued messages. Without any, complete the run, or wait if it is a conversation."""
-    queued = await turn.has_inputs()
-    turn.answered = queued or turn.conversation
-    if not turn.answered:
+    queued = await inputs.any_queued()
+    turn.state.answered = queued or turn.task.snapshot.conversation
+    if not turn.state.answered:
         await turn.complete(answer)
         return
     try:

@@ -4,7 +4,8 @@ A task passes through these layers:
 
 1. `Worker` (worker.py) pulls task messages for its registered types (registry.py).
 2. `TaskDelivery` (task_delivery.py) owns one delivery: it sends heartbeats, answers probes and settles the message.
-3. `Turn` (turn.py) owns the journal and the inputs, and ends the turn. Handlers see it as a `TaskContext`.
+3. `Turn` (turn.py) runs the code and ends the turn. Its parts (turn_*.py) claim the journal, place inputs, stream
+   previews and publish events. Handlers see it as a `TaskContext`.
 4. `attempt` (attempt.py) calls the handler and guarantees that the turn ends with a record or a signal.
 5. The handler is the user's own, a workflow (registry.py), the agent loop (agent_loop.py) or a rollback (rollback.py).
 

@@ -44,6 +44,7 @@ from agentbook.durable.calls.call_path import ms_since
 from agentbook.durable.calls.call_policy import TOOL
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.calls.replay.code_tasks import library
 from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall, ToolFunction, ToolOutcome
 from agentbook.durable.journal.approval_requests import denial_of
 from agentbook.durable.journal.fold import Fold, PastCall
@@ -52,7 +53,7 @@ from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.journal.records import ErrorInfo, FailedRequest, ToolIntent, timestamp
 from agentbook.durable.journal.tool_results import as_written
 from agentbook.durable.journal.workflow_records import NamedRecords
-from agentbook.durable.runs.inputs import MODES, Placed
+from agentbook.durable.runs.inputs import MODES, Placed, has_any
 from agentbook.history.run_history import History
 from agentbook.models import (
     AssistantMessage,
@@ -81,18 +82,19 @@ _NO_EFFECT = TOOL.defaults._replace(replay="safe", read_only=True)
 async def agent_turn(turn: Turn, agent: Agent, sub_agents: SubAgents) -> None:
     """Execute one turn of an agent. The checkpoint is the conversation: ``{"messages": [...]}``."""
     turn.redactor.learn(agent.secrets)
-    may_have_inputs = await turn.claim_and_check_inputs()
+    may_have_inputs = await _claim_and_check_inputs(turn)
     journal = await turn.journal()
-    if turn.saga and None in journal.writer.fold.facts.failed:
+    if turn.task.snapshot.saga and None in journal.writer.fold.facts.failed:
         await _fail_saga(turn, journal.writer.fold.facts.failed[None].cause)
         return
 
-    messages, removed = _conversation(journal.writer.fold, turn.input)
+    messages, removed = _conversation(journal.writer.fold, turn.task.input)
     answered = is_answer(agent, messages[-1])
     # After a final answer, only a follow-up can have started this turn.
     modes = MODES if answered else ("steer",)
     if may_have_inputs:
-        messages += _as_messages(await turn.place_inputs(*modes))
+        inputs = await turn.inputs()
+        messages += _as_messages(await inputs.place(*modes))
     last = messages[-1]
     if answered and is_answer(agent, last):  # the message was withdrawn
         answer = last.text if isinstance(last, AssistantMessage) else None
@@ -130,6 +132,21 @@ async def agent_turn(turn: Turn, agent: Agent, sub_agents: SubAgents) -> None:
     await _halt_for_missing_tools(turn, agent, journal, request, calls)
     prepared = _prepared_calls(turn, agent, sub_agents, request, calls)
     await _run_tools_and_end(turn, agent, journal, reply, calls, prepared, messages, removed, stopping=stopping)
+
+
+@library
+async def _claim_and_check_inputs(turn: Turn) -> bool:
+    """Claim the journal. Return False if the turn certainly starts without an input.
+
+    Most runs never get one, and this finds out in the round trip of the claim.
+    """
+    checking = asyncio.create_task(has_any(turn.connection, turn.run, turn.task.place.step))
+    try:
+        inputs = await turn.inputs()
+        is_stored = await checking
+    finally:
+        checking.cancel()
+    return is_stored or inputs.may_be_replayed
 
 
 def _count_replies(messages: Sequence[Message]) -> int:
@@ -170,10 +187,10 @@ async def _run_tools_and_end(
     def has_saga_failed() -> bool:
         return _failure_of_saga(agent, journal.writer.fold, turn.attempt) is not None
 
-    failed = has_saga_failed if turn.saga else None
+    failed = has_saga_failed if turn.task.snapshot.saga else None
     first_position = journal.position
     outcomes = await journal.tools(prepared, limit=agent.max_concurrency, failed=failed, offered=agent.toolbox)
-    if turn.saga:
+    if turn.task.snapshot.saga:
         cause = _failure_of_saga(agent, journal.writer.fold, turn.attempt)
         if cause is not None:
             await NamedRecords(journal.writer).fail_saga(cause)
@@ -204,14 +221,16 @@ async def _continue(turn: Turn, messages: list[Message], removed: int, *, stoppi
         await _end_with_stop(turn, messages, removed, interrupted=False)
         return
     # A failed attempt may have reached a final answer and already placed the inputs that followed.
-    _checkpoint(turn, [*messages, *_as_messages(await turn.left_inputs())], removed)
+    inputs = await turn.inputs()
+    _checkpoint(turn, [*messages, *_as_messages(inputs.left())], removed)
     await turn.continue_()
 
 
 async def _end_with_stop(turn: Turn, messages: list[Message], removed: int, *, interrupted: bool) -> None:
     """End a stopped answer. If the model's reply was `interrupted`, the conversation keeps its streamed text."""
     text = (await record_stop(turn)).text
-    steers = _as_messages([*await turn.place_inputs("steer"), *await turn.left_inputs()])
+    inputs = await turn.inputs()
+    steers = _as_messages([*await inputs.place("steer"), *inputs.left()])
     kept = [*messages, *steers]
     if interrupted and text.strip():
         kept.append(AssistantMessage(text=text))
@@ -226,7 +245,7 @@ async def _ask_within_budget(
     """Return the model's reply. A new request must fit the budgets of the run and its parents."""
     if turn.task.log is not None and not live:
         turn.task.log.requests[turn.run] = request
-    tally = await turn.tally(agent.budget)
+    tally = await turn.budget.load(journal.writer, turn.task.snapshot, agent.budget)
     before = journal.writer.fold.spent.model_calls
     with ExitStack() as in_flight:
         if live:
@@ -234,7 +253,7 @@ async def _ask_within_budget(
                 in_flight.enter_context(tally.request())
             except HaltSignal as exhausted:
                 raise await journal.block([exhausted]) from None
-        reply = await reply_to(journal, agent.model, request, turn.stream, tally)
+        reply = await reply_to(journal, agent.model, request, turn.preview, tally)
     if live and journal.writer.fold.spent.model_calls != before:  # a fork's original answers for free
         tally.add(reply.usage)
     return reply
@@ -266,7 +285,7 @@ async def _halt_for_missing_tools(
 
 
 async def _offered_tools(turn: Turn) -> set[str]:
-    records = await read_journal(turn.connection, turn.run, turn.step)
+    records = await read_journal(turn.connection, turn.run, turn.task.place.step)
     history = History([await filled(turn.connection, record) for record in records])
     request = next(call.request for call in reversed(history.calls) if call.kind == "model" and call.step is None)
     return set() if request is None else {tool.name for tool in request.tools}
@@ -284,15 +303,16 @@ async def _end_with_answer(
 
     `typed` is True if the answer is structured output, which the conversation's text does not contain.
     """
-    queued = _as_messages(await turn.place_inputs(*MODES))
+    inputs = await turn.inputs()
+    queued = _as_messages(await inputs.place(*MODES))
     _checkpoint(turn, [*messages, *queued], removed)
-    turn.answered = bool(queued) or turn.conversation
+    turn.state.answered = bool(queued) or turn.task.snapshot.conversation
     if queued:
         await turn.continue_()
-    elif not turn.conversation:
+    elif not turn.task.snapshot.conversation:
         await turn.complete(answer)
     else:
-        stored_answer = answer if typed or turn.finishes else None
+        stored_answer = answer if typed or turn.task.snapshot.finishes else None
         try:
             await turn.continue_(until_input=True, answer=stored_answer)
         except InputsQueued:
@@ -315,7 +335,7 @@ def _checkpoint(turn: Turn, messages: list[Message], removed: int) -> None:
     state: dict[str, JsonValue] = {"messages": to_state(messages)}
     if removed:
         state["removed"] = removed
-    turn.checkpoint_serialized(state)
+    turn.state.serialized = state
 
 
 def _within_limit(agent: Agent, value: JsonValue) -> JsonValue:
@@ -374,7 +394,7 @@ def _prepared(turn: Turn, agent: Agent, sub_agents: SubAgents, request: ToolRequ
     prepared = tool.prepare(call)
     if prepared.effect is not None and tool.compensation is not None:
         prepared = replace(prepared, effect=partial(_compensable_effect, turn, tool))
-    if turn.saga and tool.transactional:  # a rollback needs the outcome
+    if turn.task.snapshot.saga and tool.transactional:  # a rollback needs the outcome
         prepared = replace(prepared, policy=prepared.policy._replace(on_unknown="halt"), transactional=True)
     return prepared
 
@@ -383,7 +403,7 @@ def _compensable_effect(turn: Turn, tool: Tool[..., object], tool_input: JsonVal
     """Return the effect of a call with a key, and the saga that may still compensate it."""
     effect = tool.effect(tool_input)
     agent_step = turn.step_in_saga()
-    return effect._replace(in_saga=turn.saga or agent_step is not None, agent_step=agent_step)
+    return effect._replace(in_saga=turn.task.snapshot.saga or agent_step is not None, agent_step=agent_step)
 
 
 def _unknown(agent: Agent) -> ToolFunction:

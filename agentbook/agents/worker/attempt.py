@@ -54,7 +54,7 @@ async def _attempt(turn: Turn, handler: Callable[[Turn], Awaitable[None]]) -> No
         raise
     except JournalError as error:
         # A code change or an operator can resolve this, so no attempt is used up.
-        if turn.claim is None:
+        if turn.claim.id is None:
             raise
         if not await _is_late(turn, error):
             await turn.halt(error, _explain_journal_error(turn, error))
@@ -76,7 +76,7 @@ async def _attempt(turn: Turn, handler: Callable[[Turn], Awaitable[None]]) -> No
         # SystemExit and KeyboardInterrupt too: they would end the loop that every other run uses.
         await end_raised(turn, error)
     else:
-        if not await turn.conclude():
+        if not await turn.events.conclude():
             await _end(turn, UsageError("The handler returned without calling complete(), fail() or continue_()."))
 
 
@@ -87,9 +87,9 @@ async def _call(turn: Turn, handler: Callable[[Turn], Awaitable[None]]) -> None:
         if turn.code.suspended and isinstance(error, Paused):
             raise  # nothing is in flight, and the code will resume from here
         try:
-            if not is_cancelled() and _needs_outcomes(turn, error):
+            if turn.workflow is not None and not is_cancelled() and _needs_outcomes(turn, error):
                 # Cancelling an unsafe step would leave an unknown outcome for an operator to resolve.
-                await turn.drain()
+                await turn.workflow.drain()
         finally:
             await turn.cancel_steps()
         raise
@@ -101,10 +101,12 @@ async def end_raised(turn: Turn, error: BaseException) -> None:
 
 
 async def _end(turn: Turn, error: BaseException) -> None:
-    may_go_on = turn.retry is None or turn.attempt < turn.retry.max_attempts
+    run = turn.task.snapshot
+    may_go_on = run.step.retry is None or turn.attempt < run.step.retry.max_attempts
+    workflow = None if run.what == "agent" else turn.workflow
     advice = ""
-    if may_go_on and not (_is_declared(error) or turn.undoes):
-        advice = await turn.note_escaped(error)
+    if workflow is not None and may_go_on and not (_is_declared(error) or _undoes(turn)):
+        advice = await workflow.note_escaped(error)
     if not (advice or _halts_run(turn, error)):
         retriable = _is_retriable(error)
         pause = error.retry_after if retriable and isinstance(error, ModelError) else None
@@ -132,7 +134,7 @@ async def _how_to_fix(turn: Turn, where: str) -> str:
     is_agent_in_cell = turn.task.snapshot.what == "agent" and where.startswith("cell [")
     again = " (also rerun the cell with `Agent(…)`)" if is_agent_in_cell else ""
     note = "Completed calls are not repeated."
-    if turn.claim is not None:
+    if turn.claim.id is not None:
         journal = await turn.journal()
         unread = journal.writer.fold.unread_inputs()
         if unread:
@@ -166,17 +168,24 @@ def _halts_run(turn: Turn, error: BaseException) -> bool:
 
     In a saga every error fails the run instead, because users rely on the compensations running.
     """
-    if isinstance(error, Signal | JournalError) or _is_declared(error) or turn.undoes:
+    if isinstance(error, Signal | JournalError) or _is_declared(error) or _undoes(turn):
         return False
-    retry = turn.retry
+    retry = turn.task.snapshot.step.retry
     return retry is None or (not _is_retriable(error) and turn.attempt < retry.max_attempts)
+
+
+def _undoes(turn: Turn) -> bool:
+    """Return True if a failure of this turn triggers compensation: inside a saga, or during a rollback."""
+    run = turn.task.snapshot
+    is_marked = run.step.saga if turn.workflow is None else turn.workflow.within_saga
+    return is_marked or run.saga or turn.task.undoing is not None
 
 
 def _needs_outcomes(turn: Turn, error: BaseException) -> bool:
     """Return True if a later resume, retry or rollback needs the results of the steps in flight at this error."""
     if halt_for_other_run(error, turn.run) is not None:
         return True
-    return not isinstance(error, Signal | JournalError) and (turn.undoes or not _is_declared(error))
+    return not isinstance(error, Signal | JournalError) and (_undoes(turn) or not _is_declared(error))
 
 
 def _is_retriable(error: BaseException) -> bool:
@@ -194,7 +203,7 @@ def _is_declared(error: BaseException) -> bool:
 
 async def _is_late(turn: Turn, error: BaseException) -> bool:
     """Return True if the turn ended before its code raised. The recorded ending is kept, and the error is logged."""
-    late = await turn.conclude()
+    late = await turn.events.conclude()
     if late:
         log.warning(
             "Run %s: ignored an exception that the handler raised after its turn had ended: %r", turn.run, error

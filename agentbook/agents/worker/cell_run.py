@@ -12,11 +12,12 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from agentbook.agents.worker.event_loops import Loops, enter_run
-from agentbook.agents.worker.originals import Original
 from agentbook.agents.worker.registry import sub_agents_of
 from agentbook.agents.worker.run_warnings import report_warnings
 from agentbook.agents.worker.time_limits import grace_period, has_unsafe_call
-from agentbook.agents.worker.turn import Turn, TurnTask
+from agentbook.agents.worker.turn import Turn
+from agentbook.agents.worker.turn_claim import TurnClaim
+from agentbook.agents.worker.turn_task import TurnTask
 from agentbook.agents.worker.usage_tally import Tally
 from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, JournalUnavailable, RunEnded, Signal, Stale
@@ -109,7 +110,7 @@ class HeldCell:
 
     @property
     def undoing(self) -> ErrorInfo | None:
-        return self.turn.undoing
+        return self.turn.task.undoing
 
     @property
     def has_unknown_steps(self) -> bool:
@@ -173,7 +174,7 @@ class HeldCell:
         await cancelling
         await self.turn.record_known()
         pause = await self._journal.pause("left")
-        self.turn.cache.keep(self.run, MAIN_STEP, self._journal.writer.fold)
+        self.turn.claim.keep_fold()
         return pause.seq
 
     async def stopped(self) -> None:
@@ -224,7 +225,7 @@ class HeldCell:
             if signal is not None:
                 return signal
         record = await storage.last_record(connection, self.run, MAIN_STEP)
-        if record is None or record.claim == self.turn.claim:
+        if record is None or record.claim == self.turn.claim.id:
             return None
         return fenced_by(record)
 
@@ -244,7 +245,7 @@ class HeldCell:
 
     async def _answer(self, question: Message) -> None:
         answer = Holder(
-            worker=self.turn.task.request.worker, claim=self.turn.claim or "", position=0, since=self._since
+            worker=self.turn.task.request.worker, claim=self.turn.claim.id or "", position=0, since=self._since
         )
         await self.turn.connection.respond(question, answer.encode())
 
@@ -253,7 +254,7 @@ class _CellTurn(Turn):
     """The only turn of a run that a notebook cell drives. Sleeps and questions block the cell instead of pausing."""
 
     def _build_services(self) -> RunServices:
-        answers = AwaitedAnswers(self.connection, self.run, self.step)
+        answers = AwaitedAnswers(self.connection, self.run, MAIN_STEP)
         return replace(
             super()._build_services(),
             mode=IN_CELL,
@@ -262,9 +263,6 @@ class _CellTurn(Turn):
             last_answer=answers.last,
             answer_so_far=answers.so_far,
         )
-
-    def _journal_services(self, original: Original | None, writer: Writer) -> JournalServices:
-        return replace(super()._journal_services(original, writer), host=None)  # the cell's code is never suspended
 
 
 async def claim_cell(loops: Loops, settings: Settings, worker: str, snapshot: RunSnapshot) -> HeldCell:
@@ -284,7 +282,7 @@ async def claim_cell(loops: Loops, settings: Settings, worker: str, snapshot: Ru
     limits = Limits(settings.append_deadline, None, settings.max_calls)
     # No `held_elsewhere`: a book takes the run over before claiming, so any claim that came first is older.
     task = TurnTask(request, limits, snapshot, None)
-    turn = _CellTurn(loops.user, task, cache=loops.cache, redactor=loops.redactor, make_sub_agents=sub_agents_of)
+    turn = _CellTurn(task, TurnClaim(loops.user, loops.cache, loops.redactor), make_sub_agents=sub_agents_of)
     journal = await turn.journal()
     return HeldCell(turn, journal, await turn.durable_run(), loops.book)
 

@@ -18,7 +18,9 @@ from agentbook.agents.worker.attempt import attempt
 from agentbook.agents.worker.event_loops import enter_run
 from agentbook.agents.worker.registry import registration_of, sub_agents_of
 from agentbook.agents.worker.scratch_book import ScratchBook
-from agentbook.agents.worker.turn import ReplayLog, Turn, TurnTask
+from agentbook.agents.worker.turn import Turn
+from agentbook.agents.worker.turn_claim import TurnClaim
+from agentbook.agents.worker.turn_task import ReplayLog, TurnTask
 from agentbook.base.errors import Paused
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
@@ -100,7 +102,7 @@ class DryRun:
         limits = Limits(restart_limit=None, max_calls=self._connection.settings.max_calls)
         run_input = await storage.input_of(self._connection, self.run)
         task = TurnTask(request, limits, self.run, run_input, step.woken, step.stop, self.log)
-        return Turn(self._connection, task, cache=self.cache, redactor=self._redactor, make_sub_agents=sub_agents_of)
+        return Turn(task, TurnClaim(self._connection, self.cache, self._redactor), make_sub_agents=sub_agents_of)
 
     async def _call_code(self, turn: Turn) -> None:
         handler = self._registration.undo if self.run.rolling_back else self._registration.handler

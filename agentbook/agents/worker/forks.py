@@ -18,6 +18,7 @@ from pydantic import JsonValue, TypeAdapter, ValidationError
 
 from agentbook.agents.worker import originals
 from agentbook.agents.worker.originals import EDITED, Original, OriginalCall, Signature, journal_of, place_of
+from agentbook.agents.worker.turn_task import TurnTask
 from agentbook.base import codec
 from agentbook.base.codec.exceptions import error_from_stored
 from agentbook.base.errors import ConfigError, OutcomeUnknown, ToolError, UsageError
@@ -28,6 +29,7 @@ from agentbook.durable.calls.gate import (
     Decision,
     ForkDiverged,
     Halt,
+    Interceptor,
     NewCall,
     NewStep,
     Use,
@@ -46,6 +48,7 @@ from agentbook.durable.runs.snapshots import Fork
 from agentbook.history.calls import Call
 from agentbook.jetstream.client.connection import Connection
 from agentbook.models.messages import FINAL_ANSWER
+from agentbook.models.model import current_answering
 
 PRETEND = "pretend"
 """The `Call.source` of a call that returned a value from ``pretend=``."""
@@ -208,6 +211,31 @@ def ask_before_each(call: NewCall) -> Decision | None:
     if isinstance(call, NewStep) and call.role is not None and call.role.kind != "tool":
         return None
     return AskApproval("The run stops before each call.")
+
+
+class Interceptors:
+    """Returns the interceptors that the gate asks about each new call of a turn.
+
+    Attributes:
+        holds: those that hold calls for an approval: the `fork`, and that of ``step=True``.
+    """
+
+    __slots__ = ("_is_stopping", "fork", "holds")
+
+    def __init__(self, task: TurnTask, original: Original | None, writer: Writer) -> None:
+        run = task.snapshot
+        self.fork = None if run.fork is None or original is None else ForkInterceptor(run.fork, original, writer)
+        stepping = ask_before_each if run.stepping else None
+        self.holds: tuple[Interceptor, ...] = tuple(filter(None, (self.fork, stepping)))
+        self._is_stopping = task.stop is not None
+
+    def __call__(self) -> tuple[Interceptor, ...]:
+        if self._is_stopping:
+            return refuse_new_call, *self.holds
+        recording = current_answering().interceptor  # it may be named while the run is executing
+        if recording:
+            return *self.holds, recording
+        return self.holds
 
 
 class ForkInterceptor:

@@ -100,7 +100,7 @@ async def workflow_turn(turn: Turn, flow: WorkflowFunction) -> None:
     run = await turn.durable_run()
     try:
         with run.code():
-            output = await flow.function(WorkflowContext(run), turn.input)
+            output = await flow.function(WorkflowContext(run), turn.task.input)
     except SagaAborted as aborted:
         await turn.cancel_steps()
         if aborted.run != turn.run or run.within_saga:
@@ -117,6 +117,6 @@ async def workflow_undone(turn: Turn, flow: WorkflowFunction) -> None:
 
     async def again() -> object:
         with run.code():
-            return await flow.function(WorkflowContext(run), turn.input)
+            return await flow.function(WorkflowContext(run), turn.task.input)
 
     await undone(turn, again)

@@ -60,13 +60,13 @@ async def agent_undone(turn: Turn, agent: BaseAgent, sub_agents: SubAgents) -> N
 
     Raises `Paused` if an operator must resolve an unknown outcome or a failed compensation.
     """
-    if not turn.saga or turn.undoing is None:
+    if not turn.task.snapshot.saga or turn.task.undoing is None:
         await turn.abort()  # the sagas belong to other steps of the run
         return
     journal = await turn.journal()
     named = NamedRecords(journal.writer)
-    await named.fail_saga(turn.undoing)
-    records = await read_journal(turn.connection, turn.run, turn.step)
+    await named.fail_saga(turn.task.undoing)
+    records = await read_journal(turn.connection, turn.run, turn.task.place.step)
 
     def plan(written: Sequence[Record]) -> list[CallToUndo]:
         return saga_compensation.plan_run([*records, *written], lambda name: _undoable(agent, name))
@@ -75,8 +75,8 @@ async def agent_undone(turn: Turn, agent: BaseAgent, sub_agents: SubAgents) -> N
         intent = await filled(turn.connection, made.start)
         assert isinstance(intent, ToolIntent), "only a tool's call has an undo"
         if intent.child is not None:
-            assert turn.undoing is not None, "it is rolled back"
-            await sub_agents.undo(intent, turn.undoing)
+            assert turn.task.undoing is not None, "it is rolled back"
+            await sub_agents.undo(intent, turn.task.undoing)
             return
         binding = compensation_binding(journal.writer, intent.key, intent)
         call = ToolCall(intent.name, intent.input, intent.call_id, binding=binding)

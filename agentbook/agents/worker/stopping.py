@@ -37,7 +37,7 @@ async def record_stop(turn: Turn, stop: StopRequest | None = None) -> Stopped:
         if before is None:
             return Stopped()
         return await writer.append(Stopped(by=before.by, text=before.text))
-    text = turn.unrecorded_text()
+    text = "" if turn.previews is None else turn.previews.unrecorded_text()
     await turn.record_known(by_stop=True)
     return await writer.append(Stopped(by=stop.by, text=text))
 
@@ -54,7 +54,8 @@ async def end_stopped(turn: Turn) -> None:
         await turn.fail(ToolError("Stopped", message), retriable=False)
         return
     unknown_calls = [start_of(earlier.call) for earlier in await turn.earlier_calls() if earlier.status == "unknown"]
-    turn.mark_stopped_answer([start.name for start in unknown_calls if start.run != turn.run])
+    turn.state.unknown_below = [start.name for start in unknown_calls if start.run != turn.run]
+    turn.state.answered = True
     try:
         await turn.continue_(until_input=True)
     except InputsQueued:

@@ -18,8 +18,9 @@ from typing import cast
 from agentbook.agents.authoring import BaseAgent, SubAgent
 from agentbook.agents.authoring.runnables import prepare
 from agentbook.agents.worker.attempt import attempt
-from agentbook.agents.worker.turn import Turn, TurnTask
-from agentbook.agents.worker.usage_tally import Tally
+from agentbook.agents.worker.turn import Turn
+from agentbook.agents.worker.turn_events import TurnEvents
+from agentbook.agents.worker.turn_task import TurnTask
 from agentbook.base import codec, tracing
 from agentbook.base.errors import (
     CancelSignal,
@@ -35,7 +36,6 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.ids import child_id, depth_of, root_of
-from agentbook.durable.calls.model_concurrency import ModelSlots
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.run_services import AgentLike
 from agentbook.durable.calls.tool_call_types import ToolCall, ToolFunction
@@ -73,22 +73,28 @@ class AgentTurns:
     back: AgentTurn
 
 
+class _ChildEvents(TurnEvents):
+    """Applies a sub-agent's event to its snapshot, because no engine does. `moved` is the resulting snapshot."""
+
+    moved: RunSnapshot | None = None
+
+    async def _publish(self, event: StepEvent, data: bytes) -> None:
+        self.moved = await ChildRuns(self._connection).move(event)
+        self.outcome = event.type
+
+
 class SubAgentTurn(Turn):
     """One turn of a sub-agent. When the turn ends, the worker updates the child's snapshot itself, not an engine."""
 
-    def __init__(self, parent: Turn, journal: TurnJournal, task: TurnTask) -> None:
-        async def held_elsewhere() -> bool:
-            # Workers claim the parent before its sub-agents, so this raises if another worker has taken over.
-            await journal.writer.confirm_tail()
-            return False
-
-        super().__init__(
-            parent.connection, task, cache=parent.cache, redactor=parent.redactor, held_elsewhere=held_elsewhere
-        )
-        self.moved: RunSnapshot | None = None
-        self.slots = ModelSlots(parent.connection.settings.model_concurrency, parent.slots)
-        self._parent_writer = journal.writer
+    def __init__(self, parent: Turn, task: TurnTask) -> None:
+        claim = parent.claim.for_sub_agent()
+        self._child_events = _ChildEvents(claim)
         self._parent = parent
+        super().__init__(task, claim, self._child_events, budget_above=parent.budget)
+
+    @property
+    def moved(self) -> RunSnapshot | None:
+        return self._child_events.moved
 
     @property
     def root(self) -> RunSnapshot:
@@ -104,29 +110,21 @@ class SubAgentTurn(Turn):
         if self.ended:
             if self.code.suspended and not self.code.over:
                 await self.cancel_waiting(CancelSignal(f"run {self.run} was cancelled"))
-        elif self._journal is not None:
+        elif self.claim.journal is not None:
             # This turn's own cancellation must not reach the parent, which would take it for its own.
             with suppress(Paused, Committed, CancelSignal):
-                await self._journal.writer.decide_pending()
-                if self._journal.writer.fold.closed_by is None:
+                await self.claim.writer.decide_pending()
+                if self.claim.writer.fold.closed_by is None:
                     await super().close_interrupted_calls()
 
     def step_in_saga(self) -> int | None:
-        assert self._parent_writer is not None, "a sub-agent has a parent"
-        for step in reversed(self._parent_writer.fold.facts.steps.values()):
+        for step in reversed(self._parent.claim.writer.fold.facts.steps.values()):
             if step.marker is not None and step.marker.child == self.run:
                 return step.marker.seq if step.marker.within else None
         return self._parent.step_in_saga()
 
     async def earlier_calls(self) -> list[EarlierCall]:
         return await self._parent.earlier_calls()
-
-    def _tally_above(self) -> Tally | None:
-        return self._parent._tally
-
-    async def _publish(self, event: StepEvent, data: bytes) -> None:
-        self.moved = await ChildRuns(self.connection).move(event)
-        self.outcome = event.type
 
 
 class SubAgents:
@@ -152,7 +150,7 @@ class SubAgents:
                 continue
             tool = self._toolbox.get(intent.name)
             agent = tool.agent if isinstance(tool, SubAgent) else None
-            turn = await self._new_turn(journal, child, agent)
+            turn = await self._new_turn(child, agent)
             try:
                 await turn.journal()
             except Paused as signal:
@@ -217,7 +215,7 @@ class SubAgents:
             if intent is None or intent.child is None or intent.child in called:
                 continue
             why = "a later attempt of its parent did not call it again"
-            if self._parent.saga:
+            if self._parent.task.snapshot.saga:
                 await self.undo(intent, ErrorInfo(type="Superseded", message=why))
             else:
                 await self._runs.cancel(intent.child, why)
@@ -244,10 +242,10 @@ class SubAgents:
         # The child may still be claimed for the turn in which it stopped.
         self._open.pop(run, None)
         self._paused.pop(run, None)
-        journal = await self._parent.journal()
+        await self._parent.journal()  # a child is claimed under its parent's claim
         child = await self._runs.roll_back(run, cause)
         while not child.ended:
-            child = await self._execute_turn(journal, child, cast("BaseAgent", agent))
+            child = await self._execute_turn(child, cast("BaseAgent", agent))
 
     async def summaries(self, run: str) -> list[RollbackSummary]:
         return await rollback_summaries(self._parent.connection, run)
@@ -269,7 +267,7 @@ class SubAgents:
         if signal is not None and await self._runs.still_waits(run):
             raise _for_parent(signal)
         self._waits.pop(run, None)
-        journal = await self._parent.journal()
+        await self._parent.journal()  # a child is claimed under its parent's claim
         first = self._first(run, agent, run_input)
         child = await self._runs.begin(first)
         if first.redacted:
@@ -281,13 +279,13 @@ class SubAgents:
             child = await self._runs.resume(run)
         with tracing.span(f"invoke_agent {agent.name}", {"agentbook.run": run}, self._parent.redactor.text):
             while not child.ended:
-                child = await self._execute_turn(journal, child, agent)
+                child = await self._execute_turn(child, agent)
         self._open.pop(run, None)
         if child.status != "completed":
             raise _failure(child)
         return await output_of(self._parent.connection, child)
 
-    async def _execute_turn(self, journal: TurnJournal, child: RunSnapshot, agent: BaseAgent) -> RunSnapshot:
+    async def _execute_turn(self, child: RunSnapshot, agent: BaseAgent) -> RunSnapshot:
         step = child.step
         if step.waits_for == "retry" and step.wait is not None and step.wait.until is not None:
             # Wait in place: backoffs are short, and no engine wakes a sub-agent.
@@ -303,8 +301,8 @@ class SubAgents:
         if child.status == "halted":
             raise _halt_signal(child)
         turn = self._open.get(child.run)
-        if turn is None or turn.ended or turn.claim is None:  # unclaimed: it halted while it was claiming
-            fresh = await self._new_turn(journal, child, agent)
+        if turn is None or turn.ended or turn.claim.id is None:  # unclaimed: it halted while it was claiming
+            fresh = await self._new_turn(child, agent)
             if turn is None or not await turn.resume(fresh.task):
                 turn = self._open[child.run] = fresh
         run_turn = self._turns.back if child.rolling_back else self._turns.forward
@@ -317,14 +315,14 @@ class SubAgents:
             raise _for_parent(signal) from None
         except (Committed, RestartLimit):
             pass  # the ending was already recorded, and its event has advanced the child
-        if turn.halted_by is not None:
-            raise turn.halted_by
+        if turn.events.halted_by is not None:
+            raise turn.events.halted_by
         halt = _at_limit(turn)
         if halt is not None:
             raise halt
         return turn.moved or await self._runs.begin(child)
 
-    async def _new_turn(self, journal: TurnJournal, child: RunSnapshot, agent: BaseAgent | None) -> SubAgentTurn:
+    async def _new_turn(self, child: RunSnapshot, agent: BaseAgent | None) -> SubAgentTurn:
         step = child.step
         above = self._parent.task
         halting = frozenset[str]()
@@ -350,7 +348,7 @@ class SubAgents:
         )
         run_input = await storage.input_of(self._parent.connection, child)
         task = replace(above, request=request, snapshot=child, input=run_input, woken=None)
-        turn = SubAgentTurn(self._parent, journal, task)
+        turn = SubAgentTurn(self._parent, task)
         turn.sub_agents = SubAgents(turn, agent, self._turns)
         return turn
 
@@ -371,7 +369,7 @@ class SubAgents:
             created=now_of(self._parent.connection),
             step=step,
             trace=tracing.carried(),
-            saga=self._parent.saga,
+            saga=self._parent.task.snapshot.saga,
             fork=self._parent.task.snapshot.fork,
             stepping=self._parent.task.snapshot.stepping,
         )
@@ -406,7 +404,7 @@ def _failed_before(child: RunSnapshot, call: ToolCall) -> bool:
 
 def _at_limit(turn: SubAgentTurn) -> HaltSignal | None:
     child = turn.moved
-    if child is not None and child.status == "halted" and turn.outcome == "step.failed":
+    if child is not None and child.status == "halted" and turn.events.outcome == "step.failed":
         return _halt_signal(child)
     return None
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, Literal, ParamSpec, TypeVar
 
 from agentbook.agents.worker.turn import Turn
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.runs.inputs import Placed
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -78,12 +79,12 @@ class TaskContext:
         self._journal: Journal | None = None
         self._workflow: WorkflowContext | None = None
         self.run = turn.run
-        self.step = turn.step
+        self.step = turn.task.place.step
         self.iteration = turn.iteration
         self.attempt = turn.attempt
-        self.input = turn.input
-        self.woken = turn.woken
-        self.conversation = turn.conversation
+        self.input = turn.task.input
+        self.woken = turn.task.woken
+        self.conversation = turn.task.snapshot.conversation
 
     @property
     def cancelled(self) -> bool:
@@ -98,11 +99,11 @@ class TaskContext:
     @property
     def answered(self) -> bool:
         """Set this to True when the turn gives a final answer. The count for ``max_iterations`` then restarts."""
-        return self._target.answered
+        return self._target.state.answered
 
     @answered.setter
     def answered(self, value: bool) -> None:
-        self._target.answered = value
+        self._target.state.answered = value
 
     async def journal(self) -> Journal:
         """Claim the run's journal, and return it. Later calls return the same journal.
@@ -137,11 +138,50 @@ class TaskContext:
         self._workflow = self._workflow or WorkflowContext(run)
         return self._workflow
 
+    def checkpoint(self, state: object) -> None:
+        """Set the state for the next turn. It is stored when this turn ends.
+
+        Raises:
+            ValueNotJournalable: The state cannot be serialized.
+        """
+        self._target.state.set(state)
+
+    async def place_inputs(
+        self, mode: Literal["steer", "follow_up"], *more: Literal["steer", "follow_up"]
+    ) -> list[Placed]:
+        """Take the queued inputs of one or both modes, oldest first, and record that this turn has read them.
+
+        Call this at the same points in every turn: before a model call, or after a final answer. A replay returns the
+        inputs that were placed here before, so the conversation is deterministic.
+
+        Returns:
+            The inputs. Each has `request_id`, `mode`, `content` and `by` (the sender, or None for the run's owner).
+
+        Raises:
+            ConfigError: The mode is invalid.
+            Fenced: Another worker has claimed the run.
+        """
+        inputs = await self._target.inputs()
+        return await inputs.place(mode, *more)
+
+    async def left_inputs(self) -> list[Placed]:
+        """Return the inputs that earlier attempts of this turn placed, but this attempt has not received.
+
+        A retry may take a path that skips a `place_inputs` call. Its commit still marks those inputs as read, so call
+        this before you end the turn.
+        """
+        inputs = await self._target.inputs()
+        return inputs.left()
+
+    def stream(self, text: str) -> None:
+        """Show text to everyone who is watching the run. The text is a preview: it may be lost, and is not replayed.
+
+        Raises:
+            UsageError: `text` is not a string.
+        """
+        self._target.preview(text)
+
     load_checkpoint = _forward(Turn.load_checkpoint)
-    checkpoint = _forward(Turn.checkpoint)
-    place_inputs = _forward(Turn.place_inputs)
-    left_inputs = _forward(Turn.left_inputs)
-    stream = _forward(Turn.stream)
     heartbeat = _forward(Turn.heartbeat)
     complete = _forward(Turn.complete)
     continue_ = _forward(Turn.continue_)

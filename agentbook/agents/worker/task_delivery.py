@@ -24,7 +24,10 @@ from agentbook.agents.worker.event_loops import Loops, enter_run
 from agentbook.agents.worker.registry import Registration, registration_of, sub_agents_of
 from agentbook.agents.worker.stopping import record_stop
 from agentbook.agents.worker.time_limits import Stopwatch, end_if_overdue, grace_period, has_unsafe_call
-from agentbook.agents.worker.turn import Turn, TurnTask
+from agentbook.agents.worker.turn import Turn
+from agentbook.agents.worker.turn_claim import TurnClaim
+from agentbook.agents.worker.turn_events import TurnEvents
+from agentbook.agents.worker.turn_task import TurnTask
 from agentbook.agents.worker.who_executes_a_run import ANY_MODULE, KnownCode, ask_owner, edits_in, find_successor
 from agentbook.base import tracing
 from agentbook.base.errors import (
@@ -255,7 +258,7 @@ class TaskDelivery:
         if now is None or self._is_done(now.snapshot):
             return False
         # The holder that committed this turn may be alive, and about to save the next one.
-        committed_by_other = turn.outcome == "step.continue" and not turn.ended
+        committed_by_other = turn.events.outcome == "step.continue" and not turn.ended
         return committed_by_other or now.snapshot.step.iteration > turn.iteration
 
     async def _with_heartbeats(self, current: Versioned, every: float) -> Settlement:
@@ -268,7 +271,7 @@ class TaskDelivery:
             with contextlib.suppress(asyncio.CancelledError):
                 await beating
             # Without a journal, the engine may drop that event: an earlier one can have ended the turn.
-            if self._turn is not None and self._turn.journaled and self._turn.outcome == "step.completed":
+            if self._turn is not None and self._turn.journaled and self._turn.events.outcome == "step.completed":
                 self._known.runs.pop(self.run, None)
 
     async def _note_code(self, current: Versioned, task: Runnable, *, is_edited: bool) -> Versioned:
@@ -546,16 +549,11 @@ class TaskDelivery:
     async def _execute_turn(self, current: Versioned) -> None:
         task = await self._task(current.snapshot)
         turn = self._loops.waiting.pop(self.run, None)
-        if turn is None or not await turn.resume(task):
-            turn = Turn(
-                self._loops.user,
-                task,
-                cache=self._loops.cache,
-                redactor=self._loops.redactor,
-                held_elsewhere=lambda: self._held_elsewhere(self._loops.user),
-                make_sub_agents=sub_agents_of,
-            )
-        turn.continue_here = partial(self._continue_here, current)
+        continue_here = partial(self._continue_here, current)
+        if turn is None or not await turn.resume(task, continue_here):
+            loops = self._loops
+            claim = TurnClaim(loops.user, loops.cache, loops.redactor, partial(self._held_elsewhere, loops.user))
+            turn = Turn(task, claim, TurnEvents(claim, continue_here), make_sub_agents=sub_agents_of)
         stopwatch = Stopwatch(self._loops.user, turn)
         self._turn = turn
         self._stopwatch = stopwatch
@@ -566,14 +564,14 @@ class TaskDelivery:
             raise asyncio.CancelledError
         with traced(self._registration, self.dispatch, self._message.delivered, self._worker, turn, self._loops):
             await self._attempt(turn)
-        if turn.outcome in ("step.continue", "step.completed"):
+        if turn.events.outcome in ("step.continue", "step.completed"):
             turn.unlink()
-        elif turn.halted_by is not None:
-            _log_halt(turn.halted_by)
+        elif turn.events.halted_by is not None:
+            _log_halt(turn.events.halted_by)
 
     async def _attempt(self, turn: Turn) -> None:
         try:
-            handler = self._registration.handler if turn.undoing is None else self._registration.undo
+            handler = self._registration.handler if turn.task.undoing is None else self._registration.undo
             await attempt(turn, handler)
         except (asyncio.CancelledError, CancelSignal) as error:
             if self._signal is None and not self._stopping and isinstance(error, asyncio.CancelledError):
@@ -583,7 +581,7 @@ class TaskDelivery:
             # A handler that swallowed the cancellation ends by the signal of its next call.
             if self._signal is None:
                 await turn.record_known()
-                if self._stop is not None and turn.claim is not None:
+                if self._stop is not None and turn.claim.id is not None:
                     await record_stop(turn, self._stop)
                 raise
             if isinstance(self._signal, CancelSignal):
@@ -690,7 +688,7 @@ class TaskDelivery:
         return await storage.last_record(self._loops.service, self.run, self.dispatch.step)
 
     def _claim(self) -> str | None:
-        return None if self._turn is None else self._turn.claim
+        return None if self._turn is None else self._turn.claim.id
 
     async def _answer_probes(self, *, wait: bool) -> None:
         """Subscribe to liveness probes. Do this before claiming, because readers of the claim may probe immediately."""
@@ -706,10 +704,11 @@ class TaskDelivery:
         """Reply to a liveness probe (internals/runs.md, Liveness is advice)."""
         if self._probing or self._turn is None:
             return  # not started, so another worker may take the run
+        journal = self._turn.claim.journal
         answer = Holder(
             worker=self._worker,
             claim=self._claim() or "",
-            position=self._turn.latest_position,
+            position=0 if journal is None else journal.counts.latest,
             since=self._since,
             dispatch=self.dispatch.dispatch,
         )
@@ -752,7 +751,7 @@ class TaskDelivery:
         claim = self._claim()
         if self._turn is None or claim is None:
             return
-        what = self._loops.redactor.text(fenced.refused or self._turn.unwritten)
+        what = self._loops.redactor.text(fenced.refused or self._turn.claim.writer.unwritten)
         notice = FencedNotice(run=self.run, worker=self._worker, claim=claim, what=what)
         await self._loops.service.send(self._loops.service.names.refused(self.run), notice.encode())
 
@@ -836,7 +835,7 @@ def traced(
             raise
         finally:
             if turn.ended:
-                outcome = turn.outcome
+                outcome = turn.events.outcome
             opened.set_attribute("agentbook.outcome", outcome)
-            if turn.claim is not None:
-                opened.set_attribute("agentbook.claim", turn.claim)
+            if turn.claim.id is not None:
+                opened.set_attribute("agentbook.claim", turn.claim.id)

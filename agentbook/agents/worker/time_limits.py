@@ -32,7 +32,7 @@ class Stopwatch:
 
     def __init__(self, connection: Connection, turn: Turn | None = None) -> None:
         self._connection = connection
-        self._slots = None if turn is None else turn.slots
+        self._slots = None if turn is None else turn.budget.slots
         self._lost_before = self._lost()
         self._started = now_of(connection)
 
@@ -89,7 +89,7 @@ async def _time_over(turn: Turn, watch: Stopwatch) -> tuple[RunSnapshot, str] | 
                     await connection.clock.wait_until(deadline)
             continue
         if passed:
-            while turn.claim is None:  # noqa: ASYNC110 - the work claims first of all
+            while turn.claim.id is None:  # noqa: ASYNC110 - the work claims first of all
                 await asyncio.sleep(_POLL_INTERVAL)
             return run, name
         for writer in turn.writers():
@@ -115,7 +115,7 @@ async def _end_turn(turn: Turn, run: RunSnapshot, limit: str) -> None:
         ended = await turn.end_with(last)
     if ended is not None:
         if isinstance(last, Pause):
-            turn.halted_by = HaltSignal(turn.run, cause, over=over)
+            turn.events.halted_by = HaltSignal(turn.run, cause, over=over)
         raise ended
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -11,10 +11,12 @@ from pydantic import JsonValue
 
 from agentbook.base.errors import HaltSignal
 from agentbook.base.usage import Spent, spent_by
+from agentbook.durable.calls.model_concurrency import ModelSlots
+from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.reader import FoldCache, read_fold
 from agentbook.durable.runs.budgets import Budget
-from agentbook.durable.runs.snapshots import AGENT_STEP
+from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 
 
@@ -70,6 +72,36 @@ class Tally:
         if exceeded is not None:
             over, cause = exceeded
             raise HaltSignal(self.run, cause, over=over)
+
+
+class TurnBudget:
+    """The limits on a turn's model requests: `slots` for the concurrent ones, and a `Tally` once it is loaded."""
+
+    __slots__ = ("_above", "_tally", "slots")
+
+    def __init__(self, concurrency: Mapping[str, int], above: TurnBudget | None) -> None:
+        self.slots: ModelSlots = ModelSlots(concurrency, None if above is None else above.slots)
+        self._above = above
+        self._tally: Tally | None = None
+
+    async def load(self, writer: Writer, run: RunSnapshot, declared: Budget | None) -> Tally:
+        """Return the usage of the run and its sub-agents. A budget passed at start overrides the `declared` one."""
+        if self._tally is None:
+            fold = writer.fold
+            limits = declared if run.budget is None else run.budget.over(declared)
+            below = await spent_below(writer.connection, fold)
+            above = None if self._above is None else self._above.loaded()
+            self._tally = Tally(writer.place.run, limits, fold, below, above)
+        return self._tally
+
+    def loaded(self) -> Tally | None:
+        return self._tally
+
+    def changed_below(self, fold: Fold) -> Spent | None:
+        """Return the usage of the sub-agents if the next commit must store it."""
+        if self._tally is None or self._tally.below == fold.below:
+            return None
+        return self._tally.below
 
 
 async def spent_below(connection: Connection, fold: Fold) -> Spent:

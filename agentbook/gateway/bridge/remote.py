@@ -24,7 +24,8 @@ from agentbook.agents.worker.event_loops import Loops
 from agentbook.agents.worker.late_results import record_late_result
 from agentbook.agents.worker.task_context import TaskContext
 from agentbook.agents.worker.task_delivery import Settlement, TaskDelivery
-from agentbook.agents.worker.turn import Turn, TurnTask
+from agentbook.agents.worker.turn import Turn
+from agentbook.agents.worker.turn_task import TurnTask
 from agentbook.agents.worker.who_executes_a_run import KnownCode
 from agentbook.agents.worker.worker import Worker, ensure_queue
 from agentbook.base import codec
@@ -152,7 +153,7 @@ class RemoteDelivery(TaskDelivery):
         return self._remote_turn
 
     async def fold(self) -> Fold:
-        if self.turn.claim is not None:
+        if self.turn.claim.id is not None:
             journal = await self.turn.journal()
             return journal.writer.fold
         task = self.dispatch
@@ -198,7 +199,7 @@ class RemoteDelivery(TaskDelivery):
             if signal:
                 self._signal = signal
                 raise signal
-        if turn.claim is not None:
+        if turn.claim.id is not None:
             journal = await turn.journal()
             await journal.writer.confirm_tail()
             return

@@ -254,7 +254,7 @@ class RemoteTurn:
         first = cast("Claim", journal.writer.fold.holder)
         if first.in_place:
             start = (turn.task.request.accepted or 0) + 1
-            records = await read_journal(turn.connection, turn.run, turn.step, start=start)
+            records = await read_journal(turn.connection, turn.run, turn.task.place.step, start=start)
             earlier_claims = [record for record in records if isinstance(record, Claim) and record.seq < first.seq]
             first = [claim for claim in earlier_claims if not claim.in_place][-1]
         return cls(turn, journal, first.seq)
@@ -280,7 +280,7 @@ class RemoteTurn:
         parts = parts_of(request)
         use = await self._journal.admit_without_approval(NewCall("model", name, "safe", digest_of(parts)))
         try:
-            tally = await self._turn.tally(None)
+            tally = await self._turn.budget.load(self._writer, self._turn.task.snapshot, None)
             with tally.request():
                 self._asked[position] = name, parts
         except HaltSignal as used_up:
@@ -477,7 +477,7 @@ class RemoteTurn:
         """Return the records from `start` and the tail's sequence, for a worker that implements replay itself."""
         turn = self._turn
         self._made = max(self._made, len(self._calls))
-        found = await read_journal(turn.connection, turn.run, turn.step, start=start)
+        found = await read_journal(turn.connection, turn.run, turn.task.place.step, start=start)
         return [await filled(turn.connection, record) for record in found], self._writer.tail
 
     async def append(self, after: int, raw: RawRecord) -> Record:
@@ -525,14 +525,14 @@ class RemoteTurn:
         if isinstance(end, CompleteTask | ContinueTask):
             self._seek(min(self._made, len(self._calls)), 0)
             if "state" in end.model_fields_set:
-                turn.checkpoint(_with_values(end.state, codec.encode))
+                turn.state.set(_with_values(end.state, codec.encode))
         match end:
             case CompleteTask():
                 await turn.complete(end.output)
             case FailTask():
                 await turn.fail(end.error.raised, retriable=False)
             case ContinueTask():
-                turn.answered = bool(end.until_input) or end.answer is not None
+                turn.state.answered = bool(end.until_input) or end.answer is not None
                 try:
                     await turn.continue_(end.delay, end.until, end.until_input, end.answer)
                 except InputsQueued:

@@ -306,7 +306,7 @@ async def send_heartbeat(held: TheTask, body: Heartbeat | None = None) -> None:
 
     async def show(delivery: RemoteDelivery) -> None:
         if body is not None and body.text:
-            delivery.turn.stream(body.text)
+            delivery.turn.preview(body.text)
 
     await held.do(show)
 

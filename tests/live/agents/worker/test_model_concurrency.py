@@ -15,7 +15,7 @@ from support.processes import wait_until
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, Settings, ToolCall, sub_agent, workflow
 from agentbook.base.errors import ConfigError, ModelError, RunHalted
-from agentbook.durable.calls.positional import model_concurrency
+from agentbook.durable.calls import model_concurrency
 
 
 class Gauge:

@@ -1,0 +1,115 @@
+"""How a turn reads its run's queued steers and follow-ups, and waits for more."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from datetime import datetime, timedelta
+
+from agentbook.agents.worker.forks import ForkInterceptor
+from agentbook.agents.worker.originals import input_place
+from agentbook.agents.worker.turn_claim import TurnClaim
+from agentbook.base.errors import InputsQueued
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.calls.replay.code_tasks import library
+from agentbook.durable.journal.fenced_writer import Place
+from agentbook.durable.journal.records import Wait
+from agentbook.durable.runs.inputs import MODES, Placed, Placement, queued, recorded, submit
+from agentbook.durable.runs.snapshots import StopRequest
+from agentbook.durable.runs.wake_conditions import instant, modes_of
+
+
+class TurnInputs:
+    """Places queued inputs in the conversation of one turn. A fork first receives those that its original read."""
+
+    __slots__ = ("_journal", "_place", "_placement")
+
+    def __init__(self, journal: TurnJournal, stop: StopRequest | None) -> None:
+        self._journal = journal
+        self._place = journal.writer.place
+        self._placement = Placement(journal.writer.connection, journal.writer, None if stop is None else stop.inputs)
+
+    @property
+    def may_be_replayed(self) -> bool:
+        """True if the journal or a fork's original may have inputs for this turn, even if none is queued."""
+        return bool(self._placement.placed) or self._journal.services.fork is not None
+
+    @library
+    async def place(self, mode: str, *more: str) -> list[Placed]:
+        """See `TaskContext.place_inputs`."""
+        journal = self._journal
+        journal.check()
+        copied = await _send_as_before(journal, self._place.iteration, journal.position)
+        # A new message to a fork belongs after the fork's point.
+        fork = journal.services.fork
+        is_early = isinstance(fork, ForkInterceptor) and fork.is_before_point(self._place.iteration)
+        if is_early and not copied and (mode, *more) == ("steer",):
+            return []
+        records = await self._placement.place(mode, journal.position, *more, first=copied, others=not is_early)
+        return [Placed.of(record) for record in records]
+
+    async def place_before(self, name: str, mode: str) -> None:
+        self._journal.check()
+        await _send_as_before(self._journal, self._place.iteration, before=name)
+        await self._placement.place_before(name, mode, self._journal.position)
+
+    async def opening(self) -> list[Placed]:
+        """Return the inputs that a step-based turn starts with. None are added after a model reply or unsafe step."""
+        fold = self._journal.writer.fold
+        if not fold.has_reacted(self._place.iteration):
+            await self.place(*MODES)
+        inputs: list[Placed] = []
+        for mode in MODES:
+            inputs += [Placed.of(record) for record in recorded(fold, self._place.attempt, mode, 0)]
+        return inputs
+
+    def left(self) -> list[Placed]:
+        """See `TaskContext.left_inputs`."""
+        self._journal.check()
+        return [Placed.of(record) for record in self._placement.undelivered()]
+
+    async def any_queued(self) -> bool:
+        """Return True if the next turn would start with an input."""
+        await _send_as_before(self._journal, self._place.iteration + 1)
+        return bool(await queued(self._journal.writer.connection, self._place.run, self._place.step, MODES))
+
+
+async def wait_for(
+    claim: TurnClaim,
+    place: Place,
+    delay: float | timedelta | None,
+    until: datetime | None,
+    until_input: bool | str | Collection[str],
+) -> Wait | None:
+    """Return the wait for the arguments of `Turn.continue_`, or None if there is nothing to wait for."""
+    modes = modes_of(until_input)
+    wake_at = instant(claim.connection.clock.now(), delay=delay, until=until)
+    if modes is not None and claim.journal is not None:
+        await _send_as_before(claim.journal, place.iteration + 1)
+    if modes is not None and await queued(claim.connection, place.run, place.step, modes):
+        raise InputsQueued(
+            f"Run {place.run} has queued inputs that would end this wait immediately. Read them with `await "
+            "ctx.place_inputs(…)`, or end the turn without waiting."
+        )
+    if wake_at is None:
+        is_due = delay is not None or until is not None
+        if is_due or modes is None:
+            return None
+    return Wait(until=wake_at, modes=modes)
+
+
+async def _send_as_before(
+    journal: TurnJournal, iteration: int, position: int = 0, before: str | None = None
+) -> list[str]:
+    """In a fork, queue the messages that its original read at this place. Their ids make that idempotent.
+
+    Returns those ids.
+    """
+    fork = journal.services.fork
+    if not isinstance(fork, ForkInterceptor):
+        return []
+    writer = journal.writer
+    diverged = writer.fold.spent.model_calls > 0
+    messages = fork.inputs(input_place(iteration, position, before), diverged=diverged)
+    for message in messages:
+        await submit(writer.connection, writer.place.run, writer.place.step, redactor=writer.redactor, **message)
+    return [message["request_id"] for message in messages]
