@@ -515,7 +515,7 @@ def test_a_run_continues_in_place_in_its_host_although_another_worker_is_availab
     for book in books:
         book.register(naps)
     # The host must be gone: a live one would keep its run anyway.
-    books[0].core.service.call(books[0]._start, first_snapshot(naps, "r", None, book="gone"))
+    books[0].core.service.call(books[0]._starter.create, first_snapshot(naps, "r", None, book="gone"))
     assert books[0].get("r").wait() == "awake"
     assert len(passes) == 1
 
