@@ -67,8 +67,8 @@ class BatchRow:
     scores: Sequence[Score] = ()
 
 
-class Batch:
-    """The rows of one call, and its progress. The service loop writes it, and a progress display reads it.
+class Tally:
+    """The progress of a batch. The service loop writes it, and a progress display reads it.
 
     Attributes:
         counts: The rows that have a result: ``earlier`` (completed before this call), or else by status.
@@ -78,6 +78,54 @@ class Batch:
         is_over: Whether the call has returned or raised.
         executed: The number of rows that this call has started or resumed, and that have a result.
         judged: The number of rows that an evaluation has scored.
+    """
+
+    def __init__(self) -> None:
+        self.counts = Counter[str]()
+        self.causes: dict[tuple[str, str], tuple[int, str]] = {}
+        self.notes: list[str] = []
+        self.started = time.monotonic()
+        self.is_over = False
+        self.executed = 0
+        self.judged = 0
+        self.cost = 0.0
+        self.fatal_row: BatchRow | None = None
+        self._error_types = Counter[str | None]()  # of the new rows; None for those that have not failed
+
+    @property
+    def is_failing(self) -> bool:
+        """True after a `fatal_row`, or if enough new rows have a result, and all have failed with one type of error."""
+        if self.fatal_row is not None:
+            return True
+        types = self._error_types
+        return len(types) == 1 and None not in types and types.total() >= _FAILURES_TO_STOP
+
+    def count(self, row: BatchRow, *, earlier: bool) -> None:
+        """Add a row's result to the progress. `earlier` means that the row had ended before this call."""
+        assert row.status is not None
+        self.cost += row.cost or 0
+        if not earlier:
+            self.executed += 1
+            error_type = _error_type(row)
+            if error_type == "UnwrappedTool" and self.fatal_row is None:
+                self.fatal_row = row
+            if row.is_new:
+                self._error_types[error_type] += 1
+        if earlier and row.status == "completed":
+            self.counts["earlier"] += 1
+        else:
+            self.counts[row.status] += 1
+        if row.status != "completed":
+            first_line = (row.error or "").partition("\n")[0]
+            cause = (row.status, first_line.replace(row.run, "…"))
+            number, example = self.causes.get(cause, (0, row.run))
+            self.causes[cause] = number + 1, example
+
+
+class Batch:
+    """The rows of one call, and the code and options that they must share.
+
+    Attributes:
         fork: For an evaluation, the settings that make each row a fork of nothing. None if the rows are real.
     """
 
@@ -116,16 +164,7 @@ class Batch:
         self._own = provenance_of(what)
         self._prefix = _id_prefix(name)
         self.rows = list(self._rows(inputs))
-        self.counts = Counter[str]()
-        self.causes: dict[tuple[str, str], tuple[int, str]] = {}
-        self.notes: list[str] = []
-        self.started = time.monotonic()
-        self.is_over = False
-        self.executed = 0
-        self.judged = 0
-        self.cost = 0.0
-        self.fatal_row: BatchRow | None = None
-        self._error_types = Counter[str | None]()  # of the new rows; None for those that have not failed
+        self.tally = Tally()
 
     def _rows(self, inputs: Iterable[object]) -> Iterable[BatchRow]:
         seen = Counter[str]()
@@ -176,35 +215,6 @@ class Batch:
     def relabeled(self, run: RunSnapshot) -> RunSnapshot:
         """Return a row's snapshot as if the present code had started it."""
         return run.model_copy(update={"labels": run.labels | self.labels, "made_by": self._own.stored})
-
-    @property
-    def is_failing(self) -> bool:
-        """True after a `fatal_row`, or if enough new rows have a result, and all have failed with one type of error."""
-        if self.fatal_row is not None:
-            return True
-        types = self._error_types
-        return len(types) == 1 and None not in types and types.total() >= _FAILURES_TO_STOP
-
-    def count(self, row: BatchRow, *, earlier: bool) -> None:
-        """Add a row's result to the progress. `earlier` means that the row had ended before this call."""
-        assert row.status is not None
-        self.cost += row.cost or 0
-        if not earlier:
-            self.executed += 1
-            error_type = _error_type(row)
-            if error_type == "UnwrappedTool" and self.fatal_row is None:
-                self.fatal_row = row
-            if row.is_new:
-                self._error_types[error_type] += 1
-        if earlier and row.status == "completed":
-            self.counts["earlier"] += 1
-        else:
-            self.counts[row.status] += 1
-        if row.status != "completed":
-            first_line = (row.error or "").partition("\n")[0]
-            cause = (row.status, first_line.replace(row.run, "…"))
-            number, example = self.causes.get(cause, (0, row.run))
-            self.causes[cause] = number + 1, example
 
     def frame(self, index: pd.Index[Any]) -> pd.DataFrame:
         """Return the rows as a DataFrame. `index` has one label for each input."""

@@ -70,21 +70,22 @@ class BatchCard:
     def progress(self) -> str:
         """Return the size and cost of the batch and, while it runs, the time that is left."""
         batch = self._batch
-        done = batch.counts.total()
+        tally = batch.tally
+        done = tally.counts.total()
         total = len(batch.rows)
         size = plural(total, self._noun)
         if done != total:
             size = f"{done:,} of {size}"
         parts = [size]
-        if batch.counts["earlier"]:
-            parts.append(f"{batch.counts['earlier']:,} from before")
-        if batch.counts["skipped"]:
-            parts.append(f"{batch.counts['skipped']:,} skipped")
-        parts.append(words.spent("", batch.cost))
-        if batch.is_over and done < total:
+        if tally.counts["earlier"]:
+            parts.append(f"{tally.counts['earlier']:,} from before")
+        if tally.counts["skipped"]:
+            parts.append(f"{tally.counts['skipped']:,} skipped")
+        parts.append(words.spent("", tally.cost))
+        if tally.is_over and done < total:
             parts.append("interrupted")
-        elif batch.executed >= batch.limit and done < total:
-            seconds_per_row = (time.monotonic() - batch.started) / batch.executed
+        elif tally.executed >= batch.limit and done < total:
+            seconds_per_row = (time.monotonic() - tally.started) / tally.executed
             parts.append(_time_left(math.ceil(seconds_per_row * (total - done))))
         return joined(*parts)
 
@@ -93,7 +94,7 @@ class BatchCard:
 
     def causes(self) -> list[str]:
         """Return one line for each of the most frequent reasons for which rows have not completed."""
-        causes = sorted(self._batch.causes.copy().items(), key=lambda cause: -cause[1][0])
+        causes = sorted(self._batch.tally.causes.copy().items(), key=lambda cause: -cause[1][0])
         lines: list[str] = []
         for (status, error), (number, run) in causes[:_CAUSES]:
             example = "run" if number == 1 else "for example, run"
@@ -134,7 +135,7 @@ class BatchCard:
         if len(found) > len(rows):
             omitted = "… and " + plural(len(found) - len(rows), f"more {self._noun}")
         parts = [f'<div class="ab-top">{self._head()}</div>']
-        if not self._batch.is_over:
+        if not self._batch.tally.is_over:
             parts.append(f'<progress value="{self._fraction()}" aria-label="Progress"></progress>')
         parts += [self._summary(), self._table(rows)]
         if omitted:
@@ -153,12 +154,12 @@ class BatchCard:
     def _fraction(self) -> float | None:
         """Return the share of the work that is done, or None once the call has ended. Judging counts for half."""
         batch = self._batch
-        if batch.is_over:
+        if batch.tally.is_over:
             return None
         total = len(batch.rows)
         if self._is_evaluation:
             total *= 2
-        return round((batch.counts.total() + batch.judged) / max(total, 1), 3)
+        return round((batch.tally.counts.total() + batch.tally.judged) / max(total, 1), 3)
 
     def _head(self) -> str:
         about = escape(joined(visible(self._batch.what.name), self.progress()))
@@ -187,9 +188,9 @@ class BatchCard:
 
     def _notes(self) -> list[str]:
         # A few failures explain themselves in the first rows.
-        incomplete = sum(number for number, _ in self._batch.causes.copy().values())
+        incomplete = sum(number for number, _ in self._batch.tally.causes.copy().values())
         causes = self.causes() if incomplete > _CAUSES else []
-        return [*causes, *map(_text, self._batch.notes)]
+        return [*causes, *map(_text, self._batch.tally.notes)]
 
     def _averages(self) -> list[tuple[str, str, str]]:
         """Return the name and the value of each average, and how many rows it omits."""
@@ -229,7 +230,7 @@ class BatchCard:
 
     def _verdict(self, row: BatchRow) -> _Verdict:
         if row.status is None:
-            word = "left running" if self._batch.is_over else "running"
+            word = "left running" if self._batch.tally.is_over else "running"
             return _Verdict(3, word, "●", "replayed")
         if self._is_evaluation:
             return _verdict_of_case(row)

@@ -104,7 +104,7 @@ async def report_on(batch: Batch, dataset: Dataset[Any, Any, Any], once: Once) -
         async def teardown(self, result: ReportCase | ReportCaseFailure | None) -> None:
             if result is not None:
                 _row.get().scores = _scores_of(result)
-            batch.judged += 1
+            batch.tally.judged += 1
 
     report = await judged.evaluate(
         _output,
@@ -116,8 +116,10 @@ async def report_on(batch: Batch, dataset: Dataset[Any, Any, Any], once: Once) -
         progress=False,
     )
     _warn_of_failures(batch, report)
-    batch.notes += [f"{failure.name} raised {failure.error_message}" for failure in report.report_evaluator_failures]
-    batch.notes += [f"{analysis.title}: see report.print()" for analysis in report.analyses]
+    batch.tally.notes += [
+        f"{failure.name} raised {failure.error_message}" for failure in report.report_evaluator_failures
+    ]
+    batch.tally.notes += [f"{analysis.title}: see report.print()" for analysis in report.analyses]
     return Report(**vars(report))
 
 

@@ -70,7 +70,7 @@ class IncompleteRows(Exception):
         for row in batch.rows:
             if row.run in self.rows:
                 row.status, row.error = self.rows[row.run]
-                batch.count(row, earlier=True)
+                batch.tally.count(row, earlier=True)
 
 
 class BatchRunner:
@@ -148,7 +148,7 @@ class BatchRunner:
             try:
                 yield
             finally:
-                self._batch.is_over = True
+                self._batch.tally.is_over = True
 
     def _wait_for_rows(self, *, blocking: bool = False) -> Coroutine[Any, Any, None]:
         """Return a coroutine that executes the batch. A calling run records which rows have not completed.
@@ -200,7 +200,7 @@ class BatchRunner:
             pace = _Pace(batch.per_minute)
 
             async def execute(row: BatchRow) -> None:
-                if batch.fatal_row or (row.is_new and batch.is_failing):
+                if batch.tally.fatal_row or (row.is_new and batch.tally.is_failing):
                     return
                 await pace.wait()
                 with self._starter.new_snapshot(batch.what, row.input, row.run, batch.labels, None, modes) as first:
@@ -208,10 +208,10 @@ class BatchRunner:
                     is_new = await asyncio.shield(self._starter.create(first, started))
                 row.is_started = True
                 await read_result(self._core.connection, row, await _until_idle(self._core.connection, row.run, is_new))
-                batch.count(row, earlier=False)
+                batch.tally.count(row, earlier=False)
 
             # Failures are often quicker than answers, so a row that was still in flight may lift the stop.
-            while rows and not batch.is_failing:
+            while rows and not batch.tally.is_failing:
                 await for_each(rows, batch.limit, execute)
                 rows = [row for row in rows if row.status is None]
             if rows:
@@ -228,13 +228,13 @@ def _block_on(work: Future[T], batch: Batch) -> T:
 
 
 def _skip(batch: Batch, rows: Sequence[BatchRow]) -> None:
-    failed = batch.fatal_row or next(row for row in batch.rows if row.is_new and row.is_started)
-    reason = "a tool is not journaled" if batch.fatal_row else "its first rows all failed with one type of error"
+    failed = batch.tally.fatal_row or next(row for row in batch.rows if row.is_new and row.is_started)
+    reason = "a tool is not journaled" if batch.tally.fatal_row else "its first rows all failed with one type of error"
     error = (failed.error or "").partition("\n")[0]
     for row in rows:
         row.status = "skipped"
         row.error = f"The batch stopped, because {reason}."
-        batch.count(row, earlier=True)
+        batch.tally.count(row, earlier=True)
     warn(
         f"Batch {batch.name!r} skipped {len(rows):,} of {len(batch.rows):,} rows, because {reason}. "
         f"See run {failed.run}: {error:.300}\nFix the cause, and run the batch again. It continues with the rest."

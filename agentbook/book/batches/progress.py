@@ -42,7 +42,7 @@ def bar(batch: Batch) -> Generator[None]:
     # Redirecting standard output would send a tool's prints to the terminal, even if the user has piped them.
     with Progress(name, BarColumn(20), state, console=console, redirect_stdout=sys.stdout.isatty()) as progress:
         task = progress.add_task(card.title, total=len(batch.rows), state="")
-        with refreshing(lambda: progress.update(task, completed=batch.counts.total(), state=card.headline())):
+        with refreshing(lambda: progress.update(task, completed=batch.tally.counts.total(), state=card.headline())):
             yield
     for line in card.causes():
         console.print(line, markup=False, highlight=False, emoji=False, soft_wrap=True)

@@ -87,7 +87,7 @@ async def read_existing(book: Book, batch: Batch) -> list[BatchRow]:
             row.run = next_run_of_row(row.run)
         elif runs[row.run].ended:
             await read_result(connection, row, runs[row.run])
-            batch.count(row, earlier=True)
+            batch.tally.count(row, earlier=True)
 
     await for_each(found, _READERS, read)
     # Interrupted rows come first: the worker declines their queued tasks until they are started here.
