@@ -61,6 +61,53 @@ _RESOLVED: dict[str, EventKind] = {
 }
 
 
+class ClaimLog:
+    """The claims of one run. A holder that continues with its next turn counts as keeping its claim.
+
+    Attributes:
+        by_id: the claim records, by claim id.
+        endings: the commit or pause that ended each claim.
+        changed_code: the claims whose code differs from that of the previous claim.
+    """
+
+    def __init__(self) -> None:
+        self.by_id: dict[str, Claim] = {}
+        self.endings: dict[str, Commit | Pause] = {}
+        self.changed_code: set[str] = set()
+        self._fences: list[Record] = []
+        self._continued: dict[str, str] = {}
+
+    def add_claim(self, event: Event, claim: Claim) -> None:
+        before = next(reversed(self.by_id.values()), None)
+        if claim.in_place and before is not None and before.dispatch == claim.dispatch:
+            self._continued[claim.claim] = event.claim = before.claim
+            event.hidden = True
+            return
+        self.by_id[claim.claim] = claim
+        if before is not None and before.code != claim.code:
+            self.changed_code.add(claim.claim)
+
+    def add_fence(self, record: Record) -> None:
+        self._fences.append(record)
+
+    def original(self, claim: str) -> str:
+        """Return the id of the claim that `claim` continues, or else `claim` itself."""
+        return self._continued.get(claim, claim)
+
+    def fence_after(self, seq: int) -> Record | None:
+        """Return the first fencing record after `seq`. That record fenced the holder that wrote `seq`."""
+        index = bisect_right(self._fences, seq, key=_SEQ)
+        return self._fences[index] if index < len(self._fences) else None
+
+    def claim_before(self, claim: Claim) -> Claim | None:
+        """Return the claim that `claim` directly replaced, or None if the previous fencing record is not a claim."""
+        index = bisect_right(self._fences, claim.seq - 1, key=_SEQ)
+        if index == 0:
+            return None
+        before = self._fences[index - 1]
+        return before if isinstance(before, Claim) else None
+
+
 class History:
     """The calls and holders of one run. It grows with the journal.
 
@@ -70,9 +117,7 @@ class History:
         calls: the run's own calls, in the order of their first records. `call_tree` adds those of sub-agents.
         processes: the processes that have held the run, in the order of their first claims.
         handovers: each change from one process to another, in order.
-        claims: the claim records, by claim id.
-        endings: the commit or pause that ended each claim.
-        changed_code: the claims whose code differs from that of the previous claim.
+        claims: the claims of those processes, and the records that ended or fenced each.
         agents: the sequence and the agent's name of each step that names its agent.
         tries: the executions of its edited `journaled` blocks.
     """
@@ -81,9 +126,7 @@ class History:
         self.records: dict[int, Record] = {}
         self.events: list[Event] = []
         self.calls: list[Call] = []
-        self.claims: dict[str, Claim] = {}
-        self.endings: dict[str, Commit | Pause] = {}
-        self.changed_code: set[str] = set()
+        self.claims = ClaimLog()
         self.agents: list[tuple[int, str]] = []
         self._log = ProcessLog()
         self.tries = self._log.tries
@@ -96,9 +139,7 @@ class History:
         self._by_seq: dict[int, Event] = {}
         self._by_identity: dict[tuple[object, ...], Call] = {}
         self._roles: dict[str, Role] = {}
-        self._fences: list[Record] = []
         self._sleeps: list[tuple[str, int, Call]] = []  # a heap, by deadline
-        self._continued: dict[str, str] = {}
         for record in records:
             self.add(record)
 
@@ -135,7 +176,7 @@ class History:
 
     def process_of(self, claim: str) -> Process | None:
         """Return the process that made a claim, or None for the claim id of an operator's record."""
-        return self._log.process_of(self._continued.get(claim, claim))
+        return self._log.process_of(self.claims.original(claim))
 
     def replayed_at(self, handover: Handover) -> list[Call]:
         """Return the calls, without inputs, whose outcomes the new process took from the journal."""
@@ -179,27 +220,14 @@ class History:
             return event.name
         return f"record {self.number_of(seq)}"
 
-    def fence_after(self, seq: int) -> Record | None:
-        """Return the first fencing record after `seq`. That record fenced the holder that wrote `seq`."""
-        index = bisect_right(self._fences, seq, key=_SEQ)
-        return self._fences[index] if index < len(self._fences) else None
-
-    def claim_before(self, claim: Claim) -> Claim | None:
-        """Return the claim that `claim` directly replaced, or None if the previous fencing record is not a claim."""
-        index = bisect_right(self._fences, claim.seq - 1, key=_SEQ)
-        if index == 0:
-            return None
-        before = self._fences[index - 1]
-        return before if isinstance(before, Claim) else None
-
     def _read(self, record: Record) -> Event:
-        event = Event(record, self._continued.get(record.claim, record.claim), usage=usage_in(record))
+        event = Event(record, self.claims.original(record.claim), usage=usage_in(record))
         if isinstance(record, StepSkipped):  # after a cancellation, the last holder writes it under a new claim id
-            event.claim = next(reversed(self.claims), event.claim)
+            event.claim = next(reversed(self.claims.by_id), event.claim)
         if isinstance(record, Claim):
-            self._read_claim(event, record)
+            self.claims.add_claim(event, record)
         elif isinstance(record, Commit | Pause):
-            self.endings[event.claim] = record
+            self.claims.endings[event.claim] = record
         else:
             self._add_to_call(event)
         self._track_sleeps(event)
@@ -208,7 +236,7 @@ class History:
         if isinstance(record, Resolution):
             event.resolution = record
         if record.kind in FENCING and event.kind != "skipped":
-            self._fences.append(record)
+            self.claims.add_fence(record)
         return event
 
     def _add_to_call(self, event: Event) -> None:
@@ -249,16 +277,6 @@ class History:
         while self._sleeps and (ends_run or self._sleeps[0][0] <= record.at):
             _, _, sleep = heappop(self._sleeps)
             sleep.elapsed = True
-
-    def _read_claim(self, event: Event, claim: Claim) -> None:
-        before = next(reversed(self.claims.values()), None)
-        if claim.in_place and before is not None and before.dispatch == claim.dispatch:
-            self._continued[claim.claim] = event.claim = before.claim
-            event.hidden = True
-            return
-        self.claims[claim.claim] = claim
-        if before is not None and before.code != claim.code:
-            self.changed_code.add(claim.claim)
 
     def _call(self, kind: CallKind, record: Record, key: str, *identity: object) -> Call:
         identity = (kind, key, *identity)

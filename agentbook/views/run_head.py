@@ -86,7 +86,7 @@ class HeadBuilder:
             self._add(event)
         self._read = len(events)
         status = facts.status or self._status()
-        is_held = bool(history.claims) and self._ending is None and status in AT_WORK
+        is_held = bool(history.claims.by_id) and self._ending is None and status in AT_WORK
         is_deserted = is_held and (facts.no_holder or facts.silent)
         label = words.status(status, facts.step.wait)
         # A cell keeps its claim while it waits for an answer.
@@ -189,7 +189,7 @@ class HeadBuilder:
     def _activity(self, label: str, facts: RunFacts) -> str:
         if facts.no_holder:
             return f"interrupted · {words.NO_HOLDER}"
-        process = self._history.process_of(next(reversed(self._history.claims)))
+        process = self._history.process_of(next(reversed(self._history.claims.by_id)))
         if facts.silent and process is not None:
             return f"{label} · process {process.number} is not responding"
         return f"{label} {words.counted(visible(start.name) for start in self._running())}".rstrip()

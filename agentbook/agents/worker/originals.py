@@ -199,7 +199,7 @@ def original_of(
         records = [event.record for event in events if isinstance(event.record, Stopped)]
         stops = _stops_before(point, records, usable)
 
-    claim = next(iter(histories[0].claims.values()), None)
+    claim = next(iter(histories[0].claims.by_id.values()), None)
     keys = "" if claim is None else outside_key(claim.book, f"{claim.run}.")
     return Original(calls=frozen, keys=keys, path=[usable.index(call) for call in path], stops=stops)
 

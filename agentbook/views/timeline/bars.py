@@ -87,7 +87,7 @@ def _wait(call: Call, line: Line) -> Bar:
 
 def _unfinished(start: Event, line: Line) -> Bar:
     history = line.timeline.history
-    fence = history.fence_after(start.seq)
+    fence = history.claims.fence_after(start.seq)
     begin = _seconds(start.at)
     end = _seconds((fence or history.events[-1]).at)
     kind = "lost" if fence else "work"

@@ -116,7 +116,7 @@ class _Tree:
         self.lines: list[Line] = []
         self._timeline = timeline
         self._history = history = timeline.history
-        self._retried = {claim.iteration for claim in history.claims.values() if claim.attempt > 1}
+        self._retried = {claim.iteration for claim in history.claims.by_id.values() if claim.attempt > 1}
         self._of_call: dict[Call, Line] = {}
         self._groups: dict[object, Line] = {}
         self._newest_of_task: dict[tuple[int, ...], Event] = {}
@@ -125,7 +125,7 @@ class _Tree:
         self._refused = {refused.claim for refused in timeline.facts.refused}
         for event in history.events:
             self._add(event)
-        for claim in history.claims.values():  # those that no other claim has fenced, as after a cancellation
+        for claim in history.claims.by_id.values():  # those that no other claim has fenced, as after a cancellation
             self._add_refusal(claim, self.lines)
 
     def _add(self, event: Event) -> None:
@@ -161,7 +161,7 @@ class _Tree:
         record = event.record
         siblings = self._top(event)
         if isinstance(record, Claim):
-            before = self._history.claim_before(record)
+            before = self._history.claims.claim_before(record)
             if before is not None and _was_fenced(before, record, self._history):
                 siblings.append(Line("fence", self._timeline, event))
                 self._add_refusal(before, siblings)
@@ -233,7 +233,7 @@ def _runs_beside(event: Event, group: Line) -> bool:
 
 def _was_fenced(before: Claim, claim: Claim, history: History) -> bool:
     last = history.records[history.seq_of(history.number_of(claim.seq) - 1)]
-    return before.claim not in history.endings and last.kind != "stopped"
+    return before.claim not in history.claims.endings and last.kind != "stopped"
 
 
 def _is_notable(event: Event, history: History) -> bool:
@@ -241,9 +241,9 @@ def _is_notable(event: Event, history: History) -> bool:
     record = event.record
     match record:
         case Claim():
-            before = history.claim_before(record)
-            ending = history.endings.get(before.claim) if before else None
-            return record.claim in history.changed_code or (ending is not None and _is_notable_ending(ending))
+            before = history.claims.claim_before(record)
+            ending = history.claims.endings.get(before.claim) if before else None
+            return record.claim in history.claims.changed_code or (ending is not None and _is_notable_ending(ending))
         case Commit() | Pause():
             return _is_notable_ending(record)
         case _:

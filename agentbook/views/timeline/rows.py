@@ -273,7 +273,7 @@ def _own_cell(line: Line, mark: Mark) -> dict[int, Mark]:
 def _fence(claim: Claim, line: Line) -> Row:
     history = line.timeline.history
     facts = line.timeline.facts
-    before = history.claim_before(claim) or claim
+    before = history.claims.claim_before(claim) or claim
     fenced = history.process_of(before.claim)
     row = Row(f"fence at record {history.number_of(claim.seq)}")
     if fenced is None or fenced is history.process_of(claim.claim):
@@ -293,8 +293,8 @@ def _record(line: Line) -> Row:
     record = line.event.record
     match record:
         case Claim():
-            before = history.claim_before(record) or record
-            waited = words.after_wait(history.endings.get(before.claim), record)
+            before = history.claims.claim_before(record) or record
+            waited = words.after_wait(history.claims.endings.get(before.claim), record)
             return Row(words.joined(waited, _code_change(record, line)) or "resumed")
         case Commit(action="fail"):
             return Row("the attempt ended", notes=[Mark(words.failure(record), "bad")])
@@ -322,7 +322,7 @@ def _record(line: Line) -> Row:
 
 def _code_change(claim: Claim, line: Line) -> str:
     facts = line.timeline.facts
-    if claim.claim not in line.timeline.history.changed_code:
+    if claim.claim not in line.timeline.history.claims.changed_code:
         return ""
     agent = visible(facts.agent or "the agent")
     notebook = facts.taken_by.get(claim.code)
