@@ -91,7 +91,7 @@ class ServerClock:
     """A thread-safe estimate of the server's clock: the last reading plus the monotonic time since.
 
     It also tracks *lost time*, in which no work was possible because this process was suspended, the server was
-    unreachable, or the server's clock jumped. `Connection.keep_time` supplies readings and `Outages` supplies
+    unreachable, or the server's clock jumped. `ClockSync.keep` supplies readings and `Outages` supplies
     heartbeats.
 
     Attributes:

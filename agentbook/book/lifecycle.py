@@ -146,7 +146,7 @@ class Lifecycle:
     async def _start(self) -> None:
         core = self.core
         connection = core.connection
-        watches = connection.outages.watch(), connection.keep_time(), self._steady.keep()
+        watches = connection.outages.watch(), connection.clock_sync.keep(), self._steady.keep()
         self._watches = [asyncio.create_task(watch) for watch in watches]
         # Other workers probe this subject before they execute a run that this book started.
         await connection.subscribe(connection.names.book(core.id), self._answer, wait=False)

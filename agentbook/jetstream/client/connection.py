@@ -78,6 +78,49 @@ QUIET = "Agentbook-Quiet"
 """Header of a message that `Connection.notices` ignores, because it changes nothing that anyone waits for."""
 
 
+class ClockSync:
+    """Sets the book's estimate of the server's time, by asking the server that fires the timers."""
+
+    def __init__(self, api: Api, names: Names) -> None:
+        self._api = api
+        self._names = names
+        self._clock = api.outages.clock
+
+    async def read_once(self, timeout: float = 5.0) -> None:
+        sent_at = time.monotonic()
+        answer = await self._api.once(f"STREAM.INFO.{self._names.stream(TIMERS)}", timeout=timeout)
+        if "ts" not in answer:
+            raise Undecided("the server is too old to report its time")
+        self._clock.set(datetime.fromisoformat(cast("str", answer["ts"])), sent_at)
+
+    async def keep(self) -> None:
+        """Keep the clock synchronized until cancelled. This polls, because a clock change raises no event.
+
+        On a cluster, this also polls each stream's leader. Servers answer pings without a quorum, so a book would
+        otherwise not notice that a stream which it is not using has lost its own.
+        """
+        answered = time.monotonic()
+        while True:
+            await asyncio.sleep(TICK)
+            clustered = self._api.outages.clustered
+            interval = _QUORUM_CHECK_SECONDS if clustered else _CLOCK_SYNC_SECONDS
+            try:
+                if self._api.transport.connected and self._clock.is_stale(interval):
+                    if clustered:
+                        await self._ask_leaders()
+                    await self.read_once()
+                answered = time.monotonic()
+            except (ApiError, PermissionDenied, Undecided) as error:
+                log.debug("Clock synchronization failed and will be retried: %s", error)
+                if clustered:
+                    self._api.outages.failing(answered, error)
+
+    async def _ask_leaders(self) -> None:
+        for stream in map(self._names.stream, layout(self._names)):
+            if not await has_leader(self._api, stream):
+                raise Undecided(f"stream {stream} has no leader")
+
+
 class Connection:
     """A NATS connection, bound to the event loop that opened it.
 
@@ -100,6 +143,7 @@ class Connection:
         self.url = target.url
         self.server_clock = api.outages.clock
         self.clock: Clock = api.outages.clock
+        self.clock_sync = ClockSync(api, self.names)
         self._book_id = ""
         self._durables: dict[tuple[str, str], DurableConsumer] = {}
         self.effect_salt = b""
@@ -112,42 +156,8 @@ class Connection:
 
     async def read_clock(self) -> datetime:
         """Synchronize `server_clock` with the server that fires the timers, and return the current time."""
-        await self.api.decided(lambda left: self._read_clock(min(5.0, left)), "a request for the time")
+        await self.api.decided(lambda left: self.clock_sync.read_once(min(5.0, left)), "a request for the time")
         return self.server_clock.now()
-
-    async def _read_clock(self, timeout: float = 5.0) -> None:
-        sent_at = time.monotonic()
-        answer = await self.api.once(f"STREAM.INFO.{self.names.stream(TIMERS)}", timeout=timeout)
-        if "ts" not in answer:
-            raise Undecided("the server is too old to report its time")
-        self.server_clock.set(datetime.fromisoformat(cast("str", answer["ts"])), sent_at)
-
-    async def keep_time(self) -> None:
-        """Keep `server_clock` synchronized until cancelled. This polls, because a clock change raises no event.
-
-        On a cluster, this also polls each stream's leader. Servers answer pings without a quorum, so a book would
-        otherwise not notice that a stream which it is not using has lost its own.
-        """
-        answered = time.monotonic()
-        while True:
-            await asyncio.sleep(TICK)
-            clustered = self.outages.clustered
-            interval = _QUORUM_CHECK_SECONDS if clustered else _CLOCK_SYNC_SECONDS
-            try:
-                if self.connected and self.server_clock.is_stale(interval):
-                    if clustered:
-                        await self._ask_leaders()
-                    await self._read_clock()
-                answered = time.monotonic()
-            except (ApiError, PermissionDenied, Undecided) as error:
-                log.debug("Clock synchronization failed and will be retried: %s", error)
-                if clustered:
-                    self.outages.failing(answered, error)
-
-    async def _ask_leaders(self) -> None:
-        for stream in map(self.names.stream, layout(self.names)):
-            if not await has_leader(self.api, stream):
-                raise Undecided(f"stream {stream} has no leader")
 
     @property
     def max_payload(self) -> int:
