@@ -24,6 +24,7 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
@@ -52,7 +53,96 @@ class _Client:
     buffer: bytes = b""
 
 
+class _Clients:
+    """Accepts connections on a loopback port, and passes each line that they send to `answer`.
+
+    A client is disconnected if `answer` raises `ValueError` or `LookupError`.
+
+    Attributes:
+        unused_since: When the last lease ended, on the monotonic clock.
+    """
+
+    def __init__(self, answer: Callable[[_Client, dict[str, object]], None]) -> None:
+        self._answer = answer
+        self._by_fd: dict[int, _Client] = {}
+        self.unused_since = time.monotonic() + _FIRST_LEASE
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.port: int = self._listener.getsockname()[1]
+        self._woken, self._wake = socket.socketpair()
+        for sock in (self._listener, self._woken, self._wake):
+            sock.setblocking(False)
+        # Signals write a byte to this socket, which wakes up the selector.
+        signal.set_wakeup_fd(self._wake.fileno(), warn_on_full_buffer=False)
+        self._selector = selectors.DefaultSelector()
+        self._selector.register(self._listener, selectors.EVENT_READ)
+        self._selector.register(self._woken, selectors.EVENT_READ)
+
+    def connected(self) -> list[_Client]:
+        return list(self._by_fd.values())
+
+    def leases(self) -> list[int]:
+        return [client.pid for client in self._by_fd.values() if client.pid is not None]
+
+    def serve(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds for connections and requests, and handle those that have arrived."""
+        for key, _ in self._selector.select(timeout):
+            if key.fileobj is self._listener:
+                self._accept()
+            elif key.fileobj is self._woken:
+                with contextlib.suppress(BlockingIOError):
+                    self._woken.recv(4096)
+            else:
+                self._read(self._by_fd[key.fd])
+        unleased = [client for client in self._by_fd.values() if client.pid is None]
+        for client in unleased[:-_MAX_UNLEASED]:
+            self._drop(client)
+
+    def wake_up(self) -> None:
+        """Make `serve` return immediately. Thread-safe."""
+        with contextlib.suppress(BlockingIOError):
+            self._wake.send(b".")
+
+    def stop_listening(self) -> None:
+        self._listener.close()
+
+    def _accept(self) -> None:
+        with contextlib.suppress(OSError):
+            connected, _ = self._listener.accept()
+            connected.setblocking(False)
+            self._by_fd[connected.fileno()] = _Client(connected)
+            self._selector.register(connected, selectors.EVENT_READ)
+
+    def _read(self, client: _Client) -> None:
+        try:
+            data = client.socket.recv(65536)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if not data or len(client.buffer) + len(data) > _MAX_LINE_BYTES:
+            self._drop(client)
+            return
+        client.buffer += data
+        try:
+            while b"\n" in client.buffer:
+                line, client.buffer = client.buffer.split(b"\n", 1)
+                self._answer(client, json_object(line))
+        except (ValueError, LookupError):
+            # Not an agentbook client, or an incompatible version.
+            self._drop(client)
+
+    def _drop(self, client: _Client) -> None:
+        had_lease = client.pid is not None
+        self._selector.unregister(client.socket)
+        del self._by_fd[client.socket.fileno()]
+        client.socket.close()
+        if had_lease and not self.leases():
+            self.unused_since = time.monotonic()
+
+
 class Supervisor:
+    """Keeps a folder's server running while any client holds a lease."""
+
     def __init__(self, folder: Folder, lock: int, binary: str, durability: str, grace: float) -> None:
         self._folder = folder
         self._lock = lock
@@ -60,8 +150,6 @@ class Supervisor:
         self._grace = grace
         self._started = time.time()
         self._restarts = 0
-        self._clients: dict[int, _Client] = {}
-        self._unused_since = time.monotonic() + _FIRST_LEASE
         self._retry_at: float | None = None
         self._pause = 0.0
         self._trouble = ""
@@ -70,19 +158,11 @@ class Supervisor:
         self._folder_id = copy_detection.folder_id(folder)
         self._private = folder.private_folder()
         self._withdraw_contact()  # a killed supervisor may have left one
-        self._server = NatsServer(binary, folder, self._private, durability, self._wake_up)
-        self._selector = selectors.DefaultSelector()
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self._contact = Contact.create(folder, os.getpid(), self._listener.getsockname()[1])
-        self._woken, self._wake = socket.socketpair()
-        for sock in (self._listener, self._woken, self._wake):
-            sock.setblocking(False)
-        # Signals write a byte to this socket, which wakes up the selector.
-        signal.set_wakeup_fd(self._wake.fileno(), warn_on_full_buffer=False)
+        self._clients = _Clients(self._answer)
+        self._server = NatsServer(binary, folder, self._private, durability, self._clients.wake_up)
+        self._contact = Contact.create(folder, os.getpid(), self._clients.port)
         signal.signal(signal.SIGTERM, self._end)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        self._selector.register(self._listener, selectors.EVENT_READ)
-        self._selector.register(self._woken, selectors.EVENT_READ)
 
     def start(self) -> None:
         self._server.start()
@@ -91,37 +171,27 @@ class Supervisor:
     def run(self) -> None:
         """Serve until the grace period after the last lease ends, SIGTERM arrives, or the folder disappears."""
         while not self._stopping:
-            for key, _ in self._selector.select(self._next_timeout()):
-                if key.fileobj is self._listener:
-                    self._accept()
-                elif key.fileobj is self._woken:
-                    with contextlib.suppress(BlockingIOError):
-                        self._woken.recv(4096)
-                else:
-                    self._read(self._clients[key.fd])
-            unleased = [client for client in self._clients.values() if client.pid is None]
-            for client in unleased[:-_MAX_UNLEASED]:
-                self._drop(client)
+            self._clients.serve(self._next_timeout())
             if self._server.lost_store():
                 self._server.kill()
             if not self._folder.owns(self._lock):
                 return
             self._revive()
-            if not self._leases() and time.monotonic() - self._unused_since >= self._grace:
+            if not self._clients.leases() and time.monotonic() - self._clients.unused_since >= self._grace:
                 return
 
     def close(self) -> None:
         """Stop the server and disconnect all clients. After `down`, tell them not to start a new supervisor."""
         # Close the listener first, so that a new client finds no supervisor and waits for the lock.
         self._withdraw_contact()
-        self._listener.close()
+        self._clients.stop_listening()
         self._server.stop()
         if self._folder.owns(self._lock):
             with contextlib.suppress(OSError):  # The secrets are worthless now.
                 self._server.remove_secrets()
                 if self._private != self._folder.path:
                     self._private.rmdir()
-        for client in list(self._clients.values()):
+        for client in self._clients.connected():
             if self._taken_down:
                 self._send(client, {"bye": True})
             client.socket.close()
@@ -134,24 +204,16 @@ class Supervisor:
                 with contextlib.suppress(OSError):  # most places have none
                     (place / CONTACT_FILE).unlink()
 
-    def _wake_up(self) -> None:
-        """Make `run` check the server immediately. Thread-safe."""
-        with contextlib.suppress(BlockingIOError):
-            self._wake.send(b".")
-
     def _end(self, *_: object) -> None:
         self._stopping = True
-
-    def _leases(self) -> list[int]:
-        return [client.pid for client in self._clients.values() if client.pid is not None]
 
     def _next_timeout(self) -> float:
         now = time.monotonic()
         left = _CHECK
         if self._retry_at is not None:
             left = min(left, self._retry_at - now)
-        if not self._leases():
-            left = min(left, self._unused_since + self._grace - now)
+        if not self._clients.leases():
+            left = min(left, self._clients.unused_since + self._grace - now)
         return max(0.0, left)
 
     def _revive(self) -> None:
@@ -188,7 +250,7 @@ class Supervisor:
             self._announce()
 
     def _announce(self) -> None:
-        for client in self._clients.values():
+        for client in self._clients.connected():
             if client.pid is not None:
                 self._send(client, self._status())
 
@@ -196,40 +258,6 @@ class Supervisor:
         state = {"keeper": os.getpid(), "server": self._server.pid, "port": self._server.login.port}
         write_private(self._folder.state_file, json.dumps(state))
         self._contact.save(self._private)
-
-    def _accept(self) -> None:
-        with contextlib.suppress(OSError):
-            connected, _ = self._listener.accept()
-            connected.setblocking(False)
-            self._clients[connected.fileno()] = _Client(connected)
-            self._selector.register(connected, selectors.EVENT_READ)
-
-    def _read(self, client: _Client) -> None:
-        try:
-            data = client.socket.recv(65536)
-        except BlockingIOError:
-            return
-        except OSError:
-            data = b""
-        if not data or len(client.buffer) + len(data) > _MAX_LINE_BYTES:
-            self._drop(client)
-            return
-        client.buffer += data
-        try:
-            while b"\n" in client.buffer:
-                line, client.buffer = client.buffer.split(b"\n", 1)
-                self._answer(client, json_object(line))
-        except (ValueError, LookupError):
-            # Not an agentbook client, or an incompatible version.
-            self._drop(client)
-
-    def _drop(self, client: _Client) -> None:
-        had_lease = client.pid is not None
-        self._selector.unregister(client.socket)
-        del self._clients[client.socket.fileno()]
-        client.socket.close()
-        if had_lease and not self._leases():
-            self._unused_since = time.monotonic()
 
     def _answer(self, client: _Client, request: dict[str, object]) -> None:
         if not self._contact.is_from("client", request):
@@ -246,8 +274,8 @@ class Supervisor:
             client.pid = cast("int", request["pid"])
             self._grace = cast("float", request["grace"])
         elif request["op"] == "down":
-            if self._leases() and not request.get("force"):
-                self._send(client, {"in_use": self._leases()})
+            if self._clients.leases() and not request.get("force"):
+                self._send(client, {"in_use": self._clients.leases()})
                 return
             self._stopping = True
             self._taken_down = True
@@ -264,7 +292,7 @@ class Supervisor:
             "fingerprint": login.fingerprint,
             "folder_id": self._folder_id,
             "durability": self._durability,
-            "leases": self._leases(),
+            "leases": self._clients.leases(),
             "restarts": self._restarts,
             "since": self._started,
             "grace": self._grace,
