@@ -20,12 +20,13 @@ from typing import NamedTuple, cast
 
 from pydantic import JsonValue
 
-from agentbook.base.errors import AgentbookError, JournalError, RunNotFound
+from agentbook.base.errors import AgentbookError, JournalError
 from agentbook.base.ids import root_of
 from agentbook.book import Book
 from agentbook.book.live.dashboard_runs import DashboardRuns, has_row
+from agentbook.book.live.run_state import AT_WORK, POLL_SECONDS, HolderProbe, Idleness, SnapshotCache
 from agentbook.book.live.sub_agents import SubAgents
-from agentbook.book.reading.live_facts import asks_of, at_work, facts, inputs_of
+from agentbook.book.reading.live_facts import asks_of, facts, inputs_of
 from agentbook.book.reading.outcome import newest_answer, resting, turns_of
 from agentbook.durable.journal.payloads import filled_to_show, references
 from agentbook.durable.journal.records import Record, decode
@@ -55,14 +56,10 @@ log = logging.getLogger(__name__)
 
 _BATCH_SECONDS = 0.025  # the minimum time between refreshes, so that changes are shown in batches
 _SHARE = 5  # refreshing takes at most a fifth of the time, so that a long run does not occupy its own loop
-_POLL_SECONDS = 1.0
 _LONG = 1000  # above this many records, views are built in a thread: the loop must keep sending heartbeats
 _FINISHED_SECONDS = 20.0  # poll finished runs rarely: a notebook has many, and reopening one is announced
-_SAVED_SECONDS = 0.1  # poll this long after a save is announced: it is stored a moment later
-_ANSWER_SECONDS = 0.01
 _CONNECTION_SECONDS = 0.25
 _ALIVE_SECONDS = 3.0
-_AT_WORK = ("running", "rolling_back")
 
 Changed = Callable[[list[ViewMessage]], None]
 
@@ -73,11 +70,6 @@ FLUSH_SECONDS = 0.05
 _RUNS_BATCH_SECONDS = 0.1
 _ASKS_SECONDS = 2.0
 _ASKS_SHARE = 20  # rereading pending requests takes at most a twentieth of the time
-
-
-class _IdleState(NamedTuple):
-    status: str
-    last_seq: int
 
 
 class _TokenCount(NamedTuple):
@@ -111,19 +103,13 @@ class LiveRun:
         self._catching_up = asyncio.Lock()  # or views that open together would each read the whole journal
         self._views: dict[LiveView, asyncio.Event] = {}
         self._changed = asyncio.Event()
-        self._idle_callbacks: list[Callable[[], None]] = []
-        self._idle = asyncio.Event()
-        self._idle_state: _IdleState | None = None
+        self._idle = Idleness()
         self._following: asyncio.Task[None] | None = None
         self._happened = time.monotonic()
         self._refresh_started = 0.0
         self._took = (0.0, 0.0)
-        self._snapshot: RunSnapshot | None = None
-        self._loaded = 0.0
-        self._announced = 0.0
-        self._at_work = RunFacts()
-        self._asking: asyncio.Task[RunFacts] | None = None
-        self._records_when_asked = 0
+        self._snapshot = SnapshotCache(book.core.connection, run)
+        self._probe = HolderProbe(book.core.connection, self.records, self._changed.set)
         book.core.refusals.listen(run, self._refused)
 
     def show(self, view: LiveView) -> None:
@@ -142,7 +128,7 @@ class LiveRun:
     async def read_now(self, views: Sequence[LiveView]) -> None:
         """Wait until views show the run's current state, including views that were built earlier and may lag."""
         await self._catch_up()
-        self._snapshot = None
+        self._snapshot.forget()
         for view in views:
             self.show(view)
             self._views[view].clear()
@@ -155,26 +141,26 @@ class LiveRun:
 
         Returns once `callback` has been called for the first time.
         """
-        self._idle_callbacks.append(callback)
+        self._idle.callbacks.append(callback)
         await self._wait_for_idle()
 
     async def over(self) -> None:
         """Wait until the run waits, halts or ends, and the `on_idle` callbacks have run. A lost holder is ignored."""
-        self._snapshot = None
-        final = (await self._load()).shown.final
+        self._snapshot.forget()
+        final = (await self._snapshot.load()).shown.final
         last = 0
         if final and final.journal_seq:
             last = final.journal_seq  # it may have been idle before, after an earlier answer
-        while self._idle_state is None or self._idle_state.status in _AT_WORK or self._idle_state.last_seq < last:
+        while not self._idle.has_stopped_since(last):
             await self._wait_for_idle()
 
     async def _wait_for_idle(self) -> None:
-        self._idle_state = None
-        self._idle.clear()
+        self._idle.report_again()
+        self._idle.reached.clear()
         self._follow()
         self._changed.set()
         assert self._following is not None
-        idle = asyncio.create_task(self._idle.wait())
+        idle = asyncio.create_task(self._idle.reached.wait())
         try:
             await asyncio.wait([self._following, idle], return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -191,7 +177,7 @@ class LiveRun:
 
     def _refused(self) -> None:
         """Refresh the views when a fenced holder wakes up, which can happen even after the run has ended."""
-        self._idle_state = None
+        self._idle.report_again()
         self._changed.set()
         self._follow()
 
@@ -220,9 +206,7 @@ class LiveRun:
                 finally:
                     # From here on this task only closes: a new view needs a new task.
                     self._following = None
-                    if self._asking is not None:
-                        self._asking.cancel()
-                        self._asking = None
+                    self._probe.cancel()
                 for task in beside:
                     task.cancel()
 
@@ -234,16 +218,16 @@ class LiveRun:
         await asyncio.sleep(not_before - time.monotonic())
 
     def _poll_interval(self) -> float:
-        if self._is_saved():
+        if self._snapshot.is_being_saved():
             return _BATCH_SECONDS
-        run = self._snapshot
-        if run is None or self._refresh_started <= self._happened + _POLL_SECONDS:
-            return _POLL_SECONDS
+        run = self._snapshot.latest
+        if run is None or self._refresh_started <= self._happened + POLL_SECONDS:
+            return POLL_SECONDS
         # Refreshing a long run every second is too expensive while it only waits.
-        is_long_and_waiting = len(self.records) > _LONG and run.status not in _AT_WORK
+        is_long_and_waiting = len(self.records) > _LONG and run.status not in AT_WORK
         if run.finished or is_long_and_waiting:
             return _FINISHED_SECONDS
-        return _POLL_SECONDS
+        return POLL_SECONDS
 
     async def _catch_up(self) -> None:
         """Read the stored records in one pass. Rebuilding the views after each page would be too slow."""
@@ -302,7 +286,7 @@ class LiveRun:
             await asyncio.sleep(_CONNECTION_SECONDS)
 
     async def _saved(self, _: Message) -> None:
-        self._announced = time.monotonic()
+        self._snapshot.note_save()
         self.mark_changed()
 
     async def _input_changed(self, _: Message) -> None:
@@ -314,7 +298,7 @@ class LiveRun:
         self._changed.clear()
         self._refresh_started = time.monotonic()
         try:
-            run = await self._load()
+            run = await self._snapshot.load()
         except JournalError as error:
             log.debug("run %s: could not load the snapshot: %s", self.run, error)
             return True
@@ -324,7 +308,7 @@ class LiveRun:
         for view in views:
             await view.reload(run)
         async with self._building:
-            if known.no_holder and len(self.records) > self._records_when_asked:
+            if known.no_holder and self._probe.is_outdated:
                 known = replace(known, no_holder=False)  # the probe may have come between two turns
                 self.mark_changed()
             if len(self.records) > _LONG:
@@ -345,8 +329,10 @@ class LiveRun:
             for view in views:
                 self._views[view].set()
             # A run without a holder counts as idle once nothing has happened for a while.
-            calm = time.monotonic() > self._happened + _POLL_SECONDS
-            self._notify_idle(run, lost=calm and (known.no_holder or known.silent))
+            calm = time.monotonic() > self._happened + POLL_SECONDS
+            self._idle.update(
+                run.status, next(reversed(self.records), 0), lost=calm and (known.no_holder or known.silent)
+            )
         return not (run.ended and complete and len(views) == len(self._views))
 
     def _build(self, known: RunFacts, views: Sequence[LiveView]) -> tuple[Timeline, float]:
@@ -356,51 +342,14 @@ class LiveRun:
             view.prepare(known, timeline)
         return timeline, time.thread_time() - started
 
-    async def _load(self) -> RunSnapshot:
-        """Return the run's snapshot. Reload it only if it may have changed: most records do not change it."""
-        now = time.monotonic()
-        if self._snapshot is None or self._is_saved() or now > self._loaded + _POLL_SECONDS:
-            versioned = await storage.load(self.book.core.connection, self.run)
-            if versioned is None:
-                raise RunNotFound(f"Run {self.run!r} does not exist in this book.")
-            self._snapshot = versioned.snapshot
-            self._loaded = now
-        return self._snapshot
-
     async def _holder(self, run: RunSnapshot) -> RunFacts:
-        """Ask which process is executing the run. If the reply is slow, return the last one, and refresh on arrival."""
-        if not self.records:
-            return RunFacts()  # before the first record, no process can hold it
-        if self._asking is None:
-            self._records_when_asked = len(self.records)
-            self._asking = asyncio.create_task(at_work(self.book.core.connection, run), name=f"who works on {self.run}")
-        await asyncio.wait([self._asking], timeout=_ANSWER_SECONDS)
-        if self._asking.done():
-            self._at_work = self._asking.result()
-            self._asking = None
-            if self._at_work.no_holder:
-                await self._catch_up()  # the holder's commit may not have arrived yet
-        else:
-            self._asking.add_done_callback(lambda _: self._changed.set())
-            self._at_work = replace(self._at_work, no_holder=False)  # without a holder, the reply is immediate
-        if self._at_work.silent and len(self.records) > self._records_when_asked:
-            # A process has written since the probe was sent, so the silence may be its predecessor's.
-            self._at_work = replace(self._at_work, silent=False)
+        holder = await self._probe.ask(run)
+        if holder.no_holder:
+            await self._catch_up()  # the holder's commit may not have arrived yet
+        if holder.silent and self._probe.is_outdated:
+            holder = self._probe.discard_silence()  # it may be the silence of the writer's predecessor
             self.mark_changed()
-        return self._at_work
-
-    def _is_saved(self) -> bool:
-        return time.monotonic() < self._announced + _SAVED_SECONDS
-
-    def _notify_idle(self, run: RunSnapshot, *, lost: bool) -> None:
-        state = _IdleState(run.status, last_seq=next(reversed(self.records), 0))
-        if run.status in _AT_WORK and not lost:
-            self._idle.clear()
-        elif state != self._idle_state:
-            self._idle_state = state
-            for callback in self._idle_callbacks:
-                callback()
-            self._idle.set()
+        return holder
 
     def _caught_up(self, run: RunSnapshot) -> bool:
         last = run.final.journal_seq if run.final else None
@@ -595,14 +544,14 @@ class LiveChat(LiveView):
 
     async def _load_pending(self, run: RunSnapshot) -> None:
         now = time.monotonic()
-        if not self.live.inputs_changed and run == self._seen and now < self._polled + _POLL_SECONDS:
+        if not self.live.inputs_changed and run == self._seen and now < self._polled + POLL_SECONDS:
             return
         self.live.inputs_changed = False
         self._polled = now
         connection = self.live.book.core.connection
         try:
             # The run's other views wait for this. The first call reads the whole journal.
-            async with asyncio.timeout(_POLL_SECONDS * (1 + len(self.live.records) / _LONG)):
+            async with asyncio.timeout(POLL_SECONDS * (1 + len(self.live.records) / _LONG)):
                 inputs = await inputs_of(connection, run)
                 asks = await asks_of(self.live.book.core, run)
                 self._pending = (inputs, asks)
