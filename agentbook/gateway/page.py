@@ -21,8 +21,8 @@ from pydantic import BaseModel, Field
 from agentbook.agents.authoring.agents import BaseAgent, SubAgent
 from agentbook.base.errors import AgentbookError
 from agentbook.book import Book
+from agentbook.book.live.book_follower import LiveRuns
 from agentbook.book.live.chat_actions import act, act_on_book, sample
-from agentbook.book.live.followers import LiveRuns
 from agentbook.book.live.fork_actions import compare_tries, edit_or_fork
 from agentbook.book.live.presenters import (
     CardPresenter,

@@ -27,8 +27,9 @@ from agentbook.base.errors import RunNotFound, UsageError
 from agentbook.base.notices import NO_TYPESETTING
 from agentbook.book import Book, Run
 from agentbook.book.listings import WaitingList
+from agentbook.book.live.book_follower import LiveRuns
 from agentbook.book.live.chat_actions import act, act_on_book, sample
-from agentbook.book.live.followers import LiveRuns, report
+from agentbook.book.live.followers import report
 from agentbook.book.live.fork_actions import compare_tries, edit_or_fork
 from agentbook.book.live.presenters import (
     CardPresenter,

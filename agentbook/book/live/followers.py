@@ -1,4 +1,4 @@
-"""Keeps live views up to date: `LiveRun` subscribes to the changes of one run, and `LiveRuns` to those of all runs.
+"""Keeps live views up to date: `LiveRun` subscribes to the changes of one run, and refreshes its views.
 
 Everything here runs on the book's service loop, and every message to a widget is sent from there, because two writers
 of one widget lose messages (internals/notebook.md, Kernel).
@@ -13,42 +13,34 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, cast
 
 from pydantic import JsonValue
 
 from agentbook.base.errors import AgentbookError, JournalError
-from agentbook.base.ids import root_of
 from agentbook.book import Book
-from agentbook.book.live.dashboard_runs import DashboardRuns, has_row
-from agentbook.book.live.run_state import AT_WORK, POLL_SECONDS, HolderProbe, Idleness, SnapshotCache
+from agentbook.book.live.run_state import POLL_SECONDS, HolderProbe, Idleness, SnapshotCache
 from agentbook.book.live.sub_agents import SubAgents
 from agentbook.book.reading.live_facts import asks_of, facts, inputs_of
-from agentbook.book.reading.outcome import newest_answer, resting, turns_of
 from agentbook.durable.journal.payloads import filled_to_show, references
 from agentbook.durable.journal.records import Record, decode
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.children import children_in
-from agentbook.durable.runs.run_index import Entry
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.feed import Subscriber
 from agentbook.history.previews import Preview
 from agentbook.history.run_history import History
 from agentbook.jetstream.client.messages import Message
-from agentbook.jetstream.client.streams import JOURNAL, RUNS
+from agentbook.jetstream.client.streams import JOURNAL
 from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.transcript import Drafts, Transcript, chat_of
 from agentbook.views.chat.types import Ask, Draft, InputStatus
-from agentbook.views.costs import tokens
-from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
 from agentbook.views.messages import Message as ViewMessage
 from agentbook.views.messages import to_json
 from agentbook.views.run_facts import RunFacts
-from agentbook.views.run_head import Head
+from agentbook.views.run_head import AT_WORK, Head
 from agentbook.views.timeline.run_timeline import Timeline, TimelineBuilder
 from agentbook.views.untrusted_text import visible
 
@@ -58,7 +50,7 @@ _BATCH_SECONDS = 0.025  # the minimum time between refreshes, so that changes ar
 _SHARE = 5  # refreshing takes at most a fifth of the time, so that a long run does not occupy its own loop
 _LONG = 1000  # above this many records, views are built in a thread: the loop must keep sending heartbeats
 _FINISHED_SECONDS = 20.0  # poll finished runs rarely: a notebook has many, and reopening one is announced
-_CONNECTION_SECONDS = 0.25
+CONNECTION_SECONDS = 0.25
 _ALIVE_SECONDS = 3.0
 
 Changed = Callable[[list[ViewMessage]], None]
@@ -66,18 +58,6 @@ Changed = Callable[[list[ViewMessage]], None]
 
 FLUSH_SECONDS = 0.05
 """The interval between two messages with streamed text. The first one is sent immediately."""
-
-_RUNS_BATCH_SECONDS = 0.1
-_ASKS_SECONDS = 2.0
-_ASKS_SHARE = 20  # rereading pending requests takes at most a twentieth of the time
-
-
-class _TokenCount(NamedTuple):
-    """A run's tokens up to the record `last_seq`, counted when its snapshot had the sequence `snapshot_seq`."""
-
-    snapshot_seq: int = 0
-    last_seq: int = 0
-    tokens: int | None = None
 
 
 class LiveRun:
@@ -276,14 +256,14 @@ class LiveRun:
 
     async def _watch_connection(self) -> None:
         while True:
-            trouble = self._read_error or _trouble(self.book)
+            trouble = self._read_error or trouble_of(self.book)
             if trouble != self.trouble:
                 self.trouble = trouble
                 if trouble:  # otherwise the next refresh updates the views
                     for view in self._views:
                         view.publish(view.troubled())
                 self.mark_changed()
-            await asyncio.sleep(_CONNECTION_SECONDS)
+            await asyncio.sleep(CONNECTION_SECONDS)
 
     async def _saved(self, _: Message) -> None:
         self._snapshot.note_save()
@@ -318,7 +298,7 @@ class LiveRun:
         if run.ended:
             self.trouble = self._read_error
         else:
-            self.trouble = self._read_error or _trouble(self.book)
+            self.trouble = self._read_error or trouble_of(self.book)
         complete = self._caught_up(run.shown)
         started = time.thread_time()
         for view in views:
@@ -356,7 +336,7 @@ class LiveRun:
         return last is None or last in self.records
 
 
-def _trouble(book: Book) -> str:
+def trouble_of(book: Book) -> str:
     trouble = book.core.connection.trouble
     return visible(trouble, 600) if trouble else ""
 
@@ -560,275 +540,3 @@ class LiveChat(LiveView):
             log.debug("run %s: could not read its inputs: %s", self.live.run, error)
             return
         self._seen = run
-
-
-class LiveRuns:
-    """Follows the runs of a book, and notifies its listeners of changes.
-
-    Tokens are counted incrementally, one run at a time, and only for the runs that are shown.
-    """
-
-    def __init__(self, book: Book) -> None:
-        self._book = book
-        self._lines: dict[str, RunLine] = {}
-        self._runs: dict[str, RunSnapshot] = {}
-        self._asks_read: set[str] = set()
-        self._answers_read: set[str] = set()
-        self._asks_took = 0.0
-        self._reading_asks = asyncio.Lock()
-        self._stored: dict[str, int] = {}  # run, of sub-agents too -> the sequence of its snapshot
-        self._counted: dict[str, _TokenCount] = {}
-        self._children: dict[str, set[str]] = {}  # root -> the runs of its sub-agents
-        self._shown: dict[str, None] = {}
-        self._source = DashboardRuns(book.core.connection, self._take)
-        self._incomplete: set[tuple[int, RunQuery]] = set()
-        self._must_recount = False
-        self._trouble = ""
-        self._listeners: dict[int, Callable[[], None]] = {}
-        self._changed = asyncio.Event()
-        self._ready = asyncio.Event()
-        self._following: asyncio.Task[None] | None = None
-
-    async def dashboard(self, limit: int, query: RunQuery) -> Dashboard:
-        """Return the current dashboard. The first call reads the runs."""
-        self._follow()
-        await self._ready.wait()
-        if not self._trouble:
-            await self._complete(limit, query)
-        self.now(limit, query)  # notes which runs are shown
-        # Include pending requests, or a page that reconnects would drop a question that the user is answering.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_ASKS_SECONDS), self._reading_asks:
-                await self._read_asks()
-        return self.now(limit, query)
-
-    def _select(self, limit: int, query: RunQuery) -> Dashboard:
-        return dashboard([*self._lines.values(), *self._source.unread], limit, query, trouble=self._trouble)
-
-    async def _complete(self, limit: int, query: RunQuery) -> None:
-        await self._source.complete(partial(self._select, limit, query))
-
-    async def _read_older(self) -> None:
-        try:
-            if self._must_recount:
-                self._must_recount = False
-                await self._source.recount()
-            while self._incomplete:
-                await self._complete(*self._incomplete.pop())
-        except JournalError as error:
-            log.debug("could not read older runs, will retry: %s", error)
-            self._must_recount = True
-            self._changed.set()
-
-    def now(self, limit: int, query: RunQuery) -> Dashboard:
-        shown = self._select(limit, query)
-        if shown.missing:
-            self._incomplete.add((limit, query))
-            self._changed.set()
-        if query.by == "tokens":  # to be sorted by their tokens, all must be counted
-            wanted = dict.fromkeys(self._lines)
-        else:
-            wanted = dict.fromkeys(line.run for line in shown.lines if not line.size)
-        if not wanted.keys() <= self._shown.keys():
-            self._shown.update(wanted)
-            self._changed.set()
-        return shown
-
-    def settled(self, run: str) -> None:
-        """Reload a run's pending requests, because a user has settled one."""
-        self._asks_read.discard(run)
-        self._changed.set()
-
-    def listen(self, key: int, changed: Callable[[], None]) -> None:
-        """Register `changed` to be called, at a limited rate, whenever a run may have changed."""
-        self._listeners[key] = changed
-        self._follow()
-
-    def forget(self, key: int) -> None:
-        self._listeners.pop(key, None)
-
-    def close(self) -> None:
-        if self._following is not None:
-            self._following.cancel()
-
-    def _follow(self) -> None:
-        if self._following is None or self._following.done():
-            self._following = asyncio.create_task(self._watch(), name="view of the runs")
-            self._following.add_done_callback(report)
-
-    async def _watch(self) -> None:
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._read())
-            group.create_task(self._watch_connection())
-            group.create_task(self._poll_asks())
-            await self._ready.wait()
-            while True:
-                self._changed.clear()
-                await self._read_older()
-                self._notify()
-                async with self._reading_asks:
-                    await self._read_asks()
-                await self._read_answers()
-                await self._count()
-                await self._changed.wait()
-                await asyncio.sleep(_RUNS_BATCH_SECONDS)
-
-    def _notify(self) -> None:
-        for changed in list(self._listeners.values()):
-            changed()
-
-    async def _read(self) -> None:
-        connection = self._book.core.connection
-        reached = 0
-        while not self._ready.is_set():
-            try:
-                reached = await self._source.start()
-                self._ready.set()
-            except JournalError as error:
-                log.debug("could not read the runs: %s", error)
-        async with aclosing(connection.follow(RUNS, connection.names.run("*"), start=reached + 1)) as following:
-            async for stored in following:
-                entry = Entry.of(stored)
-                if self._source.unread and entry.run not in self._stored:
-                    self._must_recount = True
-                self._take(entry)
-
-    def _take(self, stored: Entry) -> None:
-        run = stored.run
-        snapshot = stored.snapshot
-        if stored.seq <= self._stored.get(run, 0):
-            return
-        if snapshot is None:
-            log.warning("run omitted from the dashboard: %s", stored.error)
-            return
-        self._changed.set()
-        if snapshot.parent is not None:  # a sub-agent's is part of its root
-            self._children.setdefault(root_of(run), set()).add(run)
-        elif not has_row(snapshot):
-            self._lines.pop(run, None)
-            self._runs.pop(run, None)
-        else:
-            asks = self._lines[run].asks if run in self._lines else ()
-            self._lines[run] = line_of(snapshot, self._total(run))
-            self._runs[run] = snapshot
-            if asks and self._may_ask(run):  # keep them until they are reloaded: a user may be typing an answer
-                self._update(run, asks=asks)
-            self._asks_read.discard(run)
-            self._answers_read.discard(run)
-        self._stored[run] = stored.seq
-
-    def _update(self, run: str, **fields: object) -> None:
-        line = replace(self._lines[run], **fields)
-        if line != self._lines[run]:
-            self._lines[run] = line
-            self._changed.set()
-
-    def _may_ask(self, run: str) -> bool:
-        snapshot = self._runs[run]
-        if snapshot.ended:
-            return False
-        if snapshot.driver == "cell":
-            return True
-        return run in self._shown and line_of(snapshot).person
-
-    async def _poll_asks(self) -> None:
-        """Poll for pending requests: a question asked in a cell, or one resolved halt of many, changes no snapshot."""
-        while True:
-            took = self._asks_took
-            self._asks_took = 0.0
-            await asyncio.sleep(max(_ASKS_SECONDS, _ASKS_SHARE * took))
-            if self._asks_read:
-                self._asks_read.clear()
-                self._changed.set()
-
-    async def _read_asks(self) -> None:
-        started = time.monotonic()
-        unread: dict[str, RunSnapshot] = {}
-        for run, snapshot in self._runs.items():
-            if run not in self._asks_read and self._may_ask(run):
-                unread[run] = snapshot
-        for run, snapshot in unread.items():
-            if self._runs.get(run) is not snapshot:
-                continue
-            self._asks_read.add(run)
-            try:
-                asks = tuple(await asks_of(self._book.core, snapshot))
-            except AgentbookError as error:
-                log.debug("run %s: could not read its pending requests, will retry: %s", run, error)
-                continue
-            if self._runs.get(run) is snapshot:
-                self._update(run, asks=asks)
-        self._asks_took += time.monotonic() - started
-
-    async def _read_answers(self) -> None:
-        for run in self._shown.keys() - self._answers_read:
-            self._answers_read.add(run)
-            snapshot = self._runs.get(run)
-            if snapshot is None:
-                continue
-            if resting(snapshot):
-                read = newest_answer
-            elif snapshot.status == "completed":
-                read = storage.output_of
-            else:
-                continue
-            try:
-                answer = cast("JsonValue", await read(self._book.core.connection, snapshot, lambda stored: stored))
-            except (AgentbookError, LookupError) as error:  # a conversation may have continued in the meantime
-                answer = f"(could not be read: {error})"
-            if self._runs.get(run) is snapshot:
-                self._update(run, answer=in_one_line(answer))
-
-    async def _watch_connection(self) -> None:
-        while True:
-            trouble = _trouble(self._book)
-            if trouble != self._trouble:
-                self._trouble = trouble
-                self._notify()  # `_watch` may be blocked in a read
-                self._changed.set()
-            await asyncio.sleep(_CONNECTION_SECONDS)
-
-    async def _count(self) -> None:
-        for run in list(self._shown):
-            if run not in self._lines:
-                del self._shown[run]
-                continue
-            for member in self._family(run):
-                counted = self._counted.get(member)
-                stored = self._stored.get(member, 0)
-                if counted is None or counted.snapshot_seq != stored:
-                    try:
-                        await self._count_run(member, stored)
-                    except JournalError as error:
-                        log.debug("run %s: tokens not counted: %s", member, error)
-                        return
-            if run in self._lines:
-                self._update(run, tokens=self._total(run))
-
-    async def _count_run(self, run: str, stored: int) -> None:
-        _, last, total = self._counted.get(run, _TokenCount())
-        connection = self._book.core.connection
-        async for entry in connection.read(JOURNAL, connection.names.journal(run, "*"), start=last + 1):
-            last = entry.seq
-            with storage.unless_unreadable(run):
-                record = decode(entry.data, entry.seq)
-                for child in children_in([record]):  # its snapshot may be in a segment that has not been read
-                    self._children.setdefault(root_of(run), set()).add(child)
-                    self._changed.set()
-                more = tokens(record)
-                if more is not None:
-                    total = (total or 0) + more
-        snapshot = self._runs.get(run)
-        if snapshot is not None and snapshot.driver == "cell" and "agent" in snapshot.labels:
-            turns = await turns_of(connection, snapshot)
-            if turns and self._runs.get(run) is snapshot:
-                self._update(run, turns=turns)
-        self._counted[run] = _TokenCount(stored, last, total)
-
-    def _family(self, run: str) -> list[str]:
-        return [run, *self._children.get(run, ())]
-
-    def _total(self, run: str) -> int | None:
-        amounts = [self._counted[member].tokens for member in self._family(run) if member in self._counted]
-        known = [amount for amount in amounts if amount is not None]
-        return sum(known) if known else None

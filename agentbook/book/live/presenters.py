@@ -15,7 +15,8 @@ from dataclasses import replace
 from agentbook.base import system
 from agentbook.base.errors import JournalUnavailable
 from agentbook.book import Book, Run
-from agentbook.book.live.followers import LiveChat, LiveRun, LiveRuns, LiveTimeline, LiveView
+from agentbook.book.live.book_follower import LiveRuns
+from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline, LiveView
 from agentbook.book.live.graph_presenter import GraphPresenter
 from agentbook.book.live.timeline_presenter import TimelinePresenter
 from agentbook.views import dashboard

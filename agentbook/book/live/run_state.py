@@ -17,11 +17,11 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 from agentbook.views.run_facts import RunFacts
+from agentbook.views.run_head import AT_WORK
 
 POLL_SECONDS = 1.0
 _SAVED_SECONDS = 0.1  # poll this long after a save is announced: it is stored a moment later
 _ANSWER_SECONDS = 0.01
-AT_WORK = ("running", "rolling_back")
 
 
 class SnapshotCache:

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 import agentbook
 from agentbook import AgentbookWarning, OutcomeUnknown, workflow
 from agentbook.base.errors import ResumeHalt, UsageError
-from agentbook.book.live.followers import LiveRuns
+from agentbook.book.live.book_follower import LiveRuns
 from agentbook.book.monitoring.diagnosis import count_runs
 from agentbook.book.monitoring.metrics import MetricsReader
 from agentbook.cli.app import app
