@@ -1,11 +1,9 @@
-"""`EarlierExecutions`: the part of a session that an adapter needs if its loop may be edited between executions."""
-
-# pyright: reportPrivateUsage=false
+"""`EditableSession` and `EarlierExecutions`: what an adapter needs if its loop may be edited between executions."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -14,6 +12,7 @@ from agentbook.adapters import as_steps
 from agentbook.adapters.api import AgentSession
 from agentbook.adapters.calls import AdapterCall
 from agentbook.adapters.session import repetitions
+from agentbook.adapters.session.steps import SessionSteps
 from agentbook.agents.worker.cell_run import HeldCell
 from agentbook.agents.worker.forks import ForkInterceptor
 from agentbook.base import codec
@@ -23,7 +22,7 @@ from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal import block_steps
 from agentbook.durable.journal.approval_requests import approval_id, key_of_approval
-from agentbook.durable.journal.records import ADAPTER, Role
+from agentbook.durable.journal.records import ADAPTER, Role, StepValue
 
 _SAME = "/same"
 """The suffix of the step that names the earlier call whose outcome a call has received."""
@@ -42,6 +41,14 @@ class UnmatchedCall(NamedTuple):
     effect_key: str | None
 
 
+class EditableSession(AgentSession):
+    """A session whose loop may have changed since the journal was written."""
+
+    def earlier_executions(self) -> EarlierExecutions:
+        """Return a new account of the recorded calls, for one execution of the loop."""
+        return EarlierExecutions(self, self._steps, self._requests.recorded)
+
+
 class EarlierExecutions:
     """What a session's journal holds from all versions of its loop, and how much of that this execution has used.
 
@@ -52,15 +59,15 @@ class EarlierExecutions:
         is_partial: set it if the loop has resumed from its own checkpoint. It then continues the latest try.
     """
 
-    def __init__(self, session: AgentSession) -> None:
+    def __init__(self, session: AgentSession, steps: SessionSteps, replies: Mapping[int, StepValue]) -> None:
         self.unmatched: dict[str, UnmatchedCall] = {}
         self.is_partial = False
         self._prompt = ""
         self._session = session
-        self._steps = session._steps
-        self._replies = session._requests.recorded
-        self._names = self._steps.names
-        self._run = self._steps.run
+        self._steps = steps
+        self._replies = replies
+        self._names = steps.names
+        self._run = steps.run
         self._done_keys: set[str | None] = set()
         self._visited: set[str] = set()
         self._unvisited: set[str] = set()
