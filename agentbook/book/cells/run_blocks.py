@@ -221,7 +221,7 @@ async def handle_event(
     run = _run_of(key)
     title = core.written("key", key)
     refuse_in_fork("call book.once(…)", run)
-    delivery = step_call("event", fn, args, policy=CallPolicy(replay=replay), in_cell=True)
+    delivery = step_call("event", fn, args, policy=CallPolicy(replay=replay), with_globals=True)
     if delivery.replay == "unsafe":
         releases = await core.service.acall(count_releases(core.connection, key))
         if releases:

@@ -38,10 +38,10 @@ ARGUMENT = "argument "
 """The prefix of the name of a mutable value that is an argument, or a part of one."""
 
 
-def held_by(function: Callable[..., object], *, in_cell: bool) -> tuple[dict[str, object], dict[str, object]]:
+def held_by(function: Callable[..., object], *, with_globals: bool) -> tuple[dict[str, object], dict[str, object]]:
     """Return the stable and the mutable values that a function captures, each by name.
 
-    With `in_cell`, include the globals that a lambda reads: the variables of a cell's loop are globals.
+    `with_globals` includes the globals that a lambda reads, because the variables of a cell's loop are globals.
     """
     stable: dict[str, object] = {}
     mutable: dict[str, object] = {}
@@ -50,7 +50,7 @@ def held_by(function: Callable[..., object], *, in_cell: bool) -> tuple[dict[str
             name = f"partial {len(stable)}"
             stable[name] = stable_form(name, value, mutable)
         function = cast("Callable[..., object]", function.func)
-    for name, value in _variables(function, in_cell).items():
+    for name, value in _variables(function, with_globals).items():
         if name == "self" or "<" in function.__qualname__:
             stable.update(stable_parts(name, value, _assigned_by(function)))
         if type(value) is dict and getattr(function, "__name__", "") == "<lambda>":  # a row, not a result's container
@@ -113,19 +113,19 @@ def is_serializable(value: object, *, stable: bool = False) -> bool:
     return True
 
 
-def _variables(function: Callable[..., object], in_cell: bool) -> dict[str, object]:
-    """Return the values that a callable captures: `self`, defaults, closure variables and, in a cell, globals."""
+def _variables(function: Callable[..., object], with_globals: bool) -> dict[str, object]:
+    """Return the values that a callable captures: `self`, defaults, closure variables and optionally globals."""
     if not isinstance(function, types.FunctionType):
         owner: object = getattr(function, "__self__", function)
         if isinstance(owner, types.ModuleType | type) or inspect.isroutine(owner):
             return {}
         return {"self": owner}
     is_local = "<" in function.__qualname__
-    if not is_local and not (in_cell and function.__defaults__):
+    if not is_local and not (with_globals and function.__defaults__):
         return {}  # it captures nothing, unless a cell's loop redefines it with other defaults
     code = compiled(function.__code__)
     found = captured_values(function)
-    if in_cell and is_local and function.__module__ == "__main__":
+    if with_globals and is_local and function.__module__ == "__main__":
         found |= {name: function.__globals__[name] for name in code.globals if name in function.__globals__}
     return {name: value for name, value in found.items() if name not in code.assigned}
 

@@ -218,7 +218,7 @@ async def replaying_failure(
         step = run.identify(name, WithRole(fail, Role(kind="internal")), (), {}, CallPolicy(read_only=True))
         await run.runner.perform(step)
 
-    call = step_call(name, fail, (), {}, prefix=run.services.prefix, in_cell=run.services.mode.captures_globals)
+    call = step_call(name, fail, (), {}, prefix=run.services.prefix, with_globals=run.services.mode.captures_globals)
     facts = run.facts
     recorded_error = partial(facts.seen_error, call.name, execution.since)
 

@@ -232,8 +232,8 @@ class StepCall(NamedTuple):
         inner, args, kwargs = _unwrapped(self.function, self.args, self.kwargs)
         if not other or self.agent is not None:
             return self.digest
-        for in_cell in (False, True):
-            stable, mutable = held_by(inner, in_cell=in_cell)
+        for with_globals in (False, True):
+            stable, mutable = held_by(inner, with_globals=with_globals)
             digest, _, stored = _digests(args, kwargs, stable, mutable, keep=True)
             if digest == self.digest:
                 replaced = to_json(stored).replace(own.encode(), other.encode())
@@ -268,7 +268,7 @@ def step_call(
     policy: CallPolicy = STEP.defaults,
     *,
     prefix: str = "",
-    in_cell: bool = False,
+    with_globals: bool = False,
     recorded: Mapping[str, NamedStep] = MappingProxyType({}),
 ) -> StepCall:
     """Validate the arguments of a step. Raise ConfigError if the name, the function or an option is invalid.
@@ -286,7 +286,7 @@ def step_call(
     _check_function(name, inner)
     tool = tool_of(inner)
     policy = _policy_of_step(name, policy, tool, recorded.get(prefix + name))
-    stable, mutable = held_by(inner, in_cell=in_cell)
+    stable, mutable = held_by(inner, with_globals=with_globals)
     effect = None
     if policy.once is not None or (tool is not None and tool.policy.once is not None):
         if policy.repeat:
@@ -414,7 +414,7 @@ def refuse_keyed_compensation(undo: object) -> None:
 def effect_of_event(key: str, function: Function, args: tuple[object, ...]) -> Effect:
     """Return the effect of a `book.once` event. Its key is the sender's, and so may be any string."""
     function, args, kwargs = _unwrapped(function, args, {})
-    captured, _ = held_by(function, in_cell=True)
+    captured, _ = held_by(function, with_globals=True)
     return Effect(key, function_name(function), typed_arguments(function, args, kwargs), captured=captured)
 
 
@@ -510,11 +510,11 @@ def editable(call: StepCall, redactor: Redactor) -> Editable | None:
     return Editable(codec.encode(named_arguments(call, redactor)), parameters)
 
 
-def edited(call: StepCall, changes: Mapping[str, JsonValue], *, in_cell: bool) -> StepCall:
+def edited(call: StepCall, changes: Mapping[str, JsonValue], *, with_globals: bool) -> StepCall:
     """Return a step with the arguments of its approval. Replay still matches the arguments in the code."""
     function, args, kwargs = _unwrapped(call.function, call.args, call.kwargs)
     args, kwargs = approval_edits.with_changes(function, (args, kwargs), changes)
-    new = step_call(call.asked[-LONGEST_NAME:], function, args, kwargs, in_cell=in_cell)
+    new = step_call(call.asked[-LONGEST_NAME:], function, args, kwargs, with_globals=with_globals)
     effect = call.effect
     if effect is not None and (call.policy.once is not None or new.effect is not None):
         changed = _effect(call.policy.once, function, args, kwargs, effect.captured)  # a template follows the edit

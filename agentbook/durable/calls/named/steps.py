@@ -434,7 +434,7 @@ class DurableStep(DurableCall[StepOutcome]):
         answer = self._steps.decisions.get((self.call.name, self.call.digest))
         changes = changed_arguments(answer)
         if changes:
-            self.call = edited(self.call, changes, in_cell=self._steps.services.mode.captures_globals)
+            self.call = edited(self.call, changes, with_globals=self._steps.services.mode.captures_globals)
 
     def _answer_with(self, use: gate.Use) -> None:
         """Replace the step's function with one that only delivers a given outcome."""

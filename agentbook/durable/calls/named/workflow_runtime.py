@@ -171,7 +171,9 @@ class WorkflowRuntime:
         """Validate a step, and find its name in the journal."""
         with_globals = self.services.mode.captures_globals
         prefix = self.services.prefix
-        call = step_call(name, fn, args, kwargs, policy, prefix=prefix, in_cell=with_globals, recorded=self.facts.steps)
+        call = step_call(
+            name, fn, args, kwargs, policy, prefix=prefix, with_globals=with_globals, recorded=self.facts.steps
+        )
         if kwargs:
             refuse_stray_options(f"Step {name!r}", fn, kwargs)
         if saga is not None or is_event:
