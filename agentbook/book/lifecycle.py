@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from agentbook.agents.worker.event_loops import Loops
-from agentbook.agents.worker.task_delivery import TAKEN
+from agentbook.agents.worker.task_routing import TAKEN
 from agentbook.agents.worker.time_limits import has_unsafe_call
 from agentbook.agents.worker.worker import Worker, wait_for_stop
 from agentbook.base import system

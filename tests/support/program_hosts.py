@@ -18,6 +18,7 @@ from pydantic_ai import ToolFailed
 from agentbook import Agent, RetryPolicy, ToolCall, WorkflowContext, handler, sub_agent, tool, workflow
 from agentbook.agents.worker.event_loops import Loops
 from agentbook.agents.worker.task_delivery import TaskDelivery
+from agentbook.agents.worker.task_message import TaskMessage
 from agentbook.agents.worker.who_executes_a_run import KnownCode
 from agentbook.base.errors import AgentbookError, OperationRejected, ResumeHalt, RunHalted, Signal
 from agentbook.base.ids import root_of
@@ -371,7 +372,8 @@ class Process:
         delivery = SimpleNamespace(
             data=dispatch.encode(), delivered=self.world.deliveries + 1, ack=nothing, nak=nothing, in_progress=nothing
         )
-        await _Delivery(self.loops, SETTINGS, "worker", KnownCode("book"), delivery, _always).execute(_TIME_LIMIT)
+        message = TaskMessage(self.world, delivery)
+        await _Delivery(self.loops, SETTINGS, "worker", KnownCode("book"), message, _always).execute(_TIME_LIMIT)
         await asyncio.sleep(0.01)
 
     async def _advance(self, run_id, happened):

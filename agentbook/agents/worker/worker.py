@@ -17,6 +17,7 @@ from pydantic import ValidationError
 from agentbook.agents.authoring import Runnable
 from agentbook.agents.worker.event_loops import Loops, Within
 from agentbook.agents.worker.task_delivery import TaskDelivery, end_waiting
+from agentbook.agents.worker.task_message import TaskMessage
 from agentbook.agents.worker.time_limits import has_unsafe_call
 from agentbook.agents.worker.who_executes_a_run import KnownCode, Owner
 from agentbook.base.errors import FormatVersion
@@ -235,12 +236,13 @@ class Worker:
     def _take(self, message: Delivery, heartbeat: float, *, handed: bool = False) -> None:
         may_continue = partial(self._may_continue, time.monotonic())
         try:
-            delivery = TaskDelivery(self.loops, self._settings, self.name, self.known, message, may_continue)
+            task = TaskMessage(self.loops.service, message)
         except (ValueError, FormatVersion) as error:
             # Leave the message for redelivery to a worker that understands its format.
             log.warning("Cannot decode task %s: %s", message.subject, error)
             self._slots.release()
             return
+        delivery = TaskDelivery(self.loops, self._settings, self.name, self.known, task, may_continue)
         self._begin(delivery, heartbeat, handed)
 
     async def _may_continue(self, taken_at: float, delivery: TaskDelivery, code: Runnable, run: RunSnapshot) -> bool:

@@ -23,7 +23,8 @@ from agentbook.agents.authoring import Handler, Runnable
 from agentbook.agents.worker.event_loops import Loops
 from agentbook.agents.worker.late_results import record_late_result
 from agentbook.agents.worker.task_context import TaskContext
-from agentbook.agents.worker.task_delivery import Settlement, TaskDelivery
+from agentbook.agents.worker.task_delivery import TaskDelivery
+from agentbook.agents.worker.task_message import Settlement, TaskMessage
 from agentbook.agents.worker.turn import Turn
 from agentbook.agents.worker.turn_task import TurnTask
 from agentbook.agents.worker.who_executes_a_run import KnownCode
@@ -61,7 +62,6 @@ from agentbook.gateway.bridge.remote_turn import (
     TaskEnd,
     plain_state,
 )
-from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import ConsumerGone
 from agentbook.jetstream.client.streams import TASKS
 
@@ -122,16 +122,28 @@ class _NoCode(Handler[TaskContext]):
         return ""
 
 
+class _AssignedTask(TaskMessage):
+    """A task that a remote worker has received before, possibly through another process."""
+
+    is_assigned = True
+
+    def is_done(self, snapshot: RunSnapshot) -> bool:
+        is_running = snapshot.step.status == "running" and not snapshot.ended and not snapshot.suspended
+        if is_running:
+            return False  # the worker may bring a result, and a later dispatch stops it only by its claim
+        return super().is_done(snapshot)
+
+
 class RemoteDelivery(TaskDelivery):
     """The delivery of a task for a remote worker. `assigned` is True once the worker has received the task."""
 
     remote = True
 
     def __init__(self, loops: Loops, ticket: Ticket, *, assigned: bool) -> None:
-        message = loops.service.decode_delivery(ticket.delivery.encode())
+        delivery = loops.service.decode_delivery(ticket.delivery.encode())
+        message = (_AssignedTask if assigned else TaskMessage)(loops.service, delivery)
         super().__init__(loops, loops.service.settings, ticket.worker, KnownCode(loops.book), message)
         self.assigned = assigned
-        self._adopted = assigned
         self._ticket = ticket
         self._remote_turn: RemoteTurn | None = None
         self._requests: asyncio.Queue[tuple[Work[Any], asyncio.Future[Any]]] = asyncio.Queue()
@@ -189,7 +201,7 @@ class RemoteDelivery(TaskDelivery):
                 if not answer.done():
                     answer.set_result(result)
             if not turn.ended:
-                await self._message.in_progress()
+                await self._message.delivery.in_progress()
 
     async def _confirm(self, turn: Turn) -> None:
         """Raise a signal if this holder is obsolete. The previous request may have gone to another gateway."""
@@ -210,18 +222,9 @@ class RemoteDelivery(TaskDelivery):
             await turn.journal()
 
     async def _code_for(self, current: Versioned, handed: bool) -> Runnable | Settlement:
-        if self._adopted or (current.snapshot.by_name and current.snapshot.pin is None):
+        if self._message.is_assigned or (current.snapshot.by_name and current.snapshot.pin is None):
             return _NoCode(self._ticket.agent, lambda _: self._serve(self.turn))
         return await super()._code_for(current, handed)
-
-    def _is_done(self, snapshot: RunSnapshot) -> bool:
-        is_running = snapshot.step.status == "running" and not snapshot.ended and not snapshot.suspended
-        if self._adopted and is_running:
-            return False  # the worker may bring a result, and a later dispatch stops it only by its claim
-        return super()._is_done(snapshot)
-
-    async def _holder_shows_up(self, connection: Connection) -> bool:
-        return not self._adopted and await super()._holder_shows_up(connection)
 
     async def _task(self, snapshot: RunSnapshot) -> TurnTask:
         # The input is not decoded: its classes need not be known here.

@@ -357,7 +357,7 @@ def test_a_sub_agent_under_a_claimed_root_claims_nothing_and_asks_no_model(book,
         left -= reached.name == failpoint
         if left == 0:
             failpoints.set_hook(None)
-            fenced.extend(holder._message for holder in list(book.core.worker._deliveries))
+            fenced.extend(holder._message.delivery for holder in list(book.core.worker._deliveries))
             successor = JournalRequest(Place("r", "agent", 0, 1), dispatch=1, delivery=2, worker="a successor", code="")
             book.core.service.submit(open_journal(book.core.connection, successor, Limits())).result(DEADLINE)
 

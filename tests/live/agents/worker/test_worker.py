@@ -219,11 +219,11 @@ def test_a_redelivery_does_not_fence_a_live_holder(book, monkeypatch, caplog):
         return "slow"
 
     monkeypatch.setattr(liveness, "SILENCE", NEVER)  # a slow reply must not count as none
-    caplog.set_level("INFO", "agentbook.agents.worker.task_delivery")
+    caplog.set_level("INFO", "agentbook.agents.worker.holder_probes")
     run = book.start(Agent("sleeper", model=ScriptedModel([ToolCall("slow"), DONE]), tools=[slow]), "hi")
     assert started.wait(DEADLINE)
     (holder,) = book.core.worker._deliveries
-    book.core.service.call(holder._message.nak)
+    book.core.service.call(holder._message.delivery.nak)
     wait_until(lambda: "skipped delivery" in caplog.text or kinds(run).count("claim") > 1)
     go.set()
     assert run.wait() == DONE

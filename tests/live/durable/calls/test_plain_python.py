@@ -19,7 +19,7 @@ from support.deadlines import DEADLINE, NEVER
 from support.processes import environment, python, wait_until
 
 from agentbook import Agent, RetryPolicy, RunWaiting, ScriptedModel, ToolCall, handler, tool, workflow
-from agentbook.agents.worker import task_delivery
+from agentbook.agents.worker import task_routing
 from agentbook.base.errors import AgentbookError, OutcomeUnknown, Paused, RunCancelledError, SagaAborted
 from agentbook.base.settings import Settings
 from agentbook.book.runtime.definitions import first_snapshot
@@ -501,7 +501,7 @@ def test_a_process_that_exits_during_a_wait_runs_no_finally_block(settings, end)
 
 @pytest.mark.rule("waiting-code-stays-suspended")
 def test_a_run_continues_in_place_in_its_host_although_another_worker_is_available(new_book, monkeypatch):
-    monkeypatch.setattr(task_delivery, "_HANDOVER_TIMEOUT", NEVER)
+    monkeypatch.setattr(task_routing, "_HANDOVER_TIMEOUT", NEVER)
     passes = []
 
     @workflow()
