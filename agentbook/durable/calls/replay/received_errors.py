@@ -34,8 +34,8 @@ class ReceivedErrors:
 
     Attributes:
         raised: the step errors, by `id`. If one leaves the code, `escaped_errors.py` finds its record here.
-        has_key: True if the code has read an idempotency key after an error. In
-            ``except Declined: post(key=run.key("invoice")); raise`` that is the only trace of a fallback.
+        has_key: True if the code has read an idempotency key after an error. An error that only caused an alert on its
+            way out is retried, but not if a safe step with ``run.key("wallet")`` may have paid in the meantime.
     """
 
     __slots__ = ("_observed", "_unpinned", "has_key", "raised")

@@ -98,6 +98,29 @@ async def test_an_error_is_pinned_by_a_safe_fallback_that_has_an_idempotency_key
     assert (bank.charged, truck.charged) == (["wallet"], ["parcel"])
 
 
+@pytest.mark.rule("a-fallback-pins-the-error")
+@pytest.mark.parametrize(("has_fallback", "charged"), [(True, ["wallet"]), (False, ["card"])])
+def test_an_error_that_leaves_the_code_after_an_alert_stays_pinned_if_a_key_was_read(book, has_fallback, charged):
+    bank = Bank("card")
+
+    @workflow()
+    async def checkout(run, _):
+        try:
+            await run.step("card", bank.charge, "card")
+        except ValueError:
+            await run.step("alert", str, "declined")
+            if has_fallback:
+                await run.step("wallet", lambda _: bank.charge("wallet"), run.key("wallet"), replay="safe")
+            raise
+
+    run = book.start(checkout)
+    halted(run, "card")
+    run.resume()
+    with suppress(RunHalted):
+        run.wait(DEADLINE)
+    assert bank.charged == charged
+
+
 async def test_a_task_takes_the_options_of_a_step(book):
     bank = Bank("card")
 
