@@ -12,7 +12,7 @@ from pathlib import Path
 import nbformat
 import pytest
 from support.deadlines import DEADLINE, NEVER
-from support.tiers import EXHAUSTIVE
+from support.tiers import EXHAUSTIVE, slow
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
@@ -25,7 +25,10 @@ NBVAL = [
     f"--nbval-cell-timeout={DEADLINE}",
     f"--nbval-sanitize-with={HERE / 'nbval.cfg'}",
 ]
-ROUNDS = 2 if EXHAUSTIVE else 1
+NAMES = sorted(path.name for path in HERE.glob("*.ipynb"))
+ONCE = [(name, "once") for name in NAMES]
+TWICE = [slow(name, "twice") for name in NAMES if EXHAUSTIVE or name.startswith("01_")]
+"""These execute their cells twice in one kernel."""
 
 
 def python(folder: Path, *arguments: str) -> None:
@@ -59,13 +62,13 @@ def folder(tmp_path_factory):
 
 @pytest.mark.timeout(5 * DEADLINE)  # each cell has its own deadline
 @pytest.mark.rule("a-started-call-outlives-the-fence")  # notebook 12 asserts it
-@pytest.mark.parametrize("name", sorted(path.name for path in HERE.glob("*.ipynb")) * ROUNDS)
-def test_run_all_shows_what_is_saved_the_first_and_the_second_time(folder, name):
+@pytest.mark.parametrize(("name", "how_often"), [*ONCE, *TWICE])
+def test_run_all_shows_what_is_saved(folder, name, how_often):
     notebook = nbformat.read(folder / name, as_version=4)
     if os.environ.get("AGENTBOOK_LIBRARIES"):  # the skipped cells need the libraries of `make soak NAME=libraries`
         for cell in notebook.cells:
             cell.metadata.tags = [tag.replace("-skip", "-ignore-output") for tag in cell.metadata.get("tags", ())]
-    if EXHAUSTIVE or name.startswith("01_"):
+    if how_often == "twice":
         notebook.cells += [nbformat.from_dict({**cell, "id": f"again-{cell.id}"}) for cell in notebook.cells]
-    nbformat.write(notebook, folder / f"twice-{name}")
-    python(folder, "-m", "pytest", "-qx", "--color=no", "-p", "nbval.plugin", *NBVAL, f"twice-{name}")
+    nbformat.write(notebook, folder / f"{how_often}-{name}")
+    python(folder, "-m", "pytest", "-qx", "--color=no", "-p", "nbval.plugin", *NBVAL, f"{how_often}-{name}")
