@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import random
 import re
 import runpy
 import shutil
@@ -80,14 +81,14 @@ def _interleave_folders(config, items):
     the short files of `unit` and `live`, so that no worker is left running a long one alone.
     """
     folders = defaultdict(list)
-    for path in dict.fromkeys(item.path for item in items):
+    for path in sorted({item.path for item in items}):
         folders[path.relative_to(config.rootpath).parts[1]].append(path)
     start = {
         path: number / len(paths) * (1.0 if folder in ("unit", "live") else 0.8)
         for folder, paths in folders.items()
         for number, path in enumerate(paths)
     }
-    items.sort(key=lambda item: start[item.path])
+    items.sort(key=lambda item: (start[item.path], item.path))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -318,4 +319,8 @@ def pytest_runtest_makereport(item, call):
 def pytest_make_collect_report(collector):
     report = yield
     _refuse(report)
+    if isinstance(collector, pytest.Directory) and hasattr(collector.config, "workerinput"):
+        # In a new environment, workers that import in the same order would each compile every module. This way they
+        # find each other's bytecode. `_interleave_folders` restores a common order.
+        random.Random(collector.config.workerinput["workerid"]).shuffle(report.result)
     return report
