@@ -183,7 +183,6 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         self._slots = slots
         self.name = prepared.call.name
         self.policy = prepared.policy
-        self._may_not_repeat = self.policy.replay == "unsafe" or prepared.transactional
         self._how: How = "ran"
         self._why_unknown = DIED
         self._key = ""
@@ -191,6 +190,10 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         if isinstance(decision, (Admitted, replay_by_position.DeniedCall)):
             self._key = decision.key
             self._intent = decision.intent
+
+    @property
+    def _may_not_repeat(self) -> bool:
+        return self.policy.replay == "unsafe" or self._prepared.transactional
 
     @property
     def _past(self) -> PastCall:
