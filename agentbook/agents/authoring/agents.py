@@ -20,7 +20,7 @@ from agentbook.base.codec.annotations import output_type_error
 from agentbook.base.errors import ConfigError, InvalidOutput, UsageError
 from agentbook.base.ids import check_name
 from agentbook.base.wrappers import ForeignAgent, wrap_foreign
-from agentbook.durable.calls.call_policy import Reconcile, refusing_other_options
+from agentbook.durable.calls.call_policy import CallPolicy, Reconcile, refusing_other_options
 from agentbook.durable.calls.code_fingerprints import Declared
 from agentbook.durable.calls.tool_call_types import function_name
 from agentbook.durable.journal.model_requests import credentials_of
@@ -431,6 +431,9 @@ class SubAgent(Tool[..., object]):
             raise ConfigError(f"Sub-agent {name} needs a description, which the model uses to decide when to call it.")
         super().__init__(delegate, replay="safe", name=name, description=description)
         self.agent = agent
+
+    def _copy(self, policy: CallPolicy) -> SubAgent:
+        raise ConfigError(f"Sub-agent {self.name} cannot apply the options of a call. Give them to its own tools.")
 
     def __reduce__(self) -> tuple[object, ...]:
         return SubAgent, (self.name, self.description, self.agent)

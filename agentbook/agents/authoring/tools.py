@@ -131,6 +131,27 @@ class Tool(DeclaredTool, Generic[P, R]):
             self.compensation = Compensation(policy.compensate, self.name, self.function, arguments)
         self.policy = policy
 
+    def with_options(self, **options: Any) -> Tool[P, R]:
+        """Return a copy of the tool in which some options are replaced. The others stay, such as its effect key.
+
+        Raises:
+            ConfigError: An option is unknown or invalid.
+
+        Example:
+            >>> @tool(once="refund:{order}", approve=True)
+            ... def refund(order: int) -> str:
+            ...     return "refunded"
+            >>> refund.with_options(approve=False).once
+            'refund:{order}'
+        """
+        unknown = sorted(options.keys() - OPTIONS)
+        if unknown:
+            raise ConfigError(f"Tool {self.name}: {unknown[0]}= is not an option of a call.")
+        return self._copy(self.policy._replace(**options).checked(TOOL, f"Tool {self.name}"))
+
+    def _copy(self, policy: CallPolicy) -> Tool[P, R]:
+        return Tool(self.function, name=self.name, description=self.description, **policy.as_tool_options())
+
     def _read_signature(self) -> Signature:
         return Signature(self.function, self.name)
 

@@ -80,6 +80,9 @@ class MCPTool(Tool[..., object]):
     def _read_signature(self) -> Signature:
         return _SchemaSignature(self._listed.input_schema, self.name)
 
+    def _copy(self, policy: CallPolicy) -> MCPTool:
+        return MCPTool(self._server, self._listed, self._prefix, policy)
+
     def __reduce__(self) -> tuple[object, ...]:
         return MCPTool, (self._server, self._listed, self._prefix, self.policy)
 

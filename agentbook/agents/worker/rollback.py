@@ -16,7 +16,7 @@ from agentbook.base.errors import JournalError, Paused, RollingBack
 from agentbook.base.notices import RETURNED_BUT
 from agentbook.durable.calls.named.saga import compensate_all, compensation_halt, shielded
 from agentbook.durable.calls.reconcilers import reconciled
-from agentbook.durable.calls.tool_call_types import ToolCall, compensation_binding
+from agentbook.durable.calls.tool_call_types import ToolCall, plain_binding
 from agentbook.durable.journal import saga_compensation
 from agentbook.durable.journal.fold import DIED, PastCall
 from agentbook.durable.journal.payloads import filled
@@ -78,7 +78,7 @@ async def agent_undone(turn: Turn, agent: BaseAgent, sub_agents: SubAgents) -> N
             assert turn.task.undoing is not None, "it is rolled back"
             await sub_agents.undo(intent, turn.task.undoing)
             return
-        binding = compensation_binding(journal.writer, intent.key, intent)
+        binding = plain_binding(journal.writer, f"{intent.key}.undo", intent)
         call = ToolCall(intent.name, intent.input, intent.call_id, binding=binding)
         await agent.toolbox[intent.name].undo(intent.input, await _value(turn, made), call)
 

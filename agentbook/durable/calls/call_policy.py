@@ -90,8 +90,11 @@ class CallPolicy(NamedTuple):
         if fault:
             raise ConfigError(f"{caller}: {fault}")
         for option, advice in route.refused.items():
-            if getattr(self, option) != getattr(route.defaults, option):
-                raise ConfigError(f"{caller}: {route.name} cannot apply {option}=. {advice}")
+            default = getattr(route.defaults, option)
+            if getattr(self, option) != default:
+                raise ConfigError(
+                    f"{caller}: {route.name} cannot apply {option}=. {advice}{_how_to_drop(option, default)}"
+                )
         return self
 
     def _fault(self, route: Route) -> str:
@@ -122,8 +125,8 @@ class CallPolicy(NamedTuple):
         """
         if self.replay == "safe" and tool.replay == "unsafe":
             raise ConfigError(
-                f"{caller}: the tool is unsafe, so its call cannot be safe or read-only. Declare that with @tool, or "
-                "pass the tool's `.function`, which has no options."
+                f"{caller}: the tool is unsafe, so its call cannot be safe or read-only. Remove the option, or "
+                "declare it with @tool."
             )
         inherited = tool.given(TOOL)
         may_become_safe = self.replay is DEFAULT_REPLAY and self.once is None
@@ -133,6 +136,12 @@ class CallPolicy(NamedTuple):
 
 
 OPTIONS = frozenset(CallPolicy._fields)
+
+
+def _how_to_drop(option: str, default: object) -> str:
+    if option in _ONLY_STEPS:
+        return ""
+    return f" Of a @tool, pass the copy `.with_options({option}={default})`, which keeps its other options."
 
 
 def _is_duration(seconds: object) -> bool:
@@ -159,13 +168,13 @@ class Route(NamedTuple):
 
 
 _ONLY_STEPS: dict[str, str] = dict.fromkeys(("repeat", "unknown_on", "failed_on"), "It is an option of `run.step`.")
-_NO_SAGA = {"compensate": "Give the tool to an Agent, or to `saga.do`."}
+_NO_SAGA = {"compensate": "Only an Agent and `saga.do` roll back."}
 
 STEP = Route(
     "a step",
     CallPolicy(),
     get_args(StepOnUnknown),
-    {"approve": "Ask with `await run.ask(…)`, and pass the tool's `.function` to the step."},
+    {"approve": "Ask with `await run.ask(…)` before the step."},
     reconciles_when_safe=True,
     hint=" Use functools.partial to pass an argument of that name to the function.",
 )

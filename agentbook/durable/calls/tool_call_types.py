@@ -32,10 +32,8 @@ from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import (
     ErrorInfo,
     Interruption,
+    Record,
     Replay,
-    StepAttempt,
-    StepError,
-    StepValue,
     ToolIntent,
     ToolResult,
 )
@@ -231,7 +229,9 @@ class ToolCall:
     def _invoke(self, method: str, /, *args: object, **kwargs: object) -> Awaitable[object]:
         inside = self._bound(method).inside
         if inside is None:
-            raise UsageError(f"call.{method} is available only when a book or a worker runs the tool.")
+            raise UsageError(
+                f"call.{method} is available only when a book or a worker runs the tool, and not as a step."
+            )
         return inside.invoke(method, *args, **kwargs)
 
     def _bound(self, attribute: str) -> Binding:
@@ -305,6 +305,11 @@ class DeclaredTool(Declared, ABC):
     function: Callable[..., object]
     policy: CallPolicy
 
+    @property
+    @abstractmethod
+    def wants_call(self) -> bool:
+        """True if the function declares ``call: ToolCall``."""
+
     @abstractmethod
     def prepare(self, call: ToolCall) -> PreparedCall:
         """Return a call of this tool for `TurnJournal.tools`."""
@@ -327,18 +332,22 @@ def tool_of(function: object) -> DeclaredTool | None:
     return cast("DeclaredTool", inner) if issubclass(type(inner), DeclaredTool) else None
 
 
-def compensation_binding(writer: Writer, key: str, start: ToolIntent | StepAttempt | StepValue | StepError) -> Binding:
-    """Return the context of the compensation of the call `key`, whose first record is `start`."""
+def plain_binding(writer: Writer, key: str, start: Record | None) -> Binding:
+    """Return the context of a compensation, or of a tool that is a step. Neither can emit, ask or sleep.
+
+    Args:
+        start: the first record of the call; None for a safe step that is in flight.
+    """
 
     async def emit(chunk: object) -> None:
-        raise UsageError(f"The compensation of {start.name} cannot emit partial output, but emitted {chunk!r:.80}.")
+        raise UsageError(f"A step or a compensation cannot emit partial output, but {key} emitted {chunk!r:.80}.")
 
     return Binding(
-        run=start.run,
-        iteration=start.iteration,
+        run=writer.place.run,
+        iteration=writer.place.iteration if start is None else start.iteration,
         position=start.position if isinstance(start, ToolIntent) else 0,
-        key=f"{key}.undo",
-        intent=start.seq,
+        key=key,
+        intent=0 if start is None else start.seq,
         emit=emit,
         book=writer.book,
         fence=lambda: writer.claimed_at,

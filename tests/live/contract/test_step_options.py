@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from support.deadlines import DEADLINE
 
-from agentbook import AgentbookWarning, ConfigError, OutcomeUnknown, ResumeHalt, handler, tool, workflow
+from agentbook import AgentbookWarning, ConfigError, OutcomeUnknown, ResumeHalt, ToolCall, handler, tool, workflow
 
 
 class Bank:
@@ -150,3 +150,29 @@ def test_a_function_receives_an_argument_that_has_the_name_of_an_option_only_if_
     assert run_step(book, review, approve=True).wait() is True
     assert "cannot apply approve=" in run_step(book, lambda **fields: fields, approve=True).wait()
     assert run_step(book, partial(dict, approve=True)).wait() == {"approve": True}
+
+
+def test_a_copy_without_a_refused_option_keeps_the_effect_key(book):
+    bank = Bank()
+
+    @tool(once="refund:{order}", approve=True)
+    def refund(order: int) -> int:
+        return bank.charge()
+
+    assert "`.with_options(approve=False)`" in run_step(book, refund, 42).wait()
+    assert [run_step(book, refund.with_options(approve=False), 42).wait() for _ in range(2)] == [1, 1]
+    assert refund.approve is True
+
+
+@pytest.mark.parametrize("options", [{"replay": "unsafe"}, {"replay": "safe"}, {"once": "pay:{order}"}])
+@pytest.mark.rule("an-option-applies-or-is-refused")
+def test_a_tool_that_is_a_step_receives_its_call_with_the_key_of_the_step(book, options):
+    @workflow()
+    async def checkout(run, _):
+        @tool(**options)
+        def pay(order: int, *, call: ToolCall) -> list[object]:
+            return [call.input, call.key == run.key("pay"), call.fencing_token == run.fencing_token]
+
+        return await run.step("pay", pay, 42)
+
+    assert book.start(checkout).wait() == [{"order": 42}, True, True]

@@ -34,7 +34,7 @@ from agentbook.base.halt_messages import handle_code
 from agentbook.base.ids import step_key
 from agentbook.durable.calls.call_policy import DEFAULT_REPLAY, CallPolicy, Reconcile
 from agentbook.durable.calls.effect_naming import Once
-from agentbook.durable.calls.named.step_functions import StepCall, refuse_keyed_compensation, tool_arguments
+from agentbook.durable.calls.named.step_functions import StepCall, refuse_keyed_compensation, tool_arguments, tool_input
 from agentbook.durable.calls.named.step_functions import call as call_function
 from agentbook.durable.calls.named.steps import Steps
 from agentbook.durable.calls.pausing import PauseCoordinator, UsageChecks
@@ -45,7 +45,7 @@ from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
 from agentbook.durable.calls.replay.replay_order import START_TICKS, yield_to_loop
 from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.calls.scopes import Scope
-from agentbook.durable.calls.tool_call_types import DeclaredTool, ToolCall, compensation_binding, function_name, tool_of
+from agentbook.durable.calls.tool_call_types import DeclaredTool, ToolCall, function_name, plain_binding, tool_of
 from agentbook.durable.journal import saga_compensation
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.error_outcomes import ErrorTypes
@@ -305,10 +305,9 @@ class Sagas:
         """Run the compensation that a step's tool declares, with the arguments that it has in an `Agent`."""
         writer = self.journal.writer
         key = step_key(self.id, writer.place.step, call.name)
-        binding = compensation_binding(writer, key, self.named.facts.steps[call.name].first_record)
-        arguments = tool_arguments(call, tool)
-        own_call = ToolCall(tool.name, codec.plain(codec.encode(arguments, "input")), binding=binding)
-        await tool.run_compensation(arguments, codec.encode(result), own_call)
+        binding = plain_binding(writer, f"{key}.undo", self.named.facts.steps[call.name].first_record)
+        own_call = ToolCall(tool.name, tool_input(call, tool), binding=binding)
+        await tool.run_compensation(tool_arguments(call, tool), codec.encode(result), own_call)
 
     def check_outside(self, tool: str) -> None:
         """Raise ConfigError if a saga's block encloses an unsafe tool call: a rollback knows only steps."""

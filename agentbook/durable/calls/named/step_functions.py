@@ -33,7 +33,7 @@ from agentbook.durable.calls.run_services import AgentLike
 from agentbook.durable.calls.scopes import CallScope
 from agentbook.durable.calls.step_identity import ARGUMENT, held_by, is_serializable, stable_form, without_partial
 from agentbook.durable.calls.step_roles import WithRole
-from agentbook.durable.calls.tool_call_types import DeclaredTool, function_name, is_async, tool_of
+from agentbook.durable.calls.tool_call_types import Binding, DeclaredTool, ToolCall, function_name, is_async, tool_of
 from agentbook.durable.journal.approval_requests import argument_lines
 from agentbook.durable.journal.error_outcomes import ErrorTypes
 from agentbook.durable.journal.fold import NamedStep
@@ -385,13 +385,18 @@ def typed_arguments(function: Function, args: Sequence[object], kwargs: Mapping[
     return typed_by_function(function, {**positional, **kwargs})
 
 
-def function_to_call(call: StepCall) -> Function:
-    """Return a step's function. The step applies the options of a tool, and so calls the tool's plain function."""
-    tool = tool_of(call.function)
-    if tool is None:
-        return call.function
+def function_of_tool(call: StepCall, tool: DeclaredTool, binding: Binding) -> Function:
+    """Return the plain function of a step's tool, whose options the step applies. Bind its ``call`` parameter."""
     _, args, kwargs = _unwrapped(call.function, (), {})
+    if tool.wants_call and "call" not in tool_arguments(call, tool):
+        kwargs = {**kwargs, "call": ToolCall(tool.name, tool_input(call, tool), binding=binding)}
     return functools.partial(tool.function, *args, **kwargs)
+
+
+def tool_input(call: StepCall, tool: DeclaredTool) -> JsonValue:
+    """Return `tool_arguments` as JSON, as a model would give them. Those that cannot be serialized are left out."""
+    arguments = {name: value for name, value in tool_arguments(call, tool).items() if is_serializable(value)}
+    return codec.plain(codec.encode(arguments, "input"))
 
 
 def tool_arguments(call: StepCall, tool: DeclaredTool) -> dict[str, object]:

@@ -47,12 +47,12 @@ from agentbook.durable.calls.named.step_functions import (
     StepCall,
     edited,
     fields_of_self,
-    function_to_call,
+    function_of_tool,
     has_changed_arguments,
     is_argument,
     shown_arguments,
     shown_input,
-    tool_arguments,
+    tool_input,
 )
 from agentbook.durable.calls.named.step_tasks import InFlightStep, StepOutcome, recorded_outcome
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
@@ -63,7 +63,7 @@ from agentbook.durable.calls.replay.replay_check import ReplayCheck
 from agentbook.durable.calls.replay.replay_order import yield_to_loop
 from agentbook.durable.calls.run_services import AgentsPort, RunServices
 from agentbook.durable.calls.step_roles import step_span
-from agentbook.durable.calls.tool_call_types import function_name, tool_of
+from agentbook.durable.calls.tool_call_types import function_name, plain_binding, tool_of
 from agentbook.durable.journal.approval_requests import changed_arguments, verdict
 from agentbook.durable.journal.error_outcomes import classify
 from agentbook.durable.journal.fenced_writer import Before
@@ -128,6 +128,16 @@ class Steps:
         if step and step.marker and step.marker.once:
             return step.marker.once.outside
         return self.key(name)
+
+    def function_of(self, call: StepCall) -> Function:
+        """Return the function to call for a step that has started."""
+        tool = tool_of(call.function)
+        if tool is None:
+            return call.function
+        place = self.writer.place
+        step = self.facts.steps.get(call.name)
+        binding = plain_binding(self.writer, step_key(place.run, place.step, call.name), step.marker if step else None)
+        return function_of_tool(call, tool, binding._replace(once=self.started_key(call.name)))
 
     def value(self, call: StepCall) -> object:
         """Return a step's recorded value, decoded as the return type of its function."""
@@ -617,7 +627,7 @@ class DurableStep(DurableCall[StepOutcome]):
             request = call.described.request_parts(call.args, call.kwargs)
         with step_span(call.name, call.described, call.policy.replay, redact) as span:
             started = perf_counter()
-            function = substituted(function_to_call(call), call, self._services.prefix)
+            function = substituted(self._steps.function_of(call), call, self._services.prefix)
             result = await self._running.call(function, call.args, call.kwargs, call.policy.timeout, self.on_late)
             if call.described is not None and call.role != "tool":
                 role = call.described.with_request(request).ended(result.value, result.error, ms_since(started))
@@ -756,7 +766,7 @@ class DurableStep(DurableCall[StepOutcome]):
         timeout = None
         tool = tool_of(call.function)
         if tool is not None and reconcile is tool.policy.reconcile:
-            arguments = codec.plain(codec.encode(tool_arguments(call, tool), "input"))
+            arguments = tool_input(call, tool)
             timeout = tool.policy.timeout
         reconcile = substituted(reconcile, call, self._services.prefix, "reconcile")
         key = self._steps.started_key(call.name)
