@@ -12,6 +12,7 @@ from support.processes import environment
 
 from agentbook import Agent, ScriptedModel, Settings, ToolCall, handler, tool
 from agentbook.base.errors import UsageError
+from agentbook.book import open as open_book
 from agentbook.jetstream.client.refusals import NotConnected
 
 
@@ -268,3 +269,17 @@ async def test_a_task_that_waits_for_an_unsafe_result_ends_when_the_book_closes(
     ended, _ = await asyncio.wait([charge, rest], timeout=DEADLINE)
     await asyncio.gather(*ended, return_exceptions=True)
     assert ended == {charge, rest}
+
+
+def test_a_book_that_fails_to_open_leaves_no_thread_running(settings):
+    class Clockless:
+        """A waker that fails when it is installed, which is after both loops have connected."""
+
+    before = set(threading.enumerate())
+    with pytest.raises(AttributeError, match="clock"):
+        open_book(settings=settings, waker=Clockless())
+    started = set(threading.enumerate()) - before
+    loops = [thread for thread in started if thread.name in ("agentbook-service", "agentbook-user")]
+    for thread in loops:
+        thread.join(DEADLINE)
+    assert not [thread for thread in loops if thread.is_alive()]
