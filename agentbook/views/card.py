@@ -73,7 +73,7 @@ def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: 
     head = timeline.head
     over = head.status in TERMINAL
     if asks:
-        state = "needs you"
+        state = words.joined("needs you", head.held)
     elif head.tone == "busy" or (explained and over):
         state = head.headline.partition(" · ")[0]
     else:

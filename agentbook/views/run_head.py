@@ -34,6 +34,7 @@ class Head:
         since: when the current activity started (RFC 3339); None unless the run is running.
         journal: the number of records.
         spent: the tokens and cost of the run's own model requests, if any were reported.
+        held: what a held call of a paused run waits for; empty if none does.
         seconds: the time for which processes have worked on the run, without its waits.
     """
 
@@ -49,6 +50,7 @@ class Head:
     spent: str | None = None
     title: str = ""
     seconds: float = 0.0
+    held: str = ""
 
     def to_html(self) -> str:
         name = f"<b><bdi>{escape(self.title or self.run)}</bdi></b>"
@@ -113,6 +115,7 @@ class HeadBuilder:
             spent=words.spent(tokens, self._spent.cost) or None,
             title=title,
             seconds=self._worked_ms / 1000,
+            held=_held(facts) if status == "waiting" else "",
         )
 
     def _run_id(self, facts: RunFacts) -> str:
@@ -196,6 +199,8 @@ class HeadBuilder:
 
     def _reason(self, status: str, label: str, facts: RunFacts) -> str:
         wait = facts.step.wait
+        if label == words.NEEDS_ANSWER and wait and wait.reason:
+            return words.joined(label, _held(facts))
         if label == words.NEEDS_ANSWER and wait and wait.until:
             return f"{label} · until {words.instant(wait.until)}"
         if label == "waiting":
@@ -231,6 +236,13 @@ class HeadBuilder:
             unknown = words.calls_to_check(self._history.unknown_calls())
         redacted = words.redactions(merged_redactions(facts.redacted, self._redacted))
         return words.joined(unknown, words.skipped_steps(self._skipped), redacted) or None
+
+
+def _held(facts: RunFacts) -> str:
+    wait = facts.step.wait
+    if wait is None or not wait.reason:
+        return ""
+    return f"a call waits for {visible(wait.reason, 300)}"
 
 
 def paused(pause: Pause, history: History) -> str:

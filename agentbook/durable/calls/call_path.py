@@ -41,7 +41,7 @@ class DurableCall(ABC, Generic[Outcome]):
     A phase returns an outcome or a `Hold` to end the pass, or None to continue with the next phase.
 
     Attributes:
-        name: the name of the tool or step, as the user's code or the model gives it.
+        name: the name of the tool, on every route. For a step that calls no tool, its name in the code.
         policy: the call's options.
         is_answered: True if a given outcome replaces the function, as in a fork. The call then has no effect.
         on_late: receives a value that this turn can no longer record (internals/calls.md, Late results). `execute`
@@ -85,16 +85,17 @@ class DurableCall(ABC, Generic[Outcome]):
     async def record_intent(self) -> Outcome | Hold | None:
         """Take the call's effect key, if it has one, and record that the call starts.
 
-        Every route comes here just before a call starts, so this is the place to return a `Hold` that delays the start.
+        Every route comes here just before a call starts.
         """
-        if self.is_answered:
+        if self.is_answered or self.is_resumed():
             return await self.start()
+        # This is a new start of the function. To delay it, return a `Hold` here.
         effect = self.effect_to_take()
         if effect is None:
             return await self.start()
         taken = await effect_keys.begin(self.writer, effect, self.write_intent)
         if isinstance(taken, effect_keys.Busy):
-            await self.record_wait(taken.duplicate)
+            await self.record_key_wait(taken.duplicate)
             return taken.hold
         if isinstance(taken, effect_keys.Duplicate):
             return await self.start_as_duplicate(taken)
@@ -130,7 +131,11 @@ class DurableCall(ABC, Generic[Outcome]):
         """Run the phases after the admission. By default they run in the caller's task, and are cancelled with it."""
         return run()
 
-    async def record_wait(self, duplicate: effect_keys.Duplicate) -> None:
+    def is_resumed(self) -> bool:
+        """Return whether this holder has started the call before, as when a remote worker repeats its request."""
+        return False
+
+    async def record_key_wait(self, duplicate: effect_keys.Duplicate) -> None:
         """Record that the call waits for its effect key. By default, a waiting call has no record."""
 
     @abstractmethod

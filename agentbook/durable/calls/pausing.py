@@ -394,14 +394,15 @@ class UsageChecks:
 
     def not_inside(self, what: str, name: str) -> None:
         """Raise ConfigError inside a step's function or an unsafe tool: a replay does not execute those again."""
-        where = self._unreplayed_call()
+        where = self.unreplayed_call()
         if where:
             raise ConfigError(
                 f"Cannot use {what} {name!r} inside {where}, which is not executed again in a replay. Move it before "
                 "or after, into the run's own code."
             )
 
-    def _unreplayed_call(self) -> str:
+    def unreplayed_call(self) -> str:
+        """Name the step or the unsafe tool that encloses the current code, in which the run cannot pause."""
         steps = running_steps(self._journal)
         if steps:
             return f"step {steps[-1]!r}"

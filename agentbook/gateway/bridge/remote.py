@@ -432,6 +432,8 @@ class RemoteTasks:
         own = history.own_end
         if run.cancelled:
             return TaskOver("cancelled", f"Run {run.run} was cancelled.", own)
+        if isinstance(own, Pause) and own.reason == "sleep" and own.wait is not None and own.wait.reason:
+            return TaskOver("waiting", f"Run {run.run} is waiting for {own.wait.reason}. Poll for its next task.", own)
         if isinstance(own, Pause) and own.reason != "requested":
             return TaskOver("waiting", f"Run {run.run} needs an operator: {own.cause or 'a call awaits approval'}", own)
         if own or history.is_committed:

@@ -7,6 +7,7 @@ step takes the path again (internals/calls.md, Waiting).
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import cast
@@ -22,6 +23,7 @@ from agentbook.base.errors import (
     StepMismatch,
 )
 from agentbook.base.ids import step_key
+from agentbook.base.notices import notify
 from agentbook.durable.calls.gate import ForkDiverged
 from agentbook.durable.calls.holds import Hold, halt_for_other_run
 from agentbook.durable.calls.named import agent_calls, parallel, reruns
@@ -49,6 +51,10 @@ from agentbook.durable.journal.records import Answer, Mismatch, Observed, StepAb
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.durable.journal.workflow_records import Metadata
 
+log = logging.getLogger(__name__)
+
+_NO_NOTICES = frozenset[str]()
+
 RUN_ENDINGS = (RunFailed, SagaAborted, RunCancelledError)
 """The errors of a wait for a run that has ended."""
 
@@ -57,6 +63,7 @@ class StepRunner:
     """Runs steps for the code that awaits them: waits while they are blocked, and delivers outcomes in replay order."""
 
     __slots__ = (
+        "_announced",
         "_checks",
         "_journal",
         "_main",
@@ -85,6 +92,7 @@ class StepRunner:
         self._services = steps.services
         self._place = steps.writer.place
         self._refused: CodeTask | None = None
+        self._announced = _NO_NOTICES
 
     async def perform(self, call: StepCall) -> object:
         """Run an identified step, wait through any halt, and return its value or raise its error."""
@@ -144,7 +152,7 @@ class StepRunner:
             if follows_timeout and not execution.abandoned.blocking(self._steps.facts, caller, is_keyed=is_keyed):
                 await self._waits.pin_cancelled_calls(caller)
             if calls and self._steps.facts.fired:
-                was_shielded = shielded and not any(map(self._steps.waits_for_key, calls))
+                was_shielded = shielded and all(map(self._steps.has_started, calls))  # a held step can be cancelled
                 await self._waits.replay_timeout(calls[0].name, caller=caller, shielded=was_shielded)
             ends = await run()
             while await self._wait_if_blocked(caller, calls, ends, group):
@@ -278,16 +286,25 @@ class StepRunner:
         has_timeout = call.caller is not None and any(map(timers.due_for, call.caller.lineage()))
         if has_timeout and hold.until is not None:
             hold = replace(hold, signals=())  # the code's own timeout would not fire in a halted run
+        mode = self._waits.mode
+        if hold.until is not None and not hold.signals and (mode.waits_in_place or self._checks.unreplayed_call()):
+            self._announce(call, hold.reason)
+            await self._services.clock.wait_until(hold.until)
+            return
         signal, *others = hold.as_signals(self._place.run)
-        if self._waits.mode.pauses:
+        if mode.pauses:
             await self._pausing.wait(signal, *others)
-        elif hold.error is not None or not self._waits.mode.waits_in_place:
-            raise hold.error or signal
-        elif isinstance(signal, HaltSignal):
+        elif mode.waits_in_place and hold.error is None and isinstance(signal, HaltSignal):
             raise RunHalted(self._place.run, signal.cause, None)
         else:
-            assert hold.until is not None, "a step is held for an approval, by a halt or until a time"
-            await self._services.clock.wait_until(hold.until)
+            raise hold.error or signal
+
+    def _announce(self, call: StepCall, reason: str) -> None:
+        """Tell the user once why a step waits under the run's claim, where no pause records the reason."""
+        notice = f"{call.name_for_user(self._services.prefix)} in run {self._place.run} is waiting for {reason}."
+        if notice not in self._announced:
+            self._announced |= {notice}
+            notify(log, notice)
 
     async def _ask_approval(self, call: StepCall, reason: str) -> None:
         """Wait until the user has approved or denied a step."""

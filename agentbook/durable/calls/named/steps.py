@@ -160,6 +160,9 @@ class Steps:
         step = self.facts.steps.get(call.name)
         return step is not None and step.waits_for_key
 
+    def has_started(self, call: StepCall) -> bool:
+        return call.name in self.facts.steps and not self.waits_for_key(call)
+
     def is_shielded(self, call: StepCall) -> bool:
         """Return whether a step runs to its end, and returns its outcome, even if its caller is cancelled.
 
@@ -312,7 +315,8 @@ class DurableStep(DurableCall[StepOutcome]):
     def __init__(self, steps: Steps, call: StepCall) -> None:
         self.call = call
         self.writer = steps.writer
-        self.name = call.name_for_user(steps.services.prefix)
+        tool = tool_of(call.function)
+        self.name = call.name_for_user(steps.services.prefix) if tool is None else tool.name
         self.policy = call.policy
         self.is_answered = call.is_answered
         self._steps = steps
@@ -541,7 +545,7 @@ class DurableStep(DurableCall[StepOutcome]):
         self._has_intent = True
         return intent.seq
 
-    async def record_wait(self, duplicate: effect_keys.Duplicate) -> None:
+    async def record_key_wait(self, duplicate: effect_keys.Duplicate) -> None:
         """Record the step as not started, so that a replay knows what a timeout has cancelled."""
         call = self.call
         if self._steps.waits_for_key(call) or call.is_adapter_call:
@@ -701,7 +705,7 @@ class DurableStep(DurableCall[StepOutcome]):
     def _warn_of_mutation(self) -> None:
         call = self.call
         execution_behind(call).warn(
-            f"step {self.name!r}: {function_name(call.function)} has changed one "
+            f"step {call.asked.removeprefix(self._services.prefix)!r}: {function_name(call.function)} has changed one "
             "of its arguments or its `self`. Only the return value is recorded, so the change will be missing in a "
             "replay after a crash. Return the data from the function instead: `data = await run.step(…)`"
         )

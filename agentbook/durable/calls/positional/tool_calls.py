@@ -253,6 +253,9 @@ class DurableToolCall(DurableCall[ToolOutcome]):
             self._why_unknown = f"{DIED}, so it may have happened"
         return await super().recover()
 
+    def is_resumed(self) -> bool:
+        return self._intent in self._runner.started
+
     def effect_to_take(self) -> Effect | None:
         if self._prepared.effect is None or self._intent is not None:
             return None
