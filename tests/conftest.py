@@ -118,21 +118,9 @@ def anyio_backend():
 
 @pytest.fixture(scope="session")
 def _shared_server():
-    """A list that holds the lease on the current server, once there is one.
-
-    This process connects to that server without TLS, whose handshakes are a fifth of the cost of a short test. Child
-    processes, kernels and the tests that have their own server use TLS, as every book does.
-    """
-    leases, pinned_target = [], embedded._target
-
-    def target(answer):
-        found = pinned_target(answer)
-        is_shared = any(lease.target.url == found.url for lease in leases)
-        return replace(found, fingerprint=None) if is_shared else found
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(embedded, "_target", target)
-        yield leases
+    """A list that holds the lease on the current server, once there is one."""
+    leases = []
+    yield leases
     for lease in leases:
         _discard(lease)
 
