@@ -63,11 +63,11 @@ pydantic-ai-examples: setup ## Make five of Pydantic AI's published examples dur
 
 newest: $(UV) ## Run `make test` with the newest versions that pyproject.toml allows.
 	$(RESOLVE) --python $(PYTHON) --upgrade --output-file build/newest.lock
-	$(MAKE) test VENV=build/newest LOCK=build/newest.lock
+	AGENTBOOK_ALL_PARTS=1 $(MAKE) test VENV=build/newest LOCK=build/newest.lock
 
 lowest: $(UV) ## Run `make test` with the lowest versions that pyproject.toml allows.
 	$(RESOLVE) --python $(PYTHON) --upgrade --resolution lowest-direct --output-file build/lowest.lock
-	AGENTBOOK_IGNORE_OUTPUTS=1 $(MAKE) test VENV=build/lowest LOCK=build/lowest.lock
+	AGENTBOOK_ALL_PARTS=1 AGENTBOOK_IGNORE_OUTPUTS=1 $(MAKE) test VENV=build/lowest LOCK=build/lowest.lock
 
 KERNELS ?= 6.31 7.3
 kernels: setup ## Test a run's handle on the older ipykernel versions in KERNELS.

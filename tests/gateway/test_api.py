@@ -122,7 +122,6 @@ def test_a_workflow_is_given_the_type_that_its_input_is_annotated_with(http):
     assert started(http, "typed", "due", {"number": 7, "due": "2027-01-31", "id": "0" * 32})["output"] == 2027
 
 
-@pytest.mark.slow
 def test_an_agent_of_pydantic_ai_is_started_approved_and_asked_again(http, gateway):
     agent = pydantic_ai.Agent(TestModel(custom_output_text="paid"), name="theirs")
     agent.tool_plain(requires_approval=True)(api_agents.pay.function)

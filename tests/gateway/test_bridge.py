@@ -295,7 +295,6 @@ def test_a_request_that_arrives_after_later_ones_changes_nothing(worker):
     assert [r.output for r in worker.run.journal() if r.kind == "tool.result"] == ["paid", "paid too"]
 
 
-@pytest.mark.slow
 def test_changing_gateways_is_no_restart(gateway, second):
     worker = Worker(gateway, second)
     task = worker.start()

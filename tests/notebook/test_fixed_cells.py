@@ -50,7 +50,6 @@ def test_run_halted_by_a_typo_resumes_after_the_fix(kernel, ledger, way):
     assert ledger.count("pay") == paid + 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", AGAIN)
 def test_run_halted_by_a_wrong_api_key_resumes_with_a_new_one(kernel, ledger, provider, way):
     run = "key-" + way.replace(" ", "-")
@@ -78,7 +77,6 @@ async def remind(run, _):
 """
 
 
-@pytest.mark.slow
 def test_a_cell_that_redefines_the_workflow_of_a_sleeping_run_says_which_one_continues(kernel_with_clock):
     kernel = kernel_with_clock
     assert not kernel.execute(LETTER.format(amount=900) + "run = book.start(remind, run_id='letter')").errors

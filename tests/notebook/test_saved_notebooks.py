@@ -39,7 +39,6 @@ def test_nbconvert_shows_the_static_timeline(page):
     assert page.count('class="agentbook-saved ') == 3
 
 
-@pytest.mark.slow
 def test_nbconvert_does_not_try_to_load_a_widget(page):
     assert "application/vnd.jupyter.widget-state+json" not in page
     assert "embed-amd" not in page

@@ -145,7 +145,6 @@ def test_a_cell_whose_run_was_purged_offers_a_new_run_and_starts_none(kernel):
     assert turn(kernel, "refund", "--again", cellId="a") == f"{name}-2" == turn(kernel, "refund", cellId="a")
 
 
-@pytest.mark.slow
 def test_no_clock_runs_while_a_turn_is_finished(kernel_with_clock):
     kernel = kernel_with_clock
     ran(kernel, ECHO)
@@ -239,7 +238,6 @@ def test_a_cell_without_an_id_pays_again_only_if_asked(kernel, ledger):
     assert [cell(f"--run {first}"), cell("--again")] == [1, 2]
 
 
-@pytest.mark.slow
 def test_a_cell_whose_agent_has_lost_a_called_tool_halts_its_run(kernel):
     ran(kernel, "mailer = Agent('mailer', model=ScriptedModel([ToolCall('hold', {'gate': '.'}), 'ok']), tools=[hold])")
     cell = "%%turn mailer --wait\nmail"
@@ -262,7 +260,6 @@ def test_run_never_executes_another_notebooks_code_despite_kernel_kills(tmp_path
     storm(tmp_path, runs=6, kills=1, seed=1)
 
 
-@pytest.mark.slow
 def test_an_agent_of_pydantic_ai_is_crashed_resumed_and_talked_to_as_it_is(kernel):
     ran(kernel, THEIRS + "%crash after_model")
     ran(kernel, "%%turn talker --wait --run talk\none", cellId="a")

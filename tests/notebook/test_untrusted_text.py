@@ -31,6 +31,7 @@ import agentbook
 from support.commands import run_agentbook
 from IPython.display import SVG, display
 from pydantic_evals import Case, Dataset
+import pytest
 from agentbook import ModelReply, RunHalted, workflow
 from agentbook.book.sampling.sample_counts import Explanation
 from agentbook.crashlab.trials import CallCounts, Exploration, Trial
@@ -140,6 +141,7 @@ EXEMPT = {
     "_finish_card": "shows a `Chat`",
     "_format": "turns what a call displays into a value",
     "_notebook_bar": "two counts",
+    "ipython_display": "shows what its callers pass, and these are listed",
     "display_static": "shows a `BatchCard`",
     "get_graph": "serves a `Graph`",
     "progress": "the name of an agent, and two counts",
@@ -161,10 +163,11 @@ def makes_a_view(node: ast.AST) -> bool:
         case ast.Constant(value=str(text)):
             return bool(MIME.fullmatch(text))
         case ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name)):
-            return name in ("display", "publish_display_data", "HTML", "Markdown")
+            return name in ("display", "ipython_display", "publish_display_data", "HTML", "Markdown")
     return False
 
 
+@pytest.mark.rule("untrusted-text-is-not-markup")
 def test_the_table_has_every_view():
     found = Counter[str]()
     for file in Path(agentbook.__file__).parent.rglob("*.py"):
@@ -253,6 +256,7 @@ def faults(cell: Cell, requests: list[dict]) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("first", ATTACKS)
+@pytest.mark.rule("untrusted-text-is-not-markup")
 def test_no_view_interprets_untrusted_text(kernel, first):
     """Each case has all attacks. Another one comes first, because some views truncate a text."""
     evil = " ".join([MARKER, *{first: ATTACKS[first], **ATTACKS}.values()])

@@ -6,8 +6,11 @@ import os
 
 import pytest
 
-SLOW_FOLDERS = ("bench", "crash", "e2e", "packaging")
-FIRST_CASE_FOLDERS = ("gateway", "live", "notebook")
+FIRST_CASE_FOLDERS = ("live/agents", "live/contract", "live/durable", "live/jetstream")
+"""The engine's folders. The first case of each of their tests runs in `make test`, even if it tests no rule."""
+
+if os.environ.get("AGENTBOOK_ALL_PARTS"):  # other versions of the dependencies affect the parts around the engine most
+    FIRST_CASE_FOLDERS = ("gateway", "live", "notebook")
 
 EXHAUSTIVE = bool(os.environ.get("AGENTBOOK_EXHAUSTIVE"))
 """True in `make soak NAME=exhaustive`, which runs the same tests with more examples, seeds and crash points."""
@@ -30,12 +33,11 @@ def mark_slow(items: list[pytest.Item]) -> None:
         if item.get_closest_marker("slow"):
             continue
         test = item.nodeid.partition("[")[0]
-        is_further_case = test in has_fast_case and _is_in(item, FIRST_CASE_FOLDERS)
-        is_slow = is_further_case or _is_in(item, SLOW_FOLDERS)
-        if is_slow and not item.get_closest_marker("rule"):
-            item.add_marker("slow")
-        else:
+        is_first_case = test not in has_fast_case and _is_in(item, FIRST_CASE_FOLDERS)
+        if is_first_case or _is_in(item, ("unit",)) or item.get_closest_marker("rule"):
             has_fast_case.add(test)
+        else:
+            item.add_marker("slow")
 
 
 def refuse_slow_rule(test: pytest.Item) -> None:

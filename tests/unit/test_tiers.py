@@ -45,8 +45,9 @@ def make_test(pytester):
     [
         ("unit", "", ["first", "second"]),
         ("unit", SLOW, []),
-        ("live", "", ["first"]),
-        ("live", RULE, ["first", "second"]),
+        ("live/durable", "", ["first"]),
+        ("e2e", "", []),
+        ("live/durable", RULE, ["first", "second"]),
         ("crash", "", []),
         ("crash", RULE, ["first", "second"]),
     ],

@@ -112,7 +112,7 @@ class CallPolicy(NamedTuple):
         if self.reconcile is not None and not callable(self.reconcile):
             return f"invalid reconcile={self.reconcile!r}: expected a function of (input, key)."
         if self.reconcile is not None and self.replay == "safe" and not route.reconciles_when_safe:
-            return "reconcile= needs an unsafe call: only that can have an unknown outcome."
+            return "only an unsafe tool can have reconcile=: a safe call is repeated instead."
         if self.once is not None and (self.replay == "safe" or self.read_only):
             return "a call with once= is unsafe. Remove replay= and read_only=."
         return ""
@@ -183,7 +183,7 @@ STEP = Route(
 TOOL = Route("a tool", CallPolicy(on_unknown="ask"), get_args(OnUnknown), _ONLY_STEPS)
 """A tool of an `Agent`, also of an MCP server or a sub-agent."""
 
-HANDLER = TOOL._replace(name="a handler's call", refused=_ONLY_STEPS | _NO_SAGA)
+HANDLER = TOOL._replace(name="a handler's call", refused=_ONLY_STEPS | _NO_SAGA, reconciles_when_safe=True)
 """`Journal.tool`, and the calls of a remote worker."""
 
 LIBRARY = TOOL._replace(

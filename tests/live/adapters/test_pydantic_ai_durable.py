@@ -320,7 +320,6 @@ async def test_a_run_that_was_cancelled_after_an_error_says_so_and_not_that_erro
             await call()
 
 
-@pytest.mark.slow
 async def test_agents_of_a_block_are_known_by_their_prompts_in_any_order(book):
     shop = Shop("pay", capabilities=[Durable()])
     for prompts in ("aab", "baa"):
@@ -357,7 +356,6 @@ async def test_in_a_workflow_approvals_wait_without_a_worker(new_book, replay_wa
     assert (shop.asked, shop.paid) == ([0, 1], [5])
 
 
-@pytest.mark.slow
 async def test_a_workflow_whose_prompt_differs_in_a_replay_halts_and_does_not_pay_again(new_book):
     book, shop, prompts = new_book(replay_waits=True, catch_up_timeout=2), Shop("pay"), iter("abcd")
 
@@ -376,7 +374,6 @@ async def test_a_workflow_whose_prompt_differs_in_a_replay_halts_and_does_not_pa
     assert (await run, shop.asked, shop.paid) == ("a, paid", [0, 1], [5])
 
 
-@pytest.mark.slow
 async def test_a_script_that_asked_for_an_approval_and_a_result_may_be_gone_when_they_come(book):
     shop = Shop("dear size")
 
@@ -399,7 +396,6 @@ async def test_a_script_that_asked_for_an_approval_and_a_result_may_be_gone_when
     assert await shop.run() == "go, bought, large"
 
 
-@pytest.mark.slow
 async def test_calls_that_are_left_to_the_caller_go_on_under_the_same_id(book):
     shop = Shop("pay", tool={"requires_approval": True}, output_type=[str, DeferredToolRequests])
     for _ in range(2):
@@ -771,7 +767,6 @@ async def test_an_agent_goes_on_as_it_began_with_or_without_a_block_around_it(bo
     assert (await second(), shop.asked, shop.paid) == ("go, paid", [0, 1], [5])
 
 
-@pytest.mark.slow
 async def test_an_event_whose_class_a_later_cell_defines_is_replayed(book):
     await Agent("test", tools=[lambda: None]).run("go", capabilities=[Durable("before")])
     agent, seen = Agent("test"), []
@@ -990,7 +985,6 @@ async def test_a_call_of_the_second_deferral_in_one_continuation_is_not_started_
     assert changed.paid == []
 
 
-@pytest.mark.slow
 async def test_an_agent_whose_name_is_like_that_of_a_call_is_not_taken_for_one(book):
     shop, clerk = Shop("pay", tool={"durable": False}), Shop(name="clerk-1.0")
     shop.paying = lambda: clerk.run(durable=Durable())

@@ -176,7 +176,6 @@ async def test_a_validator_runs_once_and_the_output_is_the_same_in_each_replay(b
             assert [(await run(agent)).output] == checked
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("journaled", [False, True])
 async def test_a_history_that_a_model_has_summarized_is_replayed_as_recorded(book, bank, paid, journaled):
     wordings = itertools.count()
@@ -310,7 +309,6 @@ def server(name):
     return made
 
 
-@pytest.mark.slow
 async def test_a_second_mcp_server_does_not_take_the_place_of_the_first(book):
     shop, wiki = server("shop"), server("wiki")
     await crash(Agent(calling("shop", "wiki"), toolsets=[MCPToolset(shop)]))
@@ -346,7 +344,6 @@ def test_a_started_agent_asks_for_a_whole_reply_if_the_stream_is_refused(book):
     assert book.start(Agent(model), "go").wait() == "Hello."
 
 
-@pytest.mark.slow
 async def test_a_reply_that_made_the_loop_fail_is_requested_again(book, bank, paid):
     def reply(messages, info):
         if len(messages) == 1:

@@ -74,7 +74,6 @@ def test_a_conversation_keeps_its_history_and_replays_as_a_golden_run(new_book, 
         assert_replays(run, PydanticAgent(payer, instructions="Be brief."))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("replayed", [False, True])
 def test_what_is_said_while_it_waits_for_an_approval_gets_an_answer_of_its_own(new_book, ledger, replayed):
     run = new_book(replay_waits=replayed).start(careful, "one")
@@ -122,7 +121,6 @@ async def test_a_cell_asks_it_once(new_book, ledger):
     assert ledger.count("pay") == 1
 
 
-@pytest.mark.slow
 def test_an_agent_that_was_made_with_durable_is_recorded_once(new_book):
     made = [Agent(calling("pay"), tools=[pay], capabilities=own) for own in ([], [Durable(replay="safe")])]
     runs = [new_book().start(each, "go") for each in made]
@@ -148,7 +146,6 @@ def test_what_it_lacks_is_said_before_a_run_begins(new_book):
     assert not list(book.runs())
 
 
-@pytest.mark.slow
 def test_its_code_is_its_model_tools_instructions_output_and_deps():
     def made():
         agents = [

@@ -97,7 +97,6 @@ def test_the_model_reads_the_changed_arguments_and_so_does_that_of_a_fork(book, 
     assert NOTE in run.fork(at=last_request.position).wait()
 
 
-@pytest.mark.slow
 def test_a_saga_compensates_the_approved_arguments_and_no_supplied_result(book):
     paid, repaid = [], []
 

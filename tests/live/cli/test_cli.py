@@ -130,7 +130,6 @@ def test_up_status_and_down_start_show_and_stop_the_folders_server(folder):
     assert folder.json("status") is None
 
 
-@pytest.mark.slow
 def test_down_refuses_a_server_in_use_unless_forced(folder):
     lease = embedded.acquire(folder.settings)
     assert str(os.getpid()) in folder("down", code=2)
@@ -138,7 +137,6 @@ def test_down_refuses_a_server_in_use_unless_forced(folder):
     lease.release()
 
 
-@pytest.mark.slow
 def test_the_folder_can_be_named_on_the_command_line(folder, tmp_path):
     folder("up")
     elsewhere = Cli(Settings(dir=tmp_path / "other", durability="process"))
@@ -186,7 +184,6 @@ def test_runs_lists_and_filters(book, cli):
     assert text.index("two") < text.index("one ")
 
 
-@pytest.mark.slow
 def test_piped_runs_are_a_line_each_however_narrow_the_terminal_is(book, agentbook_settings):
     run_id = "a-run-with-an-id-that-alone-is-longer-than-forty-columns"
     two_turns(book, run_id)
@@ -196,7 +193,6 @@ def test_piped_runs_are_a_line_each_however_narrow_the_terminal_is(book, agentbo
     assert line.split()[:3] == [run_id, "looker", "completed"]
 
 
-@pytest.mark.slow
 def test_runs_shows_age_and_wait(book, cli):
     @handler("waits")
     async def waits(ctx):
@@ -236,7 +232,6 @@ def test_show_prints_the_timeline(book, cli):
     assert shown["timeline"]
 
 
-@pytest.mark.slow
 def test_show_truncates_a_long_message_unless_full(book, cli):
     words = [f"word{number}" for number in range(200)]
 
@@ -316,7 +311,6 @@ def test_attach_prints_the_answer_of_a_finished_run(book, cli):
     assert cli("attach", "r") == f"run r is completed\n{DONE}\n"
 
 
-@pytest.mark.slow
 def test_resolve_names_its_own_options_where_none_or_two_are_given(book, cli):
     two_turns(book)
     for options in ([], ["--error", "no", "--did-not-happen"]):
@@ -334,7 +328,6 @@ def test_failed_run_shows_its_error_and_location(book, cli):
     assert where in cli("show", "r")
 
 
-@pytest.mark.slow
 def test_runs_halted_by_a_bug_show_it_and_resume_together(book, cli):
     prices = {}
 
@@ -367,7 +360,6 @@ def test_attach_waits_for_a_live_run_and_an_interrupt_leaves_it(book, cli, held)
     assert [record.kind for record in book.get("r").journal()].count("claim") == 2
 
 
-@pytest.mark.slow
 def test_resume_leaves_a_live_run_alone_and_an_ended_one_too(book, cli, held):
     assert "left alone" in cli("resume", "r")
     held.set()
@@ -392,7 +384,6 @@ def test_retry_of_a_run_that_is_not_halted_says_so(book, cli):
     assert "completed" in cli("retry", "r", code=2)
 
 
-@pytest.mark.slow
 def test_cancel_ends_a_run_and_keeps_the_reason(book, cli, held):
     assert "cancelled" in cli("cancel", "r", "--reason", "changed my mind")
     assert book.get("r").status == "cancelled"

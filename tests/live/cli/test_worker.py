@@ -210,7 +210,6 @@ def test_cells_that_a_worker_cannot_execute_are_refused(tmp_path, cells, said):
         load_source(str(tmp_path / a_notebook(tmp_path / "bad.ipynb", *cells)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cells", "said"),
     [

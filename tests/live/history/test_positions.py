@@ -63,7 +63,6 @@ def test_a_denied_call_is_not_said_to_have_run(book, kind):
     assert run.calls()["1.1"].origin == "skipped"
 
 
-@pytest.mark.slow
 def test_an_adapter_counts_turns_across_answers_but_each_agent_of_a_workflow_counts_its_own(book):
     async def look() -> str:
         return "found"

@@ -173,7 +173,6 @@ def test_a_trimmed_history_is_recorded_as_sent(book, provider, make, options):
     assert list(map(in_wire_format, requests_of(run))) == [received(each.body) for each in provider.asked]
 
 
-@pytest.mark.slow
 def test_a_rejected_request_is_recorded_and_other_settings_do_not_halt_the_resumed_run(book, provider):
     provider.say(Answer(calls=(Call("count", {"items": []}),)), Refusal(400, "too hot"), Answer("Done."))
     run = book.start(ours("", {"temperature": 2}), "Count.", run_id="r")

@@ -76,7 +76,6 @@ def test_result_is_a_table_beside_what_was_shown_and_read(book, start):
         assert "tokens" in run.chat.frame.summary
 
 
-@pytest.mark.slow
 def test_fork_keeps_the_output_of_copied_calls_but_not_of_an_edited_one(book):
     def plot() -> int:
         CallOutput.current().write("drawn")

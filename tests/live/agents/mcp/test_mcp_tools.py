@@ -89,7 +89,6 @@ def test_error_keeps_its_data(shop, tools):
     assert [each.error.message for each in told] == ['Declined.\n{"left":3}', 'Locked.\n{"until":"May"}']
 
 
-@pytest.mark.slow
 def test_tool_declaration_follows_the_server_unless_overridden(tools, web):
     assert (tools["search"].replay, tools["charge"].replay) == ("safe", "unsafe")
     assert tools["search"].schema["properties"]["query"]["type"] == "string"

@@ -108,7 +108,6 @@ def desk(customer):
     return Agent("desk", model=looks_it_up, tools=[sub_agent("whose", "Knows.", clerk(customer))])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", [clerk, desk])
 def test_each_run_keeps_the_object_that_was_started_in_every_turn_and_beside_other_books(new_book, make):
     books = [new_book(), new_book()]

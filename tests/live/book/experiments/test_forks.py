@@ -73,7 +73,6 @@ def test_the_same_id_attaches_only_to_the_same_fork(book, ledger):
         assert existing != requested
 
 
-@pytest.mark.slow
 def test_waiting_for_a_fork_warns_of_a_held_call(book, ledger, caplog, monkeypatch):
     monkeypatch.setattr(waiting_reasons, "_PAUSE", 0.01)
     fork = finished(book, ledger).fork(**CHEAPER, pretend={"refnud": "refunded 5", "mail": "sent"})
@@ -145,7 +144,6 @@ def test_a_fork_does_not_resume_with_its_originals_agent(new_book, ledger):
     assert ledger() == {"model": 1}
 
 
-@pytest.mark.slow
 def test_cancelling_the_fork_of_a_saga_compensates_only_what_the_fork_executed(book, ledger):
     fork = finished(book, ledger, saga=True).fork(at="mail")
     assert fork.pending(DEADLINE)

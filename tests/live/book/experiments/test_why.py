@@ -95,7 +95,6 @@ def test_a_clear_cause_is_named_by_one_run_that_calls_no_tool_and_repeats_nothin
     assert asked.total() == 100
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("chance", "causes", "groups"),
     [

@@ -150,7 +150,6 @@ def ledger(book, tmp_path):
     return ledger
 
 
-@pytest.mark.slow
 def test_the_recording_answers_for_the_named_tools_only_in_a_child_process_too(book, ledger):
     book.unregister(agent := shop(ledger))
     with crashlab.holder(agent, start="again", input="buy", fault="after_model@1") as child:
@@ -297,7 +296,6 @@ async def streamed(agent, how, run_id):
     return (await agent.run("Refund.", capabilities=durable, event_stream_handler=listen)).output, received
 
 
-@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("how", ["run_stream", "run_stream_events", "event_stream_handler"])
 async def test_a_recording_streams_the_text_and_events_of_pydantic_ai(book, provider, tmp_path, monkeypatch, how):
@@ -315,7 +313,6 @@ async def test_a_recording_streams_the_text_and_events_of_pydantic_ai(book, prov
     assert "".join(previews) == answer
 
 
-@pytest.mark.slow
 @pytest.mark.anyio
 async def test_where_only_recordings_may_answer_an_agent_of_pydantic_ai_asks_no_provider(book, provider, monkeypatch):
     provider.say(Answer("", (Call("final_result", {"response": [1]}),)))

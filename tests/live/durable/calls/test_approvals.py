@@ -353,7 +353,6 @@ def test_a_handler_may_ask_for_approval_of_one_call(book):
     assert run.check()
 
 
-@pytest.mark.slow
 def test_an_approval_larger_than_a_message_is_shown_in_full(book):
     letter = "x" * 2_000_000 + "the end"
     mail = tool(name="mail", replay="unsafe", approve=True)(lambda text: len(text))

@@ -369,7 +369,6 @@ def test_three_tries_execute_three_times_and_are_not_repeated_in_a_replay(replay
     assert (replayed(order), bank.asked) == ([RECEIPTS[0], 0], ["ada"] * 3)
 
 
-@pytest.mark.slow
 def test_a_loop_that_polls_and_sleeps_under_one_name_replays_the_same_results(replayed):
     looks, passes = iter(range(100)), []
 
@@ -386,7 +385,6 @@ def test_a_loop_that_polls_and_sleeps_under_one_name_replays_the_same_results(re
     assert time.monotonic() - began > 0.8, "each of four sleeps takes its time"
 
 
-@pytest.mark.slow
 def test_a_repeated_question_is_a_new_question_with_the_same_or_another_prompt(replayed):
     async def shirt(run, _):
         return [await run.ask("size", prompt, int) for prompt in ("In cm?", "In inches?", "In inches?")]
@@ -910,7 +908,6 @@ def test_equal_concurrent_calls_share_a_step_and_a_task_inherits_its_parents_cou
     assert (bank.charged, next(looks)) == (["ada"], 3)
 
 
-@pytest.mark.slow
 def test_steps_of_earlier_turns_and_finished_calls_do_not_count_as_unmatched(replayed, new_book):
     bank = Bank()
 

@@ -279,7 +279,6 @@ def test_a_call_that_a_sibling_is_still_executing_is_not_unknown(book):
     assert finish(book.start(side_by_side)) == ["done", "done"]
 
 
-@pytest.mark.slow
 def test_agents_that_start_while_a_sibling_passes_the_gate_need_no_approval(book):
     @tool(replay="unsafe", name="refund")
     async def slow(order: int) -> None:

@@ -105,7 +105,6 @@ def test_show_prints_a_working_answer_command(book):
     assert run.wait() == "light blue"
 
 
-@pytest.mark.slow
 def test_cli_parses_an_answer_as_json_unless_a_string_is_expected(book):
     said = [("seat", '{"row": 3}', Seat(row=3)), ("pay", "true", True), ("colour", "12345", "12345")]
     for name, value, comes in said:

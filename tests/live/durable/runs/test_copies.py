@@ -204,7 +204,6 @@ def test_unfinished_runs_of_a_copy_are_suspended_until_resumed(opened, caplog):
     assert keys() == {"new": id_of(copy), "asks": old, "sleeps": old, "queued": old}
 
 
-@pytest.mark.slow
 def test_cancelling_a_saga_in_a_copy_runs_no_compensation(opened):
     @workflow()
     async def trip(run, _):
@@ -370,7 +369,6 @@ def test_a_restore_that_stops_in_its_first_upload_leaves_no_empty_book(opened, b
     assert opened("one").get("asks").status == "halted"
 
 
-@pytest.mark.slow
 def test_server_of_a_folder_with_a_similar_path_is_not_reused(opened, tmp_path):
     opened("one copy")
     assert users_of(Folder(tmp_path / "one copy"))

@@ -135,7 +135,6 @@ def test_submit_get_and_withdraw_from_a_process_without_agentbook(client, run):
     assert [each.state for each in run.inputs()] == ["withdrawn", "queued", "queued"]
 
 
-@pytest.mark.slow
 def test_get_waits_for_the_outcome_and_withdraw_reports_the_position(client, run):
     client.ask("submit", mode="follow_up", content="wake up")
     told, code = client.ask("get", wait=f"{LONGEST_WAIT}s")
@@ -147,7 +146,6 @@ def test_get_waits_for_the_outcome_and_withdraw_reports_the_position(client, run
     assert client.ask("submit", request_id="new", mode="follow_up", content="late") == (None, "409")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("wait", [0.2, "0.2s", "0.2"])
 def test_get_returns_the_current_state_on_timeout(client, wait, monkeypatch):
     monkeypatch.setattr("agentbook.book.commands.nats_api.LONGEST_WAIT", NEVER)
@@ -158,7 +156,6 @@ def test_get_returns_the_current_state_on_timeout(client, wait, monkeypatch):
     assert time.monotonic() - begun >= 0.2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "body", "code"),
     [
@@ -205,7 +202,6 @@ def test_too_deeply_nested_content_is_rejected(client):
     assert (reply, code) == (None, "422") or reply["created"]
 
 
-@pytest.mark.slow
 def test_full_queue_returns_429_with_the_numbers(new_book):
     book = new_book(max_queued_inputs=2)
     run = book.start(waits, run_id="r")
@@ -240,7 +236,6 @@ def test_internal_error_gets_a_reply_instead_of_a_timeout(client, book, monkeypa
     assert client.ask("get") == (None, "500")
 
 
-@pytest.mark.slow
 def test_an_engine_answers_a_ping_with_its_version_and_namespace(client, book):
     expected = {"version": __version__, "metadata": {"namespace": book.settings.namespace}}
     assert client.everybody("$SRV.PING.agentbook").count(expected) == 1
