@@ -74,7 +74,7 @@ kernels: setup ## Test a run's handle on the older ipykernel versions in KERNELS
 	AGENTBOOK_KERNELS='$(KERNELS)' $(BIN)/python -m pytest $(ARGS) tests/notebook/test_handles.py
 
 PORTABLE := $(wildcard tests/unit/base/codec/test_*.py) tests/unit/durable/journal/test_error_locations.py \
-	$(patsubst %,tests/live/%.py,jetstream/test_embedded jetstream/test_store test_demo book/test_run) \
+	$(patsubst %,tests/live/%.py,jetstream/test_embedded jetstream/test_store crashlab/test_demo book/test_run) \
 	tests/crash/test_holders.py tests/notebook/test_kernel_killed.py tests/notebook/test_crashes.py
 # The demo uses the platform's default encoding.
 portable: setup ## Run the demo and the tests that depend on the platform: processes, locks, files, sockets, kernels.
