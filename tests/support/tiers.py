@@ -6,11 +6,8 @@ import os
 
 import pytest
 
-FIRST_CASE_FOLDERS = ("live/agents", "live/contract", "live/durable", "live/jetstream")
-"""The engine's folders. The first case of each of their tests runs in `make test`, even if it tests no rule."""
-
-if os.environ.get("AGENTBOOK_ALL_PARTS"):  # other versions of the dependencies affect the parts around the engine most
-    FIRST_CASE_FOLDERS = ("gateway", "live", "notebook")
+FIRST_CASE_FOLDERS = ("gateway", "live", "notebook") if os.environ.get("AGENTBOOK_ALL_PARTS") else ()
+"""The folders in which `make test` also runs the first case of each test that is not about a rule."""
 
 EXHAUSTIVE = bool(os.environ.get("AGENTBOOK_EXHAUSTIVE"))
 """True in `make soak NAME=exhaustive`, which runs the same tests with more examples, seeds and crash points."""

@@ -1,6 +1,7 @@
 """The table of tiers in CONTRIBUTING.md holds."""
 
 import pytest
+from support import tiers
 
 CONFTEST = """
 import pytest
@@ -30,7 +31,9 @@ SLOW = "pytest.mark.slow"
 
 
 @pytest.fixture
-def make_test(pytester):
+def make_test(pytester, monkeypatch):
+    monkeypatch.setattr(tiers, "FIRST_CASE_FOLDERS", ("live",))  # as with AGENTBOOK_ALL_PARTS
+
     def run_first_tier(folder, markers):
         pytester.makeini("[pytest]\nmarkers =\n  slow\n  rule")
         pytester.makeconftest(CONFTEST)
@@ -45,9 +48,8 @@ def make_test(pytester):
     [
         ("unit", "", ["first", "second"]),
         ("unit", SLOW, []),
-        ("live/durable", "", ["first"]),
-        ("e2e", "", []),
-        ("live/durable", RULE, ["first", "second"]),
+        ("live", "", ["first"]),
+        ("live", RULE, ["first", "second"]),
         ("crash", "", []),
         ("crash", RULE, ["first", "second"]),
     ],

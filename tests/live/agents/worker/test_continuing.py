@@ -207,6 +207,7 @@ def test_an_overdue_turn_that_has_committed_does_not_time_out_the_next(book):
     assert run.wait() == "Done."
 
 
+@pytest.mark.rule("the-holder-continues")
 def test_a_limit_that_is_set_between_turns_halts_the_run(book):
     with held(book, "after_commit", 1) as run:
         book.core.service.call(control.allow, book.core.connection, run.id, {"max_iterations": 4})
@@ -232,6 +233,7 @@ def test_a_stop_between_turns_ends_the_answer_in_the_next_turn(book):
     assert [record.iteration for record in run.journal() if record.kind == "stopped"] == [2]
 
 
+@pytest.mark.rule("the-holder-continues")
 def test_a_steer_between_turns_is_read_by_the_next_turn_and_settled(book):
     with held(book, "after_event", 1) as run:
         run.steer("Hurry.")
@@ -243,6 +245,7 @@ def test_a_steer_between_turns_is_read_by_the_next_turn_and_settled(book):
     assert dispatches(run) == [1] * TURNS
 
 
+@pytest.mark.rule("the-holder-continues")
 @pytest.mark.parametrize("failpoint", ["after_commit", "after_save"])
 def test_a_resume_between_turns_leaves_the_run_to_its_holder(book, failpoint):
     with held(book, failpoint, 1) as run:
@@ -251,6 +254,7 @@ def test_a_resume_between_turns_leaves_the_run_to_its_holder(book, failpoint):
     assert dispatches(run) == [1] * TURNS
 
 
+@pytest.mark.rule("the-holder-continues")
 @pytest.mark.parametrize("how", ["drain", "unregister"])
 def test_a_worker_that_takes_no_more_tasks_releases_the_run_after_its_turn(book, how):
     with held(book, "after_model", 1) as run:
@@ -262,6 +266,7 @@ def test_a_worker_that_takes_no_more_tasks_releases_the_run_after_its_turn(book,
     assert len(claims(run)) == len(commits(run)) == 2
 
 
+@pytest.mark.rule("the-holder-continues")
 def test_the_next_turn_uses_the_agent_that_has_replaced_the_first(book):
     async def edited_model(_):
         return "Edited."
@@ -289,6 +294,7 @@ def test_a_waiter_gets_the_snapshot_that_its_book_is_saving_only_if_that_is_stor
     assert book.core.service.call(save_and_wait, current) == [None, None]
 
 
+@pytest.mark.rule("the-holder-continues")
 def test_a_long_run_lets_a_queued_run_have_the_only_slot(new_book, monkeypatch):
     monkeypatch.setattr(worker, "_TIME_SLICE", 0)
     book = new_book(concurrency=1)
@@ -326,6 +332,7 @@ def test_the_next_turn_does_not_wait_for_a_handler_that_never_returns(new_book):
     assert new_book(ack_wait=NEVER, heartbeat=0.01).start(lingering).wait(DEADLINE) == "Done."
 
 
+@pytest.mark.rule("the-holder-continues")
 def test_a_holder_that_finds_a_later_turn_of_its_dispatch_leaves_the_task(book, caplog):
     async def overtake():
         current = await storage.require(book.core.connection, "r")
@@ -371,6 +378,7 @@ def test_a_holder_that_was_killed_between_turns_is_replaced_without_the_ack_wait
     assert announced(book, run) == commits(run)
 
 
+@pytest.mark.rule("the-holder-continues")
 def test_publishing_the_event_of_another_holder_leaves_the_task(book):
     """That holder may be alive, and about to save the next turn under the same dispatch."""
     book.core.service.call(book.core.engine.stop)
