@@ -364,10 +364,16 @@ def test_down_is_refused_while_others_use_the_server_unless_forced(settings, acq
 
 
 @pytest.mark.posix
+def delete_while_served(folder):
+    """Delete a folder. Its supervisor may notice before that is done, and the server then removes its own files."""
+    shutil.rmtree(folder, ignore_errors=True)
+    assert not folder.exists()
+
+
 def test_deleted_folder_ends_its_supervisor(settings, acquire):
     lease = acquire()
     supervisor, server = pids(lease)
-    shutil.rmtree(settings.dir)
+    delete_while_served(settings.dir)
     wait_until(lambda: not alive(supervisor))
     assert not alive(server)
 
@@ -375,7 +381,7 @@ def test_deleted_folder_ends_its_supervisor(settings, acquire):
 @pytest.mark.posix
 def test_deleted_folder_can_be_used_again_at_once(settings, acquire):
     supervisor, server = pids(acquire())
-    shutil.rmtree(settings.dir)
+    delete_while_served(settings.dir)
     # The grace outlasts the test, so an unreachable new supervisor would never be replaced by a third.
     again = pids(acquire(server_grace=NEVER))
     assert server not in again
