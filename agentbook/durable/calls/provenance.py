@@ -65,6 +65,19 @@ class Provenance(NamedTuple):
         changed = [name for name, items in self.parts.items() if _digest(name, *items) not in before]
         return ", ".join(name for name in changed if not self._is_counter(name))
 
+    def edits(self, recorded: str | None) -> list[str]:
+        """Like `changes`, but anything that may differ counts: also a removed part, or another version of Python."""
+        if recorded == self.stored:
+            return []
+        if not recorded:
+            return ["code"]
+        if not self.is_comparable(recorded):
+            return ["Python version"]
+        changes = self.changes(recorded)
+        if changes:
+            return changes.split(", ")
+        return ["code"] if len(recorded) != len(self.stored) else []
+
     def is_comparable(self, recorded: str) -> bool:
         """Return whether a stored provenance comes from this version of Python."""
         return recorded.startswith(_PYTHON)
@@ -112,6 +125,11 @@ def provenance_of(subject: object, *, entries: bool = False, **more: object) -> 
         walk.state = walk.state_now(subject, function)
         _walks[id(function.__code__)] = walk
     return walk.result
+
+
+def code_and_data(subject: object, **more: object) -> Provenance:
+    """Compute the provenance by which tries compare an agent, a tool's function or a model. See `provenance_of`."""
+    return provenance_of(subject, entries=True, **more)
 
 
 class ChangeWarnings:
