@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import bisect
-import dis
 import functools
 import hashlib
 import inspect
 import linecache
 import re
-import weakref
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from types import CellType, CodeType, FunctionType
-from typing import NamedTuple, cast
+from typing import cast
 
 from pydantic import JsonValue
 
@@ -22,6 +19,7 @@ from agentbook.base import codec
 from agentbook.base.codec.encoding import COLLECTIONS
 from agentbook.base.errors import ValueNotJournalable
 from agentbook.base.wrappers import try_wrap_foreign
+from agentbook.durable.calls.bytecode import compiled
 
 _CLASS_MODULE = re.compile(rb'("\$type":"\w+","class":")[\w.]+:')
 """The module in a serialized object, which is ``__main__`` in a script and the file's name on a worker."""
@@ -215,52 +213,3 @@ def _source_of(code: CodeType) -> str:
     lines = linecache.getlines(code.co_filename)[code.co_firstlineno - 1 :]
     is_definition = lines and lines[0].lstrip().startswith(("def ", "async def ", "@"))
     return "".join(inspect.getblock(lines)) if is_definition else inspect.getsource(code)
-
-
-class Compiled(NamedTuple):
-    """A summary of the bytecode of a function and its nested functions.
-
-    Attributes:
-        digest: of the instructions. Comments, docstrings, line numbers and file names do not change it.
-        globals: the global names that it reads, sorted.
-        assigned: the globals and closure variables that it assigns. `attributes` are the attributes that it assigns.
-    """
-
-    digest: str
-    globals: list[str]
-    assigned: frozenset[str]
-    attributes: frozenset[str]
-
-
-def compiled(code: CodeType) -> Compiled:
-    known = _compiled.get(id(code))
-    if known is not None:
-        return known
-    instructions = [op for op in dis.get_instructions(code) if op.opname not in ("NOP", "EXTENDED_ARG")]
-    offsets = [op.offset for op in instructions]
-    texts: list[JsonValue] = []
-    used = {op.argval for op in instructions if op.opname == "LOAD_GLOBAL"}
-    assigned = {op.argval for op in instructions if op.opname in ("STORE_GLOBAL", "STORE_DEREF")}
-    attributes = {op.argval for op in instructions if op.opname == "STORE_ATTR"}
-    for op in instructions:
-        argument: object = op.argval
-        if isinstance(argument, CodeType):
-            argument, inner_used, inner_assigned, inner_attributes = compiled(argument)
-            used.update(inner_used)
-            assigned |= inner_assigned
-            attributes |= inner_attributes
-        elif op.opname == "KW_NAMES":  # Python 3.11 does not resolve this one
-            argument = code.co_consts[op.arg or 0]
-        elif op.opcode in dis.hasjrel:
-            argument = bisect.bisect_left(offsets, op.argval)  # offsets depend on the layout of lines
-        elif isinstance(argument, frozenset):
-            argument = sorted(map(ascii, cast("frozenset[object]", argument)))  # its order differs between processes
-        texts.append(f"{op.opname} {argument!a}")
-    found = Compiled(codec.digest(texts), sorted(used), frozenset(assigned), frozenset(attributes))
-    _compiled[id(code)] = found
-    weakref.finalize(code, _compiled.pop, id(code)).atexit = False
-    return found
-
-
-_compiled: dict[int, Compiled] = {}
-"""A cache of `Compiled` by the id of a code object, because hashing the object itself would dominate a lookup."""

@@ -22,7 +22,8 @@ from typing import NamedTuple, cast
 from agentbook.base.credentials import names_credential
 from agentbook.base.notices import redacted_by_books
 from agentbook.base.wrappers import try_wrap_foreign
-from agentbook.durable.calls.code_fingerprints import EMPTY_CELL, Declared, captured_values, compiled
+from agentbook.durable.calls.bytecode import compiled
+from agentbook.durable.calls.code_fingerprints import EMPTY_CELL, Declared, captured_values
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.records import StepValue
 

@@ -24,7 +24,8 @@ from pydantic import BaseModel
 
 from agentbook.base import codec
 from agentbook.base.errors import ValueNotJournalable
-from agentbook.durable.calls.code_fingerprints import captured_values, compiled
+from agentbook.durable.calls.bytecode import compiled
+from agentbook.durable.calls.code_fingerprints import captured_values
 
 _FILLABLE = (MutableSequence, MutableMapping, MutableSet, types.SimpleNamespace, types.MappingProxyType)
 
