@@ -87,6 +87,10 @@ class FunctionModel:
         self.name = name
         self.stream = function if is_generator(function) else None
 
+    @property
+    def behavior(self) -> dict[str, object]:
+        return {"model": [self.name, self.function]}
+
     async def respond(self, request: ModelRequest) -> ModelReply:
         answer: object = self.function(request)
         if inspect.isasyncgen(answer):

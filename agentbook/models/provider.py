@@ -78,6 +78,14 @@ class ProviderModel:
     def __getstate__(self) -> dict[str, object]:
         return {**vars(self), "_client": None}  # a copy connects by itself
 
+    @property
+    def behavior(self) -> dict[str, object]:
+        """What decides the replies, apart from `settings`. An edit of it starts a new try.
+
+        :meta private:
+        """
+        return {"model": [self.name, self._model, *self.fallback]}
+
     def check(self) -> None:
         """Check that this model and its fallbacks are usable. Called before a run starts or resumes.
 

@@ -73,6 +73,14 @@ class ScriptedModel:
         return list(self._replies)
 
     @property
+    def behavior(self) -> dict[str, object]:
+        """What decides the replies. An edit of it starts a new try.
+
+        :meta private:
+        """
+        return {"model": [self.name, *self._replies]}
+
+    @property
     def requests(self) -> int:
         """The number of requests that this instance has received. Replayed calls do not count."""
         return len(self._received)

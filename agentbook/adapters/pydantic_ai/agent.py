@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, cast
 from weakref import WeakValueDictionary
@@ -15,6 +15,7 @@ from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.messages import ModelMessagesTypeAdapter
 from pydantic_ai.models import Model
 from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.models.test import TestModel
 from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 
 from agentbook import Budget, ConfigError, LoopBounds, ProviderModel, RetryPolicy
@@ -40,6 +41,10 @@ _OPTIONS = (
     "usage_limits",
     "user_id",
 )
+_NAMED_PARTS = ("capabilities", "deps", "model", "model_settings", "output_type", "toolsets", "usage_limits")
+"""The options that `behavior` does not list under ``options``."""
+
+_MOST_NESTED = 10
 
 
 class PydanticAgent(SessionAgent):
@@ -176,6 +181,31 @@ class PydanticAgent(SessionAgent):
         }
 
     @property
+    def behavior(self) -> dict[str, object]:
+        parts = self.made_of
+        toolsets = [*self.agent.toolsets, *self._options.get("toolsets", ())]
+        capabilities = [self.agent.root_capability, *self._options.get("capabilities", ())]
+        tools = function_tools(toolsets)
+        options = {name: value for name, value in self._options.items() if name not in _NAMED_PARTS}
+        parts |= {
+            "name": None,  # the library infers one at the first run
+            "model": [parts["model"], _comparable(self._options.get("model"))],
+            "settings": self.model_settings,
+            "output": [parts["output"], _outputs(self._output_type)],
+            "deps": self._options.get("deps"),
+            "deps_factory": self._deps_factory,
+            "capabilities": list(_user_code_in(capabilities)),
+            "max_result_characters": [limit.characters for limit in self._result_limit],
+            "options": [self._prompt, self._policy, _comparable(options)],
+            "tools": [[toolset.id for toolset in toolsets], [tool.name for tool in tools]],
+            "toolsets": list(_user_code_in(toolsets)),
+        }
+        for tool in tools:
+            shown = [tool.description, str(tool.function_schema.json_schema)]
+            parts[f"tool {tool.name}"] = [tool, tool.function, *shown, tool.requires_approval, tool.metadata]
+        return parts
+
+    @property
     def tool_code(self) -> dict[str, object]:
         tools = function_tools(self.agent.toolsets)
         return {tool.name: [tool.function, tool.description, str(tool.function_schema.json_schema)] for tool in tools}
@@ -293,7 +323,30 @@ def _instructions(agent: AbstractAgent[Any, Any]) -> Iterator[object]:
                 yield _comparable(found)
 
 
+def _user_code_in(value: object, depth: int = 0) -> Iterator[object]:
+    """Yield the functions and the user's own objects in capabilities or toolsets, apart from the tools."""
+    kind = type(value)
+    package = str(getattr(value, "__module__", "builtins")).partition(".")[0]
+    held: Iterable[object] = ()
+    if kind in (list, tuple):
+        held = cast("Sequence[object]", value)
+    elif kind is dict:
+        held = cast("dict[object, object]", value).values()
+    elif package == "pydantic_ai":
+        if isinstance(value, AbstractCapability | AbstractToolset) or kind.__module__.endswith(".hooks"):
+            held = list(getattr(cast("object", value), "__dict__", {}).values())
+    elif package != "agentbook" and (
+        inspect.isroutine(value) or isinstance(value, AbstractCapability | AbstractToolset)
+    ):
+        yield value
+    if depth < _MOST_NESTED:
+        for item in held:
+            yield from _user_code_in(item, depth + 1)
+
+
 def _comparable(value: object) -> object:
+    if isinstance(value, TestModel):
+        return [value.model_id, value.call_tools, value.custom_output_text, value.custom_output_args, value.seed]
     if isinstance(value, FunctionModel):
         return [value.function, value.stream_function]
     if isinstance(value, Model):

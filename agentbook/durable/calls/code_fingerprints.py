@@ -47,6 +47,11 @@ class Declared:
         """The settings of its model. They affect its results, but not which worker may continue its runs."""
         return None
 
+    @property
+    def behavior(self) -> dict[str, object]:
+        """Everything that decides its results, by the name that users see after an edit. Limits are left out."""
+        return {**self.made_of, "settings": self.model_settings}
+
     @functools.cached_property
     def fingerprint(self) -> Fingerprint:
         builder = _FingerprintBuilder()

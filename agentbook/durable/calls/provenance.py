@@ -2,7 +2,7 @@
 
 It is stored as one short digest for each part of a function or an agent (internals/calls.md, Results of other code).
 Only a cell's safe step runs again because of it (`reruns.py`). Unlike a `Fingerprint`, it is read at each call, covers
-global constants, and ignores comments.
+global constants, and ignores comments. Every step pays for `provenance_of`; the thorough `code_and_data` is for tries.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ import functools
 import hashlib
 import re
 import sys
-import sysconfig
 from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import partial
 from operator import attrgetter, call
-from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import NamedTuple, cast
 
-from agentbook.base.credentials import names_credential
 from agentbook.base.notices import redacted_by_books
 from agentbook.base.wrappers import try_wrap_foreign
 from agentbook.durable.calls.bytecode import compiled
 from agentbook.durable.calls.code_fingerprints import EMPTY_CELL, Declared, captured_values
+from agentbook.durable.calls.edits.descriptions import VARIABLE, Description
+from agentbook.durable.calls.edits.user_code import is_agentbooks, is_installed, is_secret, is_users
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.records import StepValue
 
@@ -36,12 +36,9 @@ _MOST_CACHED = 256
 _PYTHON = chr(ord("a") + sys.version_info.minor - 11)
 """A prefix for the Python version in a stored provenance: bytecode is not comparable across versions."""
 
-_LIBRARIES = ("<frozen", *{sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
 _code_of = attrgetter("__code__")
 _SCALARS = frozenset({str, bytes, int, float, bool})
-_SECRET_NAME = re.compile(
-    r"(?<![a-z])(key|apikey|token|secret|passw\w+|pwd|pin|credentials?|auth|headers|dsn)(?![a-z])"
-)
+_NAMED_DIGEST = re.compile(r";([^;]+)=(\w+)")
 _URL_PASSWORD = re.compile(r"(?<=://)[^/@\s]+@")
 
 
@@ -74,6 +71,9 @@ class Provenance(NamedTuple):
             return ["code"]
         if not self.is_comparable(recorded):
             return ["Python version"]
+        return self._edits(recorded)
+
+    def _edits(self, recorded: str) -> list[str]:
         changes = self.changes(recorded)
         if changes:
             return changes.split(", ")
@@ -97,18 +97,47 @@ class Provenance(NamedTuple):
         return False
 
 
+class _NamedProvenance(Provenance):
+    """A provenance that stores the name of each part with its digest, so that it can tell what was removed."""
+
+    __slots__ = ()
+
+    @classmethod
+    def of(cls, description: Description) -> Provenance:
+        digests = [f"{name}={_digest_of(' '.join(map(str, texts)))}" for name, texts in description.parts.items()]
+        return cls(f"{_PYTHON};{';'.join(digests)}", description.parts, description.modules)
+
+    def changes(self, recorded: str | None) -> str:
+        return ", ".join(self._edits(recorded)) if recorded and self.is_comparable(recorded) else ""
+
+    def _edits(self, recorded: str) -> list[str]:
+        before = dict(_NAMED_DIGEST.findall(recorded))
+        if not before:
+            return ["code"]
+        now = dict(_NAMED_DIGEST.findall(self.stored))
+        one_sided = before.keys() ^ now.keys()
+        changed = [name for name in now | before if before.get(name) != now.get(name)]
+        # A variable turns into state once a later cell has defined a function that changes it. That is no edit.
+        changed = [name for name in changed if not (name.startswith(VARIABLE) and name in one_sided)]
+        if any(name.startswith("tool ") for name in one_sided):
+            return [name for name in changed if name != "tools"]
+        return changed
+
+
 def provenance_of(subject: object, *, entries: bool = False, **more: object) -> Provenance:
     """Compute the provenance of a step's function or of a definition. `more` are additional parts, by name.
 
     Args:
-        entries: For a definition, also cover strings that its code reads from a global dict or object by a fixed name,
-            such as ``PROMPTS["system"]``. These may be state that the code itself changes.
+        entries: Compare like `code_and_data`, but leave out global containers and tables. Strings that the code reads
+            from a dict by a fixed key still count, such as ``PROMPTS["system"]``.
     """
+    if entries:
+        return _NamedProvenance.of(Description(subject, more, with_data=False))
     function = subject.__func__ if type(subject) is MethodType else subject
     last = _walks.get(id(function.__code__)) if type(function) is FunctionType else None
     if last is not None and last.state == last.state_now(subject, cast("FunctionType", function)):
         return last.result
-    walk = _Walk(entries)
+    walk = _Walk()
     subject = try_wrap_foreign(subject)
     if isinstance(subject, Declared):
         for name, code in subject.tool_code.items():  # first, so that the part "tools" is left with their list
@@ -129,8 +158,12 @@ def provenance_of(subject: object, *, entries: bool = False, **more: object) -> 
 
 
 def code_and_data(subject: object, **more: object) -> Provenance:
-    """Compute the provenance by which tries compare an agent, a tool's function or a model. See `provenance_of`."""
-    return provenance_of(subject, entries=True, **more)
+    """Compute the provenance by which tries compare an agent, a tool's function or a model.
+
+    It also covers classes, and the data that the code reads but no function changes. Compare it with `edits`: `stored`
+    may differ without an edit.
+    """
+    return _NamedProvenance.of(Description(subject, more, with_data=True))
 
 
 class ChangeWarnings:
@@ -173,8 +206,7 @@ class _Walk:
 
     result: Provenance
 
-    def __init__(self, entries: bool) -> None:
-        self._entries = entries
+    def __init__(self) -> None:
         self.is_reusable = True
         self.state: list[object] = []
         self._lookups: list[Callable[[], object]] = []  # each returns the present value of a variable
@@ -219,7 +251,7 @@ class _Walk:
         assigned: set[str] = set()
         for part, function in self._queue:  # the list grows during the loop
             module = function.__globals__
-            if len(modules) == _MOST_FUNCTIONS or str(module.get("__name__")).startswith("agentbook."):
+            if len(modules) == _MOST_FUNCTIONS or is_agentbooks(function):
                 continue
             code = compiled(function.__code__)
             modules.append(module)
@@ -251,13 +283,13 @@ class _Walk:
         if kind is FunctionType:
             function = cast("FunctionType", value)
             is_near = reader is None or function.__globals__ is reader.__globals__
-            if is_near or not _file_of(function).startswith(_LIBRARIES):
+            if is_near or not is_installed(function):
                 self.add(part, function)
         elif kind is ModuleType or kind is type:
-            if reader is not None and _is_users(value):
+            if reader is not None and is_users(value):
                 self._read_attributes(part, value, reader)
         else:
-            self._read_object(part, name, value, reader)
+            self._read_object(part, name, value)
 
     def _read_attributes(self, part: str, holder: object, reader: FunctionType) -> None:
         """Include the constants and functions of a module or class that `reader` names."""
@@ -267,11 +299,11 @@ class _Walk:
                 self._lookups.append(partial(members.get, attribute))
                 self._read(part, attribute, members[attribute], None)
 
-    def _read_object(self, part: str, name: str, value: object, reader: FunctionType | None) -> None:
+    def _read_object(self, part: str, name: str, value: object) -> None:
         constant = _constant(value)
         if constant is not None:
             self._kept.append(value)
-            if not _is_secret(name):
+            if not is_secret(name):
                 self._parts.setdefault(f"variable {name}", []).append(constant)
             return
         kind = type(value)
@@ -281,12 +313,6 @@ class _Walk:
         value = try_wrap_foreign(value)
         if issubclass(type(value), Declared):
             self.add(part, value)
-        elif self._entries and reader is not None and (kind in (dict, SimpleNamespace) or _is_users(kind)):
-            entries = value if kind is dict else getattr(value, "__dict__", {})
-            members = cast("dict[object, object]", entries)
-            for key in _names_in(reader.__code__):
-                if type(members.get(key)) is str:
-                    self._read(part, f"{name}.{key}", members[key], None)
 
 
 _walks: dict[int, _Walk] = {}
@@ -301,7 +327,7 @@ def _contents(value: object) -> list[object]:
         return cast("list[object]", value)
     if isinstance(value, dict):
         named = {str(name): item for name, item in cast("dict[object, object]", value).items()}
-        return [[name, named[name]] for name in sorted(named) if not _is_secret(name)]
+        return [[name, named[name]] for name in sorted(named) if not is_secret(name)]
     if isinstance(value, functools.partial):
         return [cast("object", value.func)]
     if isinstance(value, BuiltinFunctionType):
@@ -311,27 +337,9 @@ def _contents(value: object) -> list[object]:
     if isinstance(value, MethodType):
         functions.append(value.__func__)
         owner = value.__self__
-    if _is_users(type(owner)):
+    if is_users(type(owner)):
         functions += [member for member in vars(type(owner)).values() if type(member) is FunctionType]
     return functions
-
-
-def _file_of(function: FunctionType) -> str:
-    file = function.__code__.co_filename
-    if file == "<dynamic-code>":  # cloudpickle has copied it to a child process, as it does with IPython's `open`
-        return str(function.__globals__.get("__file__"))
-    return file
-
-
-def _names_in(code: CodeType) -> list[str]:
-    """Return the attribute names and string constants of a function and its nested functions."""
-    names = set(code.co_names)
-    for constant in code.co_consts:
-        if type(constant) is str:
-            names.add(constant)
-        elif type(constant) is CodeType:
-            names.update(_names_in(constant))
-    return sorted(names)
 
 
 def _constant(value: object) -> object:
@@ -352,27 +360,12 @@ def _constant(value: object) -> object:
     return None
 
 
-@functools.lru_cache(maxsize=1024)
-def _is_users(holder: object) -> bool:
-    if isinstance(holder, type):
-        holder = sys.modules.get(holder.__module__, sys)
-    module = vars(holder)
-    name = str(module.get("__name__"))
-    file = module.get("__file__") or "<frozen"
-    if name == "__main__":
-        return True
-    package = name.partition(".")[0]
-    return package != "agentbook" and not file.startswith(_LIBRARIES)
-
-
-@functools.lru_cache(maxsize=1024)
-def _is_secret(name: str) -> bool:
-    return names_credential(name) or _SECRET_NAME.search(name.lower()) is not None
-
-
 @functools.lru_cache(maxsize=_MOST_CACHED, typed=True)
 def _digest(*items: object) -> str:
     # In hexadecimal, because a very long integer has no `repr`.
-    spelled = " ".join(hex(item) if type(item) is int else repr(item) for item in items)
+    return _digest_of(" ".join(hex(item) if type(item) is int else repr(item) for item in items))
+
+
+def _digest_of(spelled: str) -> str:
     text = _URL_PASSWORD.sub("", redacted_by_books(spelled))
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:_DIGITS]

@@ -325,7 +325,7 @@ def test_a_prompt_in_a_global_is_part_of_the_agent(book, monkeypatch):
     for holder, key, name in (
         (globals(), "PROMPT", "PROMPT"),
         (PROMPTS, "system", "PROMPTS.system"),
-        (vars(CONFIG), "prompt", "CONFIG.prompt"),
+        (vars(CONFIG), "prompt", "CONFIG"),
     ):
         with monkeypatch.context() as patch:
             patch.setitem(holder, key, "Be kind.")

@@ -1,0 +1,1 @@
+"""Describes everything that decides what an agent does (internals/calls.md, Results of other code)."""
