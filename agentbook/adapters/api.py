@@ -475,6 +475,9 @@ class AgentSession:
         """
         what = self._names.of_call(call)
         made_by = None if code is None else provenance_of(code)
+        turn_code = self._run.journal.services.code
+        if turn_code is not None and code is not None:
+            turn_code.declare(call.name, code)
         name = self._names.peek(what)
         if await self._approvals.is_needed(name, call):
             denial = await self.approval(call)

@@ -14,7 +14,7 @@ from agentbook.adapters.calls import AdapterCall
 from agentbook.adapters.session import repetitions
 from agentbook.adapters.session.steps import SessionSteps
 from agentbook.agents.worker.cell_run import HeldCell
-from agentbook.agents.worker.forks import ForkInterceptor
+from agentbook.agents.worker.copying import copier_of
 from agentbook.base import codec
 from agentbook.base.errors import StepMismatch
 from agentbook.durable.calls import mismatches
@@ -145,8 +145,8 @@ class EarlierExecutions:
 
     def turns_in_original(self, model: str, sent: Callable[[], object]) -> list[int]:
         """In a fork of a run of its own, return the turns in which the original made this request."""
-        fork = self._run.journal.services.fork
-        if not (self._session.owns_run and isinstance(fork, ForkInterceptor)):
+        fork = copier_of(self._run.journal)
+        if fork is None or not self._session.owns_run:
             return []
         work = WithRole(bool, Role(kind="model", name=model, form=ADAPTER), sent=sent)
         role = work.with_request(work.request_parts((), {})).role

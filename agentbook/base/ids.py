@@ -10,10 +10,11 @@ import uuid
 
 from agentbook.base.errors import ConfigError, FormatVersion
 
-_ROOT = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
+_ROOT = re.compile(r"[A-Za-z0-9_-]{1,64}(--try\d{1,9})?\Z")
 _ANY_RUN = re.compile(r"[A-Za-z0-9_~-]{1,512}\Z")
 _TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 _ROW_RESTART = re.compile(r"\A([\w-]+-[0-9a-f]{20})--again(\d+)(?=[.~]|\Z)")
+_LATER_TRY = re.compile(r"(.+)--try([2-9]|[1-9]\d{1,8})")
 
 FORMAT_VERSION = 4
 """The storage format version of books, messages, backups and exported runs."""
@@ -23,6 +24,9 @@ OTHER_RUN = "start of another run"
 
 CELL_REQUEST = "cell:"
 """The prefix of the request id of a message that a notebook cell has sent."""
+
+OPENING = ""
+"""Stands for a run's input among the request ids of its messages."""
 
 CELL_RECEIPTS = "$cells"
 """The folder of the object store that records which run each notebook cell has addressed. It outlives those runs."""
@@ -100,6 +104,24 @@ def first_run_of_row(run_or_key: str) -> str:
     return _ROW_RESTART.sub(r"\1", run_or_key)
 
 
+def first_try(run: str) -> str:
+    """Return the id of a cell's first try, given that of any of its tries."""
+    later = _LATER_TRY.fullmatch(run)
+    return later[1] if later else run
+
+
+def try_number(run: str) -> int:
+    """Return the position of a run among the tries of its cell, from 1."""
+    later = _LATER_TRY.fullmatch(run)
+    return int(later[2]) if later else 1
+
+
+def try_id(run: str, number: int) -> str:
+    """Return the id of another try of a run's cell: ``order`` for the first, and ``order--try2`` for the second."""
+    first = first_try(run)
+    return first if number == 1 else f"{first}--try{number}"
+
+
 def child_id(key: str) -> str:
     """Derive a child run's id from the key of the call that starts it: ``{run}~{step}~{iteration}~{call}``."""
     return key.replace(".", "~")
@@ -107,7 +129,7 @@ def child_id(key: str) -> str:
 
 def named_child_id(run: str, step: str, name: str) -> str:
     """Derive the id of a `run.agent` child from the call's journaled name: ``{run}~{step}~agent~{name}``."""
-    if not _ROOT.match(name):
+    if not _TYPE.match(name):
         readable = re.sub(r"[^A-Za-z0-9_-]", "-", name)
         name = f"{readable[:40]}-{text_token(name)[:12]}"
     return f"{run}~{step}~agent~{name}"

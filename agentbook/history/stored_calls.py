@@ -1,4 +1,4 @@
-"""Converts between the positions that people use and the keys that a journal stores, by reading that journal."""
+"""Reads the calls of a stored run, and converts between their positions and the keys that its journal stores."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from typing import cast
 from agentbook.base.errors import AgentbookError, ResumeHalt, RunHalted
 from agentbook.base.ids import AGENT_STEP, root_of, run_of, subject_of
 from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, key_of_approval
+from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting, by_position
+from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
 from agentbook.history.run_history import History, call_tree
 from agentbook.jetstream.client.connection import Connection
@@ -94,11 +96,23 @@ async def _keys_by_position(connection: Connection, run: str) -> dict[str, str]:
 
 async def _read_calls(connection: Connection, run: str) -> list[Call]:
     snapshot = (await storage.require(connection, run)).snapshot
+    _, calls = await read_histories(connection, snapshot)
+    return calls
+
+
+async def read_histories(
+    connection: Connection, snapshot: RunSnapshot, *, large_values: bool = False
+) -> tuple[list[History], list[Call]]:
+    """Read the journals of a run and of its sub-agents. Return their histories, the run's first, and all calls."""
+    run = snapshot.run
     histories: dict[str, History] = {}
     runs = [run]
     for member in runs:  # the list grows during the loop
         if member not in histories:
             step = snapshot.step_name if member == run else AGENT_STEP
-            histories[member] = History(await read_journal(connection, member, step))
+            records = await read_journal(connection, member, step)
+            if large_values:
+                records = [await filled(connection, record) for record in records]
+            histories[member] = History(records)
             runs += [call.child for call in histories[member].calls if call.child]
-    return call_tree(histories[run], histories.get)
+    return list(histories.values()), call_tree(histories[run], histories.get)

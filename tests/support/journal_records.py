@@ -22,6 +22,7 @@ from agentbook.durable.journal.records import (
     Purged,
     Question,
     QuestionClosed,
+    Replaced,
     Resolution,
     Role,
     SagaCompensated,
@@ -183,6 +184,7 @@ KINDS = {
     ),
     "stopped": st.builds(Stopped, by=st.none() | text, text=text),
     "history.edited": st.builds(HistoryEdited, length=seqs, value=values),
+    "replaced": st.builds(Replaced),
     "purged": st.builds(Purged),
 }  # fmt: skip
 

@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 
 from agentbook.adapters import as_steps
-from agentbook.adapters.as_steps import as_tool, fork_decision, stored_result
+from agentbook.adapters.as_steps import as_tool, intercepted, stored_result
 from agentbook.adapters.calls import (
     AdapterCall,
     AdapterResult,
@@ -65,7 +65,7 @@ class SessionApprovals:
             return self._denials[name]
         id_ = approval_id(self._run.step_key(name))
         question = self._run.facts.questions.get(id_)
-        if not question and isinstance(await self._steps.on_run_loop(fork_decision, self._run, name, call), gate.Use):
+        if not question and isinstance(await self._steps.on_run_loop(intercepted, self._run, name, call), gate.Use):
             self._unasked.add(name)  # the call will not run. `tool` checks that again, with the final arguments
             return None
         repetition = None if question else await self._steps.on_run_loop(self._repetition, call)
@@ -106,19 +106,19 @@ class SessionApprovals:
 
     async def check_unjournaled(self, call: AdapterCall) -> str | None:
         is_fork = self._run.journal.services.fork is not None
-        if is_fork and await self._steps.on_run_loop(fork_decision, self._run, "", call, within="no journal"):
+        if is_fork and await self._steps.on_run_loop(intercepted, self._run, "", call, within="no journal"):
             raise UsageError(as_steps.UNJOURNALED.format(tool=call.name, run=self._run.id))
         if self.was_asked(call) or await self._steps.on_run_loop(self._repetition, call):
             return await self.ask(call)
         return None
 
     async def _repetition(self, call: AdapterCall) -> gate.AskApproval | None:
-        """Return an approval request if a tool call is new in a fork, or may repeat one whose outcome is unseen."""
-        in_fork = await fork_decision(self._run, self._names.peek_call(call), call)
-        if in_fork is not None and not isinstance(in_fork, gate.AskApproval):
+        """Return an approval request if a try or a fork holds a call, or if it may repeat an unseen one."""
+        decision = await intercepted(self._run, self._names.peek_call(call), call)
+        if decision is not None and not isinstance(decision, gate.AskApproval):
             return None
-        approval = in_fork
+        approval = decision
         if call.policy.replay == "unsafe" and call.policy.on_unknown != "tell_model":
-            reason = in_fork.reason if in_fork else None
+            reason = decision.reason if decision else None
             approval = await repetitions.approval_for(self._run, self._names, call, reason)
         return repetitions.with_unmatched(self._run, self._names.scope, call, approval)

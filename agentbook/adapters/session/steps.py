@@ -124,7 +124,7 @@ class SessionSteps:
         Args:
             fields: further fields of its `StepCall`.
         """
-        bound = replace(work, function=on_loop(self.loop, work.function))
+        bound = replace(work, function=on_loop(self.loop, work.function), role=self._with_code(work.role, policy))
         fields.setdefault("pinned_before", self.replied_seq)
         call = named_step(name, digest(name), bound)._replace(policy=policy, **fields)
         try:
@@ -133,6 +133,13 @@ class SessionSteps:
             self.has_failed = not isinstance(error, ToolError)
             raise
         return value
+
+    def _with_code(self, role: Role, policy: CallPolicy) -> Role:
+        code = self.run.journal.services.code
+        if code is None or role.kind not in ("model", "tool"):
+            return role
+        recorded = code.for_model() if role.kind == "model" else code.for_tool(role.name, read_only=policy.read_only)
+        return role.model_copy(update={"code": recorded})
 
     async def perform_call(self, make: Callable[[], StepCall]) -> tuple[str, object]:
         """Run the step that `make` builds on the run's loop. Return its name in the journal, and its value."""

@@ -19,7 +19,7 @@ from agentbook.adapters.calls import (
 )
 from agentbook.adapters.session.requests import SessionRecording
 from agentbook.adapters.session.steps import SessionSteps, Work
-from agentbook.agents.worker.forks import reviewer_note
+from agentbook.agents.worker.copying import reviewer_note
 from agentbook.base import codec
 from agentbook.base.errors import (
     JournalError,

@@ -20,7 +20,8 @@ from pydantic import JsonValue
 from agentbook.agents.authoring import Agent, SubAgent, Tool
 from agentbook.agents.authoring.agents import Output
 from agentbook.agents.worker.attempt import how_to_restart
-from agentbook.agents.worker.forks import instructions_in, reviewer_note
+from agentbook.agents.worker.copying import reviewer_note
+from agentbook.agents.worker.forks import instructions_in
 from agentbook.agents.worker.history_hook import edited_history
 from agentbook.agents.worker.stopping import end_stopped, original_stop, record_stop
 from agentbook.agents.worker.sub_agents import SubAgents

@@ -182,7 +182,7 @@ def original_of(
     calls = list(dict.fromkeys(event.call for event in in_order if event.call))
     path = list(_ancestry(point))
     usable = _usable(calls, path)
-    frozen = [_frozen(call, calls) for call in usable]
+    frozen = [frozen_call(call, calls) for call in usable]
 
     approvals = {key_of_approval(event.record.id): event.record for event in events if isinstance(event.record, Answer)}
     for call, copy in zip(usable, frozen, strict=True):
@@ -244,7 +244,7 @@ def _stops_before(point: Call, records: Sequence[Stopped], usable: Sequence[Call
 
 
 def place_of_call(call: Call) -> str:
-    return place_of(call.run, call.kind, _identity(call)[0])
+    return place_of(call.run, call.kind, identity_of(call)[0])
 
 
 def is_answerable(call: Call) -> bool:
@@ -262,7 +262,7 @@ def check_point(point: Call) -> None:
 def stored_value(point: Call, value: object, *, of_agent: bool) -> JsonValue:
     """Serialize the value that replaces a call's outcome. Raise UsageError if the call cannot have this value."""
     record = point.events[0].record
-    role = _role(point)
+    role = role_of(point)
     if point.kind == "sleep":
         raise UsageError(f"Call {point.position} is a sleep, which has no value. Omit the value to sleep again.")
     if isinstance(record, Question):
@@ -270,7 +270,7 @@ def stored_value(point: Call, value: object, *, of_agent: bool) -> JsonValue:
         if fault:
             raise UsageError(f"Invalid answer to question {point.name!r}: {fault}")
     if isinstance(record, InputPlaced):
-        return {**_message(record), "content": codec.encode(value, "value")}
+        return {**message_of(record), "content": codec.encode(value, "value")}
     has_standard_replies = role.form if role else of_agent
     if point.kind == "model" and has_standard_replies:
         if isinstance(value, dict):  # in the form of `Call.output`
@@ -295,7 +295,7 @@ def _is_positional(call: Call) -> bool:
     return call.step is None and call.kind in ("model", "tool")
 
 
-def _role(call: Call) -> Role | None:
+def role_of(call: Call) -> Role | None:
     for event in reversed(call.events):
         role = getattr(event.record, "role", None)
         if role:
@@ -322,21 +322,21 @@ def _refusal(call: Call) -> str | None:
 
 
 def _is_bookkeeping(call: Call) -> bool:
-    role = _role(call)
+    role = role_of(call)
     if role:
         return role.is_bookkeeping
     record = call.events[0].record
     return isinstance(record, StepValue) and record.made_by is None
 
 
-def _message(record: InputPlaced) -> dict[str, JsonValue]:
+def message_of(record: InputPlaced) -> dict[str, JsonValue]:
     return {"request_id": record.request_id, "mode": record.mode, "content": record.content, "by": record.by}
 
 
-def _frozen(call: Call, calls: Sequence[Call]) -> OriginalCall:
+def frozen_call(call: Call, calls: Sequence[Call]) -> OriginalCall:
     first = call.events[0].record
     end = call.end
-    key, signature = _identity(call)
+    key, signature = identity_of(call)
     source = f"{root_of(call.run)}#{call.position}" if call.order else call.key
     ended = end.seq if end else 0
     frozen = OriginalCall(
@@ -352,7 +352,7 @@ def _frozen(call: Call, calls: Sequence[Call]) -> OriginalCall:
         if len(str(tool_input)) <= _SHORT_INPUT:
             frozen.input = tool_input
     if isinstance(first, InputPlaced):
-        frozen.value = _message(first)
+        frozen.value = message_of(first)
     elif isinstance(first, Timer):
         frozen.value = first.wake_at
         if not (end or _slept_alone(first, calls)):
@@ -374,7 +374,7 @@ def _frozen(call: Call, calls: Sequence[Call]) -> OriginalCall:
     return frozen
 
 
-def _identity(call: Call) -> tuple[str, Signature]:
+def identity_of(call: Call) -> tuple[str, Signature]:
     first = call.events[0].record
     last = call.events[-1].record
     call_input = call.start.value if call.start else None
@@ -387,7 +387,7 @@ def _identity(call: Call) -> tuple[str, Signature]:
         return call.key, wait_signature(call.run, call.kind, call.key, None)
     if call.step is not None:
         asked = _first(call, "asked") or call.step
-        signature = step_signature(asked, _first(call, "args"), _role(call), call_input)
+        signature = step_signature(asked, _first(call, "args"), role_of(call), call_input)
         # An adapter records a denied call as a step beside the call's own name.
         return call.key.removesuffix("/denied"), signature
     key = call_key(call.run, first.step, call.iteration, cast("ModelResponse", first).position)

@@ -79,6 +79,8 @@ def startables_in(namespace: Mapping[str, object]) -> dict[str, Runnable]:
 
 
 def _forward(turn: Turn, agent: BaseAgent, sub_agents: SubAgents) -> Awaitable[None]:
+    if turn.call_code is not None:
+        turn.call_code.agent = agent
     if isinstance(agent, WrappedAgent):
         return agent.turn(turn)
     return agent_turn(turn, cast("Agent", agent), sub_agents)

@@ -7,7 +7,7 @@ unknown outcome is reconciled, reported or halts the run. The stop only keeps fu
 
 from __future__ import annotations
 
-from agentbook.agents.worker.forks import ForkInterceptor
+from agentbook.agents.worker.copying import copier_of
 from agentbook.agents.worker.originals import OriginalStop
 from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import InputsQueued, ToolError
@@ -18,8 +18,9 @@ from agentbook.durable.runs.snapshots import StopRequest
 
 
 def original_stop(journal: TurnJournal) -> OriginalStop | None:
-    """In a fork, return the stop that ended this turn of its original."""
-    return journal.services.fork.stop if isinstance(journal.services.fork, ForkInterceptor) else None
+    """In a fork or a try, return the stop that ended this turn of its original."""
+    copier = copier_of(journal)
+    return None if copier is None else copier.stop
 
 
 async def record_stop(turn: Turn, stop: StopRequest | None = None) -> Stopped:

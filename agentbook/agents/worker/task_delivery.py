@@ -21,6 +21,7 @@ from agentbook.agents.worker.attempt import attempt, end_raised
 from agentbook.agents.worker.continuation import Continuation, take_exception
 from agentbook.agents.worker.event_loops import Loops, enter_run
 from agentbook.agents.worker.holder_probes import UNWIND, HolderProbes
+from agentbook.agents.worker.interceptors import EarlierRuns
 from agentbook.agents.worker.registry import Registration, registration_of, sub_agents_of
 from agentbook.agents.worker.stopping import record_stop
 from agentbook.agents.worker.task_message import Settlement, TaskMessage
@@ -364,7 +365,8 @@ class TaskDelivery:
         limits = Limits(settings.append_deadline, settings.restart_limit, settings.max_calls)
         run_input = await input_of(self._loops.user, snapshot)
         stop = None if self.remote else snapshot.step.stop
-        return TurnTask(request, limits, snapshot, run_input, self.dispatch.woken, stop)
+        earlier = EarlierRuns() if self._turn is None else self._turn.task.earlier
+        return TurnTask(request, limits, snapshot, run_input, self.dispatch.woken, stop, earlier=earlier)
 
     def _journal_request(self) -> JournalRequest:
         dispatch = self.dispatch

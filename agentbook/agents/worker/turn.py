@@ -16,9 +16,8 @@ from typing import Literal
 
 from pydantic import JsonValue
 
-from agentbook.agents.worker.forks import Interceptors, load_original
+from agentbook.agents.worker.interceptors import Interceptors
 from agentbook.agents.worker.late_results import record_late_result
-from agentbook.agents.worker.originals import Original
 from agentbook.agents.worker.run_warnings import report_warnings
 from agentbook.agents.worker.turn_claim import TurnClaim
 from agentbook.agents.worker.turn_events import ContinueHere, TurnEvents
@@ -40,6 +39,7 @@ from agentbook.base.errors import (
     Signal,
     UsageError,
 )
+from agentbook.durable.calls.call_code import TurnCode
 from agentbook.durable.calls.journal_services import JournalServices
 from agentbook.durable.calls.named.tool_context import ToolContext
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
@@ -92,6 +92,7 @@ class Turn:
 
     Attributes:
         claim: Has the journal, once it is claimed.
+        call_code: Set in a try or a fork, whose calls a later try may reuse.
         events: Says whether and how the turn has ended.
         workflow: The named steps, sleeps and questions, once the code uses any.
         previews: None while the code is suspended.
@@ -105,6 +106,7 @@ class Turn:
         "_signal",
         "attempt",
         "budget",
+        "call_code",
         "claim",
         "code",
         "connection",
@@ -147,6 +149,7 @@ class Turn:
         self.budget = TurnBudget(claim.connection.settings.model_concurrency, budget_above)
         self.previews: TurnPreviews | None = TurnPreviews(claim, task)
         self.code = UserCode(claim.resume_early)
+        self.call_code = TurnCode() if self.root.as_try or self.root.fork else None
         self.traced = tracing.TurnSpan()
         self.sub_agents: SubAgentsPort | None = None
         self.workflow: WorkflowRuntime | None = None
@@ -195,15 +198,16 @@ class Turn:
                 "now. Call ctx.journal() at the start of every turn. A new run repeats this run's unsafe calls, so "
                 "check run.calls() before you start one."
             )
-        fork = self.task.snapshot.fork
-        original = None if fork is None else await load_original(self.connection, self.run, fork)
+        earlier = self.task.earlier
+        await earlier.load(self.connection, self.root)
         try:
-            journal = await self.claim.open(self.task, partial(self._journal_services, original))
+            journal = await self.claim.open(self.task, self._journal_services)
         except (Committed, RestartLimit, ResumeHalt) as settled:
             self.stop(settled)
             await self.events.publish_again(settled.seq)
             raise
         self.state.serialized = journal.writer.fold.state
+        await earlier.catch_up(self.connection, self.root, journal.writer)
         if self._signal is not None:
             # The signal arrived while the claim was in flight.
             journal.stop(self._signal)
@@ -219,9 +223,10 @@ class Turn:
         self._raise_signal()
         return None
 
-    def _journal_services(self, original: Original | None, writer: Writer) -> JournalServices:
+    def _journal_services(self, writer: Writer) -> JournalServices:
         services = self._services = self._build_services()
-        interceptors = Interceptors(self.task, original, writer)
+        is_stopping = self.task.stop is not None
+        interceptors = Interceptors(self.root, self.task.earlier, writer, self.call_code, is_stopping=is_stopping)
         return JournalServices(
             host=self.code if services.mode.pauses else None,
             answers=services.answers,
@@ -230,6 +235,8 @@ class Turn:
             tally=self.budget.loaded,
             interceptors=interceptors,
             fork=interceptors.fork,
+            copies=interceptors.copies,
+            code=self.call_code,
             holds=interceptors.holds,
             earlier_calls=self.earlier_calls,
             record_late=partial(record_late_result, self.connection, asyncio.get_running_loop()),
@@ -344,7 +351,7 @@ class Turn:
                 return False
             if not await self.claim.reopen(now):
                 return False
-            self.task = task
+            self.task = replace(task, earlier=self.task.earlier)  # which the journal's interceptors use
             self.previews = TurnPreviews(self.claim, task)
             self.events.resume(continue_here)
             self._signal = None

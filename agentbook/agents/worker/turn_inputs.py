@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from datetime import datetime, timedelta
 
-from agentbook.agents.worker.forks import ForkInterceptor
+from agentbook.agents.worker.copying import copier_of
 from agentbook.agents.worker.originals import input_place
 from agentbook.agents.worker.turn_claim import TurnClaim
 from agentbook.base.errors import InputsQueued
@@ -19,7 +19,7 @@ from agentbook.durable.runs.wake_conditions import instant, modes_of
 
 
 class TurnInputs:
-    """Places queued inputs in the conversation of one turn. A fork first receives those that its original read."""
+    """Places queued inputs in the conversation of one turn. A fork or a try first receives its original's."""
 
     __slots__ = ("_journal", "_place", "_placement")
 
@@ -30,8 +30,8 @@ class TurnInputs:
 
     @property
     def may_be_replayed(self) -> bool:
-        """True if the journal or a fork's original may have inputs for this turn, even if none is queued."""
-        return bool(self._placement.placed) or self._journal.services.fork is not None
+        """True if the journal or an earlier run may have inputs for this turn, even if none is queued."""
+        return bool(self._placement.placed) or self._journal.services.copies is not None
 
     @library
     async def place(self, mode: str, *more: str) -> list[Placed]:
@@ -40,11 +40,13 @@ class TurnInputs:
         journal.check()
         copied = await _send_as_before(journal, self._place.iteration, journal.position)
         # A new message to a fork belongs after the fork's point.
-        fork = journal.services.fork
-        is_early = isinstance(fork, ForkInterceptor) and fork.is_before_point(self._place.iteration)
+        copier = copier_of(journal)
+        is_early = copier is not None and copier.is_before_point(self._place.iteration)
         if is_early and not copied and (mode, *more) == ("steer",):
             return []
-        records = await self._placement.place(mode, journal.position, *more, first=copied, others=not is_early)
+        # Copied messages get the request that they had before, so that its reply can be reused.
+        others = not (is_early or copied)
+        records = await self._placement.place(mode, journal.position, *more, first=copied, others=others)
         return [Placed.of(record) for record in records]
 
     async def place_before(self, name: str, mode: str) -> None:
@@ -100,16 +102,16 @@ async def wait_for(
 async def _send_as_before(
     journal: TurnJournal, iteration: int, position: int = 0, before: str | None = None
 ) -> list[str]:
-    """In a fork, queue the messages that its original read at this place. Their ids make that idempotent.
+    """In a fork or a try, queue the messages that its original read at this place. Their ids make that idempotent.
 
     Returns those ids.
     """
-    fork = journal.services.fork
-    if not isinstance(fork, ForkInterceptor):
+    copier = copier_of(journal)
+    if copier is None:
         return []
     writer = journal.writer
     diverged = writer.fold.spent.model_calls > 0
-    messages = fork.inputs(input_place(iteration, position, before), diverged=diverged)
+    messages = copier.inputs(input_place(iteration, position, before), diverged=diverged)
     for message in messages:
         await submit(writer.connection, writer.place.run, writer.place.step, redactor=writer.redactor, **message)
     return [message["request_id"] for message in messages]

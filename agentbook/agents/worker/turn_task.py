@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
+from agentbook.agents.worker.interceptors import EarlierRuns
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
 from agentbook.durable.journal.fenced_writer import Place
 from agentbook.durable.journal.records import ErrorInfo
@@ -39,6 +40,7 @@ class TurnTask:
         woken: What ended the preceding wait, if there was one.
         stop: Set if the turn is replayed only to stop its answer (`stopping.py`). Sub-agents inherit it.
         log: Set in a dry run.
+        earlier: Sub-agents inherit it, and so does the next turn of the same delivery.
     """
 
     request: JournalRequest
@@ -48,6 +50,7 @@ class TurnTask:
     woken: Literal["timer", "input"] | None = None
     stop: StopRequest | None = None
     log: ReplayLog | None = None
+    earlier: EarlierRuns = field(default_factory=EarlierRuns)
 
     @property
     def place(self) -> Place:

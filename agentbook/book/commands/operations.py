@@ -29,6 +29,7 @@ from agentbook.book.proofs import seals
 from agentbook.book.proofs.verification import Proof
 from agentbook.book.reading.stuck_runs import Reason, why_stuck
 from agentbook.book.runtime.core import Core
+from agentbook.book.tries import dismiss
 from agentbook.durable.calls.named.step_functions import in_thread
 from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, approval_id
 from agentbook.durable.journal.records import ErrorInfo, StepRuling
@@ -197,6 +198,9 @@ async def override(core: Core, run: str, change: str, steps: Sequence[str], by: 
     """Record the user's confirmation that a workflow step differs from the journal, and resume the run."""
     by = by or current_user()
     match change, steps:
+        case "removed", [str(source)] if "#" in source and (await _snapshot(core, run)).as_try is not None:
+            await dismiss(core.connection, run, source)
+            return Result(None, f"run {run}: new effects no longer ask because of {source}")
         case "added" | "removed", [str(step)]:
             record = StepRuling(ruling=change, name=step, by=by)
         case "renamed", [str(old), str(new)]:

@@ -20,6 +20,7 @@ from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.definitions import variables_named
 from agentbook.book.runtime.notebook_origin import here, whose
 from agentbook.book.starting import Starter, check_startable
+from agentbook.book.tries import note_fork
 from agentbook.durable.calls.named.step_functions import in_thread
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.journal.payloads import store_value
@@ -192,6 +193,7 @@ class _NewFork:
             blob = await store_value(self._core.connection, first.run, frozen, f"the calls of run {fork.of}")
             fork = fork.model_copy(update={"calls": {"$blob": blob}})
         first = first.model_copy(update={"fork": fork})
+        await note_fork(self._core.connection, self._was, first.run)
         if first.driver != "cell":
             return await self._starter.create(first, started)
         if existing is None:

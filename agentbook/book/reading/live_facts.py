@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, cast
 from pydantic import JsonValue
 
 from agentbook import views
-from agentbook.agents.worker.forks import FOR_REAL, load_original
+from agentbook.agents.worker.forks import FOR_REAL
+from agentbook.agents.worker.interceptors import load_calls
+from agentbook.agents.worker.originals import Original
 from agentbook.base import codec
 from agentbook.base.codec import schemas
 from agentbook.base.halt_messages import how_to_resume
@@ -176,7 +178,9 @@ async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
     )
     if run.fork is None:
         return ask
-    original = (await load_original(connection, run.run, run.fork)).input_like(waiting.subject, waiting.prompt)
+    original = (await load_calls(connection, run.run, run.fork.calls, Original)).input_like(
+        waiting.subject, waiting.prompt
+    )
     held = views.forms.held_call(without_warning(title), arguments, original, FOR_REAL)
     return replace(ask, choices=(("Run it for real", "true"),), held=held)
 

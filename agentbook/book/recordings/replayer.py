@@ -40,7 +40,7 @@ from agentbook.views.untrusted_text import clipped
 _Woken = Literal["timer", "input"] | None
 
 _SHOWN = 300
-_BOOKKEEPING = ("claim", "observed", "step.skipped", "key.revoked")
+_BOOKKEEPING = ("claim", "observed", "step.skipped", "key.revoked", "replaced")
 """The kinds of records that a replay of unchanged code may add."""
 
 _NOTHING_MORE = "nothing more before the end of the turn"
@@ -231,12 +231,12 @@ def _snapshot_during(run: RunSnapshot, turn: _RecordedTurn) -> RunSnapshot:
         loop=run.step.loop,
         stop=stop,
     )
-    # An export holds neither the queued message that made a run continue after its answer, nor a fork's original.
+    # An export holds neither the queued message that made a run continue after its answer, nor any earlier run's calls.
     continued = turn.commit is not None and turn.commit.reason == "answered"
     fork = run.fork
     if fork is not None:
         fork = fork.model_copy(update={"calls": None})
-    running = {"status": "running", "final": None, "suspended": None, "step": step}
+    running = {"status": "running", "final": None, "suspended": None, "step": step, "as_try": None}
     return run.model_copy(update={**running, "conversation": run.conversation or continued, "fork": fork})
 
 

@@ -57,6 +57,8 @@ class NewCall:
         read_only: True if it is declared to have no effects.
         within: the key of the running tool or step that makes the call, if any.
         origin: the model request whose reply asked for the call, if an agent's loop knows it (`ToolOrigin`).
+        once: returns its effect key, if it has one. That may run the user's code, and raise.
+        siblings: the names and arguments of the later calls of the same reply, if they are known.
     """
 
     kind: CallKind
@@ -68,6 +70,8 @@ class NewCall:
     read_only: bool = False
     within: str = ""
     origin: object = None
+    once: Callable[[], str] | None = None
+    siblings: Sequence[tuple[str, object]] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

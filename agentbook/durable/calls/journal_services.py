@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from agentbook.durable.calls import gate
+from agentbook.durable.calls.call_code import TurnCode
 from agentbook.durable.calls.model_concurrency import ModelSlots
 from agentbook.durable.calls.step_roles import TallyPort
 from agentbook.durable.calls.tool_call_types import Answers, CodeHost, ToolContextPort, no_answers
@@ -44,7 +45,10 @@ class JournalServices:
         slots: limits the concurrent requests to each model.
         tally: returns what checks model steps against the budget, or None if there can be no budget.
         interceptors: returns the interceptors that the gate asks about a new call.
-        fork: the interceptor of a fork. It also decides about questions and sleeps.
+        fork: the interceptor of a fork.
+        copies: the interceptor that answers from earlier runs: that of a try, or else the `fork`. It also decides about
+            questions and sleeps.
+        code: set if the records of calls name their code.
         holds: the interceptors that hold calls for an approval: the `fork`, and that of ``step=True``.
         earlier_calls: returns the calls in this run's tree that a new call could repeat.
         record_late: records a late result in the background.
@@ -57,6 +61,8 @@ class JournalServices:
     tally: Callable[[], TallyPort | None] = lambda: None
     interceptors: Callable[[], tuple[gate.Interceptor, ...]] = tuple
     fork: gate.Interceptor | None = None
+    copies: gate.Interceptor | None = None
+    code: TurnCode | None = None
     holds: tuple[gate.Interceptor, ...] = ()
     earlier_calls: Callable[[], Awaitable[list[EarlierCall]]] | None = None
     record_late: Callable[[LateResult], None] | None = None

@@ -30,6 +30,7 @@ from agentbook.durable.journal.records import (
     Question,
     QuestionClosed,
     Record,
+    Replaced,
     Resolution,
     SagaCompensated,
     SagaFailed,
@@ -129,8 +130,8 @@ def _head(records: Sequence[Record]) -> Iterator[Violation]:
     if not records:
         return
     first = records[0]
-    if isinstance(first, Purged):
-        return  # a purged journal has only its tombstone
+    if isinstance(first, Purged | Replaced):
+        return  # a purged journal has only its tombstone, and a try may be replaced before its first claim
     if not isinstance(first, Claim) or first.head is not None:
         named = first.head if isinstance(first, Claim) else "unknown"
         yield _violation(rule, f"the journal's first record ({named}) is missing", first)

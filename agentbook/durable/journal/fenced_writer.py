@@ -40,6 +40,7 @@ from agentbook.durable.journal.records import (
     Pause,
     Purged,
     Record,
+    Replaced,
     Resolution,
     StepDraft,
     StepRuling,
@@ -316,7 +317,7 @@ class Writer:
 
     async def append_claim(
         self,
-        claim: Claim | Resolution | StepRuling | StepSkipped | KeyRevoked | Purged,
+        claim: Claim | Resolution | StepRuling | StepSkipped | KeyRevoked | Replaced | Purged,
         *,
         what: str = "the claim",
         ttl: str | None = None,
@@ -597,6 +598,8 @@ def fenced_by(record: Record) -> Fenced:
             owner = f"a resolution by {record.by}"
         case KeyRevoked():
             owner = "another call with the same effect key"
+        case Replaced():
+            owner = "the next try"
         case Purged():
             owner = "a purge"
         case _:

@@ -138,6 +138,7 @@ class Fold:
     spent: Spent = field(default_factory=Spent)
     below: Spent = field(default_factory=Spent)
     purged: bool = False
+    replaced: bool = False
     redacted: Redactions = field(default_factory=Redactions, compare=False)
     bytes_since_memo: int = field(default=0, compare=False)
     memo_size: int = field(default=0, compare=False)
@@ -284,8 +285,8 @@ class Fold:
                 self._commit(record, past)
             case _:
                 self.facts.add(record)
-                if record.kind == "purged":
-                    self.purged = True
+                self.purged |= record.kind == "purged"
+                self.replaced |= record.kind == "replaced"
 
     def _add_response(self, record: ModelResponse, past: PastAttempt) -> None:
         past.calls[record.position] = record

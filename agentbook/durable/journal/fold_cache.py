@@ -37,6 +37,7 @@ _PLAIN = (
     "snapshot",
     "parts",
     "purged",
+    "replaced",
     "answered",
     "sources",
 )

@@ -26,6 +26,7 @@ from agentbook.durable.journal.records import (
     Pause,
     Purged,
     Record,
+    Replaced,
     Resolution,
     StepError,
     StepRuling,
@@ -262,7 +263,7 @@ async def _from_head(connection: Connection, subject: str, run: str, tail: Store
     named = head
     if named is None and isinstance(first, Claim):
         named = first.head
-    if (named is not None and named != first.seq) or not isinstance(first, Claim):
+    if (named is not None and named != first.seq) or not isinstance(first, Claim | Replaced):
         raise JournalTruncated(
             f"Journal head missing: run {run} started at record {named or 'unknown'}, but its first record is "
             f"{first.seq}. {_LOST}"

@@ -135,6 +135,19 @@ class EffectKey(Part, frozen=True):
         return f"{self.token}.{self.generation}"
 
 
+class CallCode(Part, frozen=True):
+    """The code behind a call of a try or a fork, by which a later try decides whether to reuse the call.
+
+    Attributes:
+        made_by: the provenance of the tool's function, or of the model.
+        takes_key: True if the tool may use its idempotency key, so that it is safe only within one run.
+    """
+
+    made_by: str
+    read_only: bool = False
+    takes_key: bool = False
+
+
 class Role(Part, frozen=True):
     """Describes a named step for views and budgets. Replay ignores it.
 
@@ -158,6 +171,7 @@ class Role(Part, frozen=True):
     usage: dict[str, JsonValue] | None = None
     ms: float = 0.0
     request: str | None = None
+    code: CallCode | None = None
 
     @property
     def is_bookkeeping(self) -> bool:
@@ -280,6 +294,7 @@ class ModelResponse(WithRequest, frozen=True):
     usage: dict[str, JsonValue] | None = None
     ms: float
     source: str | None = None
+    code: CallCode | None = None
 
 
 class FailedRequest(WithRequest, frozen=True):
@@ -329,6 +344,7 @@ class ToolIntent(Envelope, frozen=True):
     requested: str | None = None
     once: EffectKey | None = None
     reconciles: bool = False
+    code: CallCode | None = None
 
 
 class ToolPartial(Envelope, frozen=True):
@@ -797,6 +813,12 @@ class Commit(Envelope, frozen=True):
         return self.action != "fail"
 
 
+class Replaced(Envelope, frozen=True):
+    """The next try has replaced the run. The record fences its holder, and no worker claims the journal again."""
+
+    kind: Literal["replaced"] = "replaced"
+
+
 class Purged(Envelope, frozen=True):
     kind: Literal["purged"] = "purged"
 
@@ -831,6 +853,7 @@ Record = (
     | Observed
     | StepSkipped
     | KeyRevoked
+    | Replaced
 )
 """Any record, discriminated by `kind`."""
 
@@ -842,7 +865,7 @@ _MODELS_BY_BYTES = {str(kind).encode(): model for kind, model in _MODELS.items()
 
 RECORD_KINDS: tuple[str, ...] = tuple(map(str, _MODELS))
 
-FENCING = ("claim", "resolution", "step.ruling", "step.skipped", "key.revoked", "purged")
+FENCING = ("claim", "resolution", "step.ruling", "step.skipped", "key.revoked", "replaced", "purged")
 """The record kinds that may carry a new claim id, which fences all earlier writers of the journal."""
 
 

@@ -33,7 +33,16 @@ from agentbook.base.errors import (
     ValueNotJournalable,
 )
 from agentbook.base.failpoints import failpoint
-from agentbook.base.ids import CELL_REQUEST, FORMAT_VERSION, check_any_run_id, other_format, root_of, run_of
+from agentbook.base.ids import (
+    CELL_REQUEST,
+    FORMAT_VERSION,
+    check_any_run_id,
+    other_format,
+    root_of,
+    run_of,
+    try_id,
+    try_number,
+)
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Fold
@@ -200,6 +209,9 @@ async def submit(
     existing = await get(connection, run, step, request_id)
     if existing is not None:
         return existing, False
+    if snapshot.replaced:
+        following = try_id(run, try_number(run) + 1)
+        raise RunEnded(f"Run {run} is an earlier try, and takes no more messages. Use {following}, or a later try.")
     if snapshot.ended:
         raise RunEnded(f"Run {run} is {snapshot.status} and accepts no more inputs. Start another run.")
     if mode == "answer":

@@ -159,9 +159,9 @@ async def _mark_purged(connection: Connection, run: str) -> str:
         if snapshot.status == "purged":
             return step
         reserved = snapshot.parent is None and await made_unsafe_call(connection, snapshot)
-        # A `%%turn` cell finds by their origin the runs whose unsafe calls it must not repeat.
+        # A `%%turn` cell finds its tries by their origin, also after an edit of its text.
         origin = None
-        if reserved and snapshot.origin and snapshot.origin.turn == "unnamed":
+        if snapshot.fork is None and snapshot.origin and snapshot.origin.turn == "unnamed":
             origin = snapshot.origin
         emptied = _tombstone(snapshot, now_of(connection)).model_copy(update={"reserved": reserved, "origin": origin})
         ttl = None if reserved else TOMBSTONE_TTL

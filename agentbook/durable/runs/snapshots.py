@@ -43,10 +43,20 @@ JUDGE_TITLE = "agentbook judge: "
 OTHER_CODE = "it was started with another definition of"
 """Prefix of the halt reason when no running process has the code that the run was started with."""
 
+REPLACED = "replaced by a new try"
+"""The `Final.reason` of a try that the next one has ended."""
+
 _TITLE = 120
 
 Driver = Literal["worker", "cell", "parent"]
 WhatKind = Literal["agent", "workflow", "handler"]
+
+Why = Literal["message", "agent", "options", "run again", "afresh", "purged", "replaced"]
+"""The reasons for a try other than an edited part of the agent.
+
+``agent``: it has another name. ``options``: those of the start. ``run again``: the user has asked to repeat one call.
+``afresh``: the user has asked to repeat all calls. ``purged`` and ``replaced``: the previous try has no result.
+"""
 
 Purpose = Literal["wait", "retry", "delay", "timeout", "duration"]
 
@@ -140,6 +150,27 @@ class Fork(_SnapshotPart):
     pretend: dict[str, JsonValue] = {}
     instructions: dict[str, str] = {}
     calls: JsonValue = None
+
+
+class Try(_SnapshotPart):
+    """What makes a run a try of a cell, of a batch's row, or of ``book.start(…, cell=…)`` (internals/tries.md).
+
+    Attributes:
+        code: the agent's provenance when a message was sent, by the message's request id. A message that is not listed
+            has the provenance of `OPENING`.
+        fixed: by message, the parts of the agent that were edited before its interrupted answer was resumed.
+        changes: why the try was started: the names of edited parts, such as ``tool search``, or one of `Why`.
+        ledger: the reference to the earlier tries' calls in the object store (`worker.try_ledger.Ledger`).
+        dismissed: the earlier effects, by `Call.source`, that the user has declared to be other work.
+        forks: the forks of the cell's tries whose real effects the next try must know.
+    """
+
+    code: dict[str, str] = {}
+    fixed: dict[str, list[str]] = {}
+    changes: list[str] = []
+    ledger: JsonValue = None
+    dismissed: list[str] = []
+    forks: list[str] = []
 
 
 class Timeout(_SnapshotPart):
@@ -294,6 +325,7 @@ class RunSnapshot(_SnapshotPart):
         version: the declared version that the run is pinned to, or None.
         reserved: True for a purged run that made an unsafe call. Its id can never be reused.
         fork: set if the run is a fork, or a sub-agent of one.
+        as_try: set if the run is a try. Its sub-agents use that of their root.
         stepping: True if each tool call and step waits for an approval (``step=True``).
         skipped: the newest steps that the code has called but that were not executed, each with the reason.
         redacted: the values that code or a model receives with a placeholder instead of a secret.
@@ -328,6 +360,7 @@ class RunSnapshot(_SnapshotPart):
     version: str | None = None
     reserved: bool = False
     fork: Fork | None = None
+    as_try: Try | None = None
     stepping: bool = False
     skipped: dict[str, SkipReason] = Field(default_factory=dict[str, SkipReason])
     redacted: Redactions = Field(default_factory=Redactions)
@@ -430,6 +463,11 @@ class RunSnapshot(_SnapshotPart):
     @property
     def cancelled(self) -> bool:
         return self.final is not None and self.final.status == "cancelled"
+
+    @property
+    def replaced(self) -> bool:
+        """True for a try that the next one has ended. One that had ended by itself does not know of its successor."""
+        return self.final is not None and self.final.reason == REPLACED
 
     @property
     def undoes(self) -> bool:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from agentbook.base import ids
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.views import words
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.types import Box, Entry
 
-OPENING = ""
+OPENING = ids.OPENING
 """Stands for the request id of a run's input, which has none."""
 
 

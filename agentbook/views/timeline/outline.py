@@ -17,7 +17,7 @@ from agentbook.views.run_head import Head
 
 LineKind = Literal["call", "record", "fence", "refused", "attempt", "saga", "parallel"]
 
-_NOTABLE_KINDS = ("stopped", "saga.failed", "saga.compensated", "step.ruling", "key.revoked", "timer.fired")
+_NOTABLE_KINDS = ("stopped", "saga.failed", "saga.compensated", "step.ruling", "key.revoked", "replaced", "timer.fired")
 
 
 @dataclass(frozen=True, slots=True, repr=False, eq=False)

@@ -21,6 +21,7 @@ from agentbook.durable.journal.records import (
     KeyRevoked,
     Pause,
     QuestionClosed,
+    Replaced,
     SagaCompensated,
     SagaFailed,
     StepRuling,
@@ -314,6 +315,8 @@ def _record(line: Line) -> Row:
             return _compensation(record, line)
         case KeyRevoked():
             return Row("another call took the effect key", notes=[Mark("this run's call had not started")])
+        case Replaced():
+            return Row("the next try replaced this one")
         case StepRuling():
             return Row(f"{visible(record.name)}: {words.override(record)}")
         case _:

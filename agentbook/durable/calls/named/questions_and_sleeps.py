@@ -220,10 +220,11 @@ class QuestionsAndSleeps:
             await self._services.deliver_early(self._named.facts.questions[id_])
 
     def _from_original(self, kind: CallKind, name: str, prompt: str | None = None) -> Use | None:
-        """In a fork, return the outcome of the original's matching question or sleep, if it has one."""
-        if self._journal.services.fork is None:
+        """In a fork or a try, return the outcome of the original's matching question or sleep, if it has one."""
+        copies = self._journal.services.copies
+        if copies is None:
             return None
-        decision = self._journal.services.fork(NewCall(kind, name, "safe", prompt, name, within=self._services.prefix))
+        decision = copies(NewCall(kind, name, "safe", prompt, name, within=self._services.prefix))
         return decision if isinstance(decision, Use) else None
 
     async def _write(self, id_: str, writing: Coroutine[object, object, T]) -> T:

@@ -206,6 +206,7 @@ class StepCall(NamedTuple):
     def for_gate(self, prefix: str, key: str = "", within: str = "", *, halts_on_unknown: bool = False) -> NewStep:
         """Describe the call to the gate. A step with a role counts as a model request or a tool call."""
         kind: CallKind = "step" if self.agent is None else "agent"
+        effect = self.effect
         new = NewStep(
             kind,
             self.asked.removeprefix(prefix),
@@ -214,6 +215,7 @@ class StepCall(NamedTuple):
             key,
             within=within,
             read_only=self.policy.read_only,
+            once=None if effect is None else lambda: effect.key,
             asked=self.asked,
             arguments=self._digest_with_keys,
             halts_on_unknown=halts_on_unknown,

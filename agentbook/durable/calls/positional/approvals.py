@@ -121,7 +121,11 @@ class Approvals:
             has_no_effect = prepared.policy.replay == "safe" and not prepared.durable
             if prepared.policy.on_unknown != "tell_model" and not has_no_effect:
                 repeat_check = partial(self._repeat_check, position, prepared, batch)
-        decision = await self._journal.admit(_for_gate(prepared, key, approval, repeat_check))
+        call = _for_gate(prepared, key, approval, repeat_check)
+        if self._journal.services.copies is not None:
+            later = [other.call for at, other in batch.places if at > position]
+            call = replace(call, siblings=[(other.name, other.input) for other in later])
+        decision = await self._journal.admit(call)
         if not isinstance(decision, AskApproval):
             return _admitted(key, intent, decision)
         if intent is None:
@@ -205,6 +209,7 @@ def _for_gate(
     prepared: PreparedCall, key: str, approval: str | None = None, repeat_check: Callable[[], RepeatCheck] | None = None
 ) -> NewToolCall:
     kind = "agent" if prepared.child else "tool"
+    effect = prepared.effect
     return NewToolCall(
         kind=kind,
         name=prepared.call.name,
@@ -213,6 +218,7 @@ def _for_gate(
         key=key,
         origin=prepared.origin,
         read_only=prepared.policy.read_only,
+        once=None if effect is None else lambda: effect(prepared.call.input).key,
         approval=approval,
         repeat_check=repeat_check,
     )

@@ -235,6 +235,8 @@ def check_delivery(request: JournalRequest, fold: Fold) -> None:
     """Reject an outdated delivery with `Stale`, `Committed` or `Fenced`, before anything is written."""
     place = request.place
     holder = fold.holder
+    if fold.replaced:
+        raise Stale(f"The next try has replaced run {place.run}.")
     if holder is None:
         return
     newest = (holder.iteration, holder.attempt)

@@ -78,6 +78,9 @@ class ModelCalls:
         else:
             response = await self._execute_request(new, use.outcome, None)
             response = response.model_copy(update={"source": use.source})
+        code = self._journal.services.code
+        if code is not None:
+            response = response.model_copy(update={"code": code.for_model()})
         record = await self._writer.append(response, what=f"the response of {name}")
         failpoint("after_model", record.iteration, name)
         counts.report(CallProgress(position, "model", name, "ran"))

@@ -28,7 +28,8 @@ ENVELOPE = ("v", "kind", "run", "step", "iteration", "attempt", "claim", "n", "a
 
 def test_every_kind_of_the_table_is_known():
     assert sorted(KINDS) == sorted(RECORD_KINDS)
-    assert set(FENCING) == {"claim", "resolution", "step.ruling", "step.skipped", "key.revoked", "purged"}
+    by_others = {"resolution", "step.ruling", "step.skipped", "key.revoked", "replaced", "purged"}
+    assert set(FENCING) == {"claim", *by_others}
 
 
 @pytest.mark.parametrize("kind", RECORD_KINDS)

@@ -1,0 +1,222 @@
+"""`Copier`: answers a run's calls with those of its original, as a fork does, and a try up to an edited message."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from itertools import islice, takewhile
+from typing import Any, cast
+
+from pydantic import JsonValue
+
+from agentbook.agents.worker import originals
+from agentbook.agents.worker.originals import EDITED, Original, OriginalCall, Signature, journal_of, place_of
+from agentbook.base import codec
+from agentbook.base.codec.exceptions import error_from_stored
+from agentbook.base.errors import OutcomeUnknown, ToolError
+from agentbook.base.ids import call_key, outside_key, root_of, step_key
+from agentbook.durable.calls.approval_edits import note_about
+from agentbook.durable.calls.gate import NewCall, NewStep, Use
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.journal.approval_requests import approval_id, changed_arguments
+from agentbook.durable.journal.error_locations import warn
+from agentbook.durable.journal.fenced_writer import Place, Writer
+from agentbook.durable.journal.fold import Fold
+
+WAITS = ("question", "sleep")
+
+DIVERGED = Use(source="diverged")
+"""What `Copier.copy` returns for a call that precedes the point, although the original made no such call there."""
+
+
+def copier_of(journal: TurnJournal) -> Copier | None:
+    """Return the interceptor of a try or a fork."""
+    copies = journal.services.copies
+    return copies if isinstance(copies, Copier) else None
+
+
+def reviewer_note(journal: TurnJournal, key: str) -> str:
+    """Return the note about a tool call's edited arguments, also if the call was copied."""
+    changes = changed_arguments(journal.writer.fold.facts.answers.get(approval_id(key)))
+    copier = copier_of(journal)
+    if not changes and copier is not None:
+        changes = copier.copied_changes(key)
+    return note_about(changes)
+
+
+class Copier:
+    """Matches the calls of one journal with its original's. After a crash, its records show which ones it has used.
+
+    Attributes:
+        stop: the stop that ended this turn of the original, if the turn precedes the point.
+    """
+
+    def __init__(self, original: Original, writer: Writer) -> None:
+        place = writer.place
+        fold = writer.fold
+        self._original = original
+        self._redactor = writer.redactor
+        self._run = place.run
+        self._journal = journal_of(place.run)
+        self._keys = outside_key(writer.book, f"{root_of(place.run)}.")
+        answered = _answered_in_turn(fold, place)
+        self._sources = dict(_recorded(fold, place, answered))
+        self._used = Counter(self._sources.values())
+        self._used.update(islice(fold.sources.values(), len(fold.sources) - len(answered)))
+        self.stop = original.stops.get(f"{self._journal}{place.iteration}")
+        # The point, or the call whose sub-agent leads to it, until this journal has reached that call.
+        self._ahead = next(filter(self._is_own, original.path), None)
+        if self._ahead is not None:
+            ahead = original.calls[self._ahead]
+            if ahead.place in self._sources or ahead.iteration < place.iteration:
+                self._ahead = None
+
+    def inputs(self, where: str, *, diverged: bool) -> list[dict[str, Any]]:
+        """Return the messages that the original read at a place: before the point, or until a model is asked again."""
+        original = self._original
+        last = len(original.calls) if not original.path and not diverged else original.point
+        messages: list[dict[str, Any]] = []
+        for index in original.by_signature.get(("input", self._journal, where), ()):
+            call = original.calls[index]
+            if index <= last and call.state != "open":
+                message = cast("Any", call.value)
+                messages.append({**message, "content": codec.Encoded(message["content"])})
+        return messages
+
+    def places_of(self, request: str) -> list[str]:
+        """Return the places of the original's requests with this `Role.request`."""
+        equal = self._original.by_signature.get(originals.model_signature("", request), ())
+        return [self._original.calls[index].place for index in equal]
+
+    def copied_changes(self, key: str) -> dict[str, JsonValue]:
+        """Return the arguments that a reviewer replaced in the original's call, if that has answered call `key`."""
+        source = self._sources.get(place_of(self._run, "tool", key))
+        return self._original.changes_by_source.get(source or "", {})
+
+    def is_before_point(self, iteration: int) -> bool:
+        """Return True if the point is in a later turn of this journal."""
+        return self._ahead is not None and iteration < self._original.calls[self._ahead].iteration
+
+    def copy(self, call: NewCall, *, may_match: bool = True) -> Use | None:
+        """Return the outcome of the original's call at this place or, if `may_match`, of an equal one."""
+        place = place_of(self._run, call.kind, call.key)
+        signature = self.signature(call)
+        if place in self._sources:
+            self._used[self._sources.pop(place)] -= 1  # the same call, after a wait or a crash
+
+        here = self._original.by_place.get(place)
+        if here is not None and self._original.calls[here].signature[:2] != signature[:2]:
+            here = None
+        index = self._before_point(signature, here)
+        found = None if index is None else self._original.calls[index]
+        if found is None and may_match:
+            found = self._after_point(signature)
+
+        is_at_point = index is not None and index == self._ahead
+        is_new = found is None and here is None
+        is_comparable = signature[2] and call.kind not in WAITS
+        if found is not None and is_at_point:
+            self._ahead = None
+            if found.signature != signature and signature[0] in ("tool", "step"):
+                warn(f"Fork {root_of(self._run)} calls {call.name} at its point with other arguments than before.")
+        elif is_new and is_comparable and self._is_early():
+            return DIVERGED
+
+        if found is None or found.state == "open":
+            return None
+        self._sources[place] = found.source
+        self._used[found.source] += 1
+        return use_of(found)
+
+    def signature(self, call: NewCall) -> Signature:
+        if call.kind in WAITS:
+            return originals.wait_signature(self._run, call.kind, call.key, call.input)
+        if isinstance(call, NewStep):
+            args = call.arguments(self._keys, self._original.keys)
+            tool_input = self._redactor.value(cast("JsonValue", call.input)) if call.kind == "tool" else None
+            return originals.step_signature(call.asked, args, call.role, tool_input)
+        if call.kind == "model":
+            return originals.model_signature(call.name, str(call.input))
+        return "tool", call.name, codec.digest(self._redactor.value(codec.encode(call.input)))
+
+    def _before_point(self, signature: Signature, here: int | None) -> int | None:
+        """Match a call up to the point by its place, whatever its arguments and instructions are now."""
+        original = self._original
+        if here is None or here > original.point:
+            return None
+        if original.calls[here].signature == signature or signature[0] != "step":
+            return here
+        # Concurrent steps of one name are numbered as they start, so they may have changed places.
+        for index in original.by_signature.get(signature, ()):
+            if index <= original.point and self._is_left(index):
+                return index
+        return here
+
+    def _after_point(self, signature: Signature) -> OriginalCall | None:
+        """Match a call with an equal one. Each answers once and in order, and those of the same journal come first."""
+        calls = self._original.calls
+        point = self._original.point
+        equal = [index for index in self._original.by_signature.get(signature, ()) if calls[index].state != "open"]
+        reads: list[int] = []
+        if signature[0] in ("tool", "step"):
+            used = [index for index in equal if self._used[calls[index].source]]
+            reads = [index for index in used if not calls[index].unsafe]
+        if reads and calls[reads[-1]].source == EDITED:
+            return calls[reads[-1]]  # what the user has said about the world stays true
+        left = [index for index in equal if not self._used[calls[index].source]]
+        own = next(filter(self._is_own, left), None)
+        if own is None:
+            return next((calls[index] for index in left if index > point), None)
+        if reads and any(calls[index].unsafe and self._is_left(index) for index in range(reads[-1], own)):
+            return calls[reads[-1]]  # the later read shows an effect that the fork has not had
+        return calls[own]
+
+    def _is_early(self) -> bool:
+        """Return True if the fork has neither reached its point nor made all calls that precede it."""
+        if self._ahead is None:
+            return False
+        for index, call in enumerate(self._original.calls[: self._ahead]):
+            if call.state != "open" and call.signature[0] != "input" and self._is_left(index):
+                return True
+        return False
+
+    def _is_left(self, index: int) -> bool:
+        return self._is_own(index) and not self._used[self._original.calls[index].source]
+
+    def _is_own(self, index: int) -> bool:
+        return self._original.calls[index].place.startswith(self._journal)
+
+
+def use_of(found: OriginalCall) -> Use:
+    error: BaseException | None = None
+    if found.state == "unknown":
+        error = OutcomeUnknown(found.error.message if found.error else "it timed out")
+    elif found.raised is not None:
+        error = error_from_stored(found.raised)
+    elif found.error is not None:
+        error = ToolError(found.error.type, found.error.message)
+    value = codec.decode(found.value) if found.source == EDITED else codec.Encoded(found.value)
+    return Use(value, error, found.source, found.ended, found.printed, found.shown)
+
+
+def _answered_in_turn(fold: Fold, place: Place) -> dict[str, str]:
+    """Return the last entries of `Fold.sources`, which belong to this turn. No earlier call is made again."""
+    turn = call_key(place.run, place.step, place.iteration, 0).removesuffix("0")
+    return dict(takewhile(lambda entry: entry[0].startswith(turn), reversed(fold.sources.items())))
+
+
+def _recorded(fold: Fold, place: Place, answered: Mapping[str, str]) -> Iterable[tuple[str, str]]:
+    """Yield the place and source of the named calls, of this attempt's calls, and of the `answered` calls."""
+    facts = fold.facts
+    run = place.run
+    step = place.step
+    for position in fold.attempt(place.attempt).calls:
+        yield place_of(run, "tool", call_key(run, step, fold.iteration, position)), ""
+    for key, source in answered.items():
+        yield place_of(run, "tool", key), source
+    for name, named in facts.steps.items():
+        yield place_of(run, "step", step_key(run, step, name)), named.first_record.source or ""
+    for question, answer in facts.answers.items():
+        yield place_of(run, "question", question), answer.source or ""
+    for name, timer in facts.timers.items():
+        yield place_of(run, "sleep", name), timer.source or ""

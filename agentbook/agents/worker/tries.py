@@ -1,0 +1,219 @@
+"""`TryInterceptor`: decides the calls of a try, which is a real run that reuses the calls of its cell's earlier tries.
+
+A model request or a read gets the outcome of an equal one that the same code has made. An effect gets the outcome of an
+equal effect, and `earlier_effects.py` decides about any other (internals/tries.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+from pydantic import JsonValue
+
+from agentbook.agents.worker.copying import DIVERGED, WAITS, Copier, use_of
+from agentbook.agents.worker.originals import journal_of, place_of
+from agentbook.agents.worker.try_ledger import EFFECTS, EarlierCall, Ledger, Progress, Veto
+from agentbook.base import codec
+from agentbook.durable.calls.call_code import TurnCode
+from agentbook.durable.calls.earlier_effects import EarlierEffect, NewEffect, decide_effect
+from agentbook.durable.calls.gate import AskApproval, Decision, NewCall, NewStep, Use, refuse_new_call
+from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.models.messages import FINAL_ANSWER
+
+EARLIER_TRY = "An earlier try"
+"""How the reason of each approval that a try asks for begins."""
+
+_MOST_SHOWN = 5
+_VETOES: dict[Veto, str] = {
+    "intervened": f"{EARLIER_TRY} was steered, stopped or refused, and did not make this call.",
+    "purged": f"{EARLIER_TRY} was purged, and may have made this call.",
+}
+
+
+class TryInterceptor(Copier):
+    """The interceptor of one journal of a try. Before an edited message, it copies calls by place, as a fork does."""
+
+    def __init__(self, root: RunSnapshot, ledger: Ledger, writer: Writer, progress: Progress, code: TurnCode) -> None:
+        super().__init__(ledger, writer)
+        self._ledger = ledger
+        self._writer = writer
+        self._progress = progress
+        self._code = code
+        self._prefix = journal_of(writer.place.run)
+        self._dismissed = root.as_try.dismissed if root.as_try else ()
+        self._pretended = root.fork.pretend if root.fork else ()
+        self._permitted: set[str] = set()
+
+    def __call__(self, call: NewCall) -> Decision | None:
+        if isinstance(call, NewStep) and call.role is not None and call.role.is_bookkeeping:
+            return None
+        if call.within:
+            return self._inner_call(call)
+        place = place_of(self._writer.place.run, call.kind, call.key)
+        self._progress.forget(place)
+        copied = self.copy(call, may_match=False) if self._ledger.path else None
+        if copied is not None and copied is not DIVERGED:
+            self._note_reuse(place, call, copied.source)
+            return copied
+        if self.stop is not None:
+            return refuse_new_call(call)
+        if call.kind in (*WAITS, "agent") or call.name == FINAL_ANSWER:
+            return None
+        if call.kind != "model" and call.name in self._pretended:
+            return None
+        if call.kind == "model":
+            self._progress.last_reply[self._prefix] = ""
+        if self._has_effect(call):
+            return self._effect(place, call)
+        return self._repeatable(place, call)
+
+    def inputs(self, where: str, *, diverged: bool) -> list[dict[str, Any]]:
+        """Return the messages to copy here, or else those that the user has typed after the latest reply before."""
+        if self._ledger.path and self._writer.place.iteration <= self._ledger.calls[self._ledger.point].iteration:
+            copied = super().inputs(where, diverged=diverged)
+            if copied or self.is_before_point(self._writer.place.iteration):
+                return copied
+        after = self._progress.last_reply.get(self._prefix, self._prefix)
+        typed = self._ledger.messages_after.get(after, ())
+        return [{**message, "content": codec.Encoded(message["content"])} for message in typed]
+
+    def copied_changes(self, key: str) -> dict[str, JsonValue]:
+        """Return the arguments that a reviewer replaced in the earlier call that has answered call `key`."""
+        sources = self._progress.matched_at(place_of(self._writer.place.run, "tool", key))
+        earlier = self._ledger.by_source.get(sources[0]) if sources else None
+        return {} if earlier is None or earlier.source == self._ledger.again else earlier.changes
+
+    def _has_effect(self, call: NewCall) -> bool:
+        if call.replay == "unsafe":
+            return True
+        if call.kind != "tool":
+            return False
+        if call.name in self._ledger.compound_tools:
+            return True
+        return not call.read_only and self._code.for_tool(call.name, read_only=False).takes_key
+
+    def _repeatable(self, place: str, call: NewCall) -> Use | None:
+        """Decide about a model request, a read or a write, which may all be executed again."""
+        if call.kind == "step":
+            return None
+        progress = self._progress
+        if call.kind == "tool":
+            progress.harmless.add(call.name)
+        equal = progress.unused(self.signature(call), self._prefix)
+        found = next((earlier for earlier in equal if self._is_current(call, earlier)), None)
+        if found is not None and found.source != self._ledger.again and not call.approved:
+            self._note_reuse(place, call, found.source)
+            return use_of(found)
+        progress.match(place, [found.source] if found else [])
+        progress.has_new_effect |= call.kind == "tool" and not call.read_only
+        return None
+
+    def _is_current(self, call: NewCall, earlier: EarlierCall) -> bool:
+        """Return whether executing a repeatable call would do what the equal `earlier` call has done."""
+        if earlier.kind == "decision":
+            return True
+        if earlier.state != "known" or earlier.has_failed:
+            return False
+        if call.kind == "model":
+            if self._writer.place.attempt > 1:
+                return False  # the turn was started again to get another reply
+            model = self._code.of_model()
+            return not (earlier.made_by and model.is_comparable(earlier.made_by) and model.edits(earlier.made_by))
+        has_same_world = earlier.after == self._progress.world and not self._progress.has_new_effect
+        return has_same_world and not self._is_edited(call, earlier)
+
+    def _is_edited(self, call: NewCall, earlier: EarlierCall) -> bool:
+        code = self._code.of_model() if call.kind == "model" else self._code.of_tool(call.name)
+        return bool(code.edits(earlier.made_by))
+
+    def _effect(self, place: str, call: NewCall) -> Decision | None:
+        progress = self._progress
+        signature = self.signature(call)
+        equal = progress.unused(signature, self._prefix)
+        candidates = {earlier.source: earlier for earlier in (*equal, *progress.unmatched())}
+        not_reusable = [earlier.source for earlier in equal if not self._may_answer(call, earlier)]
+        decision = decide_effect(
+            NewEffect(signature[1], signature[2], self._key_of(call)),
+            {source: _as_effect(earlier) for source, earlier in candidates.items()},
+            not_reusable=not_reusable,
+            done_keys={earlier.key for earlier in self._ledger.effects},
+            siblings=self._siblings(call),
+        )
+        is_run_again = decision.equal is not None and decision.equal == self._ledger.again
+        is_allowed = call.approved or is_run_again or self._did_not_happen(call)
+        if decision.equal is not None and not is_allowed:
+            self._note_reuse(place, call, decision.equal)
+            return use_of(candidates[decision.equal])
+        if not is_allowed and decision.same_key is None:
+            question = self._question([candidates[source] for source in decision.repeats])
+            if question is not None:
+                return question
+        progress.match(place, decision.same_key or [earlier.source for earlier in equal[:1]])
+        progress.has_new_effect = True
+        self._permitted.add(call.key)
+        return None
+
+    def _may_answer(self, call: NewCall, earlier: EarlierCall) -> bool:
+        """Return False if the outcome of an equal effect is missing, or is an error that an edit may have fixed."""
+        if earlier.source == self._ledger.again:
+            return True
+        if earlier.state == "open":
+            return False
+        return not (earlier.has_failed and self._is_edited(call, earlier))
+
+    def _question(self, repeats: Sequence[EarlierCall]) -> AskApproval | None:
+        guarding = (earlier for earlier in repeats if earlier.guards and earlier.source not in self._dismissed)
+        labels = list(dict.fromkeys(earlier.label for earlier in guarding))
+        if labels:
+            shown = ", ".join(labels[:_MOST_SHOWN])
+            if len(labels) > _MOST_SHOWN:
+                shown += f" and {len(labels) - _MOST_SHOWN} more"
+            return AskApproval(f"{EARLIER_TRY} has already called {shown}.")
+        if self._ledger.veto is not None:
+            return AskApproval(_VETOES[self._ledger.veto])
+        return None
+
+    def _inner_call(self, call: NewCall) -> Decision | None:
+        """Decide about a call inside a tool or step that is running. The decision about an effect has covered it."""
+        if call.within in self._permitted or call.approved:
+            self._permitted.add(call.key)
+            return None
+        if call.replay != "unsafe":
+            return None
+        self._progress.has_new_effect = True
+        return self._question(self._progress.unmatched())
+
+    def _note_reuse(self, place: str, call: NewCall, source: str) -> None:
+        progress = self._progress
+        progress.match(place, [source])
+        earlier = self._ledger.by_source.get(source)
+        if call.kind == "model":
+            progress.last_reply[self._prefix] = source
+        if earlier is not None and earlier.kind in (*EFFECTS, "write"):
+            progress.change_world(place, source)
+
+    def _key_of(self, call: NewCall) -> str | None:
+        if call.once is not None:
+            with suppress(Exception):  # user code. A call without a valid key fails before it starts
+                return self._writer.redactor.text(call.once())
+        return None
+
+    def _siblings(self, call: NewCall) -> Iterator[NewEffect]:
+        for name, arguments in call.siblings:
+            _, _, digest = self.signature(NewCall("tool", name, "unsafe", arguments))
+            yield NewEffect(name, digest)
+
+    def _did_not_happen(self, call: NewCall) -> bool:
+        """Return True if this call has received an unknown outcome, and the user has found that it had no effect."""
+        fold = self._writer.fold
+        step = fold.facts.steps.get(call.key.partition(".@")[2])
+        started = [past for past in fold.intents.values() if past.intent and past.intent.key == call.key]
+        resolutions = (past.resolution for past in (*started, step) if past is not None)
+        return any(resolution and resolution.outcome == "did_not_happen" for resolution in resolutions)
+
+
+def _as_effect(earlier: EarlierCall) -> EarlierEffect:
+    return EarlierEffect(earlier.signature[1], earlier.arguments, earlier.key)

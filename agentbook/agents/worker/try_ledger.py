@@ -1,0 +1,430 @@
+"""What a try knows of the earlier tries of its cell: a `Ledger` of their calls, and its `Progress` through it.
+
+Each try stores a ledger of all earlier ones, so those may be purged. The next ledger is the previous one plus the calls
+of the previous try (internals/tries.md). This module is pure.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import cached_property
+from typing import Any, Literal, NamedTuple
+
+from pydantic import BaseModel, ConfigDict, Field, JsonValue
+
+from agentbook.agents.worker import originals
+from agentbook.agents.worker.originals import Original, OriginalCall, Signature, journal_of
+from agentbook.base import codec
+from agentbook.base.ids import CELL_REQUEST, root_of
+from agentbook.durable.journal.approval_requests import SUPPLIED, call_text, changed_arguments, key_of_approval
+from agentbook.durable.journal.records import Answer, CallCode, EffectKey, ErrorInfo, InputPlaced, Question, Stopped
+from agentbook.history.calls import Call
+from agentbook.history.run_history import History
+
+Kind = Literal["reply", "read", "write", "keyed", "compound", "unsafe", "decision"]
+"""What a call does, as far as tries are concerned.
+
+``read``: a read-only tool. ``write``: another safe tool, which any run may execute again. ``keyed``: a safe tool that
+takes its idempotency key, which another run does not have. ``compound``: a safe tool that has made an unsafe call.
+``decision``: the user has denied the call or supplied its result, so nothing was executed.
+"""
+
+EFFECTS: tuple[Kind, ...] = ("keyed", "compound", "unsafe")
+"""The kinds of call that no try repeats unasked."""
+
+Veto = Literal["intervened", "purged"]
+
+_LABEL = 200
+_MOST_BYTES = 32 * 2**20
+_NOT_STARTED = ("InvalidInput", "NotStarted")
+_UNKNOWN = ErrorInfo(
+    type="OutcomeUnknown", message="an earlier try was interrupted in this call, so it may have happened"
+)
+
+
+class EarlierCall(OriginalCall):
+    """A call that an earlier try, or a fork of one, has made.
+
+    Attributes:
+        label: the call as the user reads it, if it `guards`.
+        guards: True if it may have had an effect, so that other effects need an approval while it is unmatched.
+        made_by: the provenance of the code that executed it.
+        proposed: the digest in its signature before a reviewer changed its arguments.
+        key: its effect key, if it has one and has returned.
+        after: the `Progress.world` in which it was made.
+    """
+
+    kind: Kind
+    label: str = ""
+    guards: bool = False
+    has_failed: bool = False
+    made_by: str | None = None
+    proposed: str = ""
+    key: str | None = None
+    after: int = 0
+
+    @property
+    def arguments(self) -> list[str]:
+        """The digests of the calls that equal this one."""
+        return [digest for digest in (self.signature[2], self.proposed) if digest]
+
+
+class TypedMessage(BaseModel):
+    """A steer, or a follow-up that no cell sends again. `after` is the `Progress.last_reply` that preceded it."""
+
+    model_config = ConfigDict(extra="forbid", defer_build=codec.DEFER_BUILD)
+
+    after: str
+    message: dict[str, JsonValue]
+
+
+class Ledger(Original):
+    """The calls of a cell's earlier tries. The inherited fields are those before an edited message, to copy by place.
+
+    Attributes:
+        earlier: the calls that were executed, oldest first. A call that has replaced an equal one has its position.
+        again: the source of the call that the user wants this try to execute again.
+        veto: why every new effect needs an approval: the user has steered, stopped or refused a try, perhaps to
+            prevent that effect; or a try was purged before its calls reached a ledger.
+    """
+
+    earlier: list[EarlierCall] = Field(default_factory=list[EarlierCall])
+    messages: list[TypedMessage] = Field(default_factory=list[TypedMessage])
+    again: str | None = None
+    veto: Veto | None = None
+
+    @cached_property
+    def by_source(self) -> dict[str, EarlierCall]:
+        return {call.source: call for call in self.earlier}
+
+    @cached_property
+    def equal(self) -> dict[Signature, list[EarlierCall]]:
+        found: dict[Signature, list[EarlierCall]] = {}
+        for call in self.earlier:
+            kind, name, _ = call.signature
+            for digest in call.arguments:
+                found.setdefault((kind, name, digest), []).append(call)
+        return found
+
+    @cached_property
+    def effects(self) -> list[EarlierCall]:
+        return [call for call in self.earlier if call.guards]
+
+    @cached_property
+    def compound_tools(self) -> set[str]:
+        return {call.signature[1] for call in self.earlier if call.kind == "compound"}
+
+    @cached_property
+    def messages_after(self) -> dict[str, list[dict[str, JsonValue]]]:
+        found: dict[str, list[dict[str, JsonValue]]] = {}
+        for typed in self.messages:
+            found.setdefault(typed.after, []).append(typed.message)
+        return found
+
+
+class MadeCall(NamedTuple):
+    """A call of a try, with what `Progress` had found when the call was made.
+
+    Attributes:
+        replaces: the equal earlier call that the user has allowed this one to take the place of.
+    """
+
+    call: Call
+    kind: Kind
+    after: int
+    replaces: EarlierCall | None
+
+
+class Progress:
+    """Which calls of its ledger a try and its sub-agents have used. Calls are noted by `originals.place_of`.
+
+    Attributes:
+        world: a digest of the calls other than reads that the try has made or reused, in any order.
+        has_new_effect: True if the run has executed such a call itself. No earlier read has seen its world.
+        harmless: the tools that the try has called as reads or writes, whatever an earlier try has declared.
+        last_reply: the source of each journal's latest model reply; empty if it is not known.
+        is_read: True once the calls that earlier holders have made are included.
+    """
+
+    def __init__(self, ledger: Ledger) -> None:
+        self.world = 0
+        self.has_new_effect = False
+        self.harmless: set[str] = set()
+        self.last_reply: dict[str, str] = {}
+        self.is_read = False
+        self._ledger = ledger
+        self._matches: dict[str, Sequence[str]] = {}
+        self._used = Counter[str]()
+        self._changes: dict[str, int] = {}
+
+    def match(self, place: str, sources: Sequence[str]) -> None:
+        """Note that the call at a place stands for these earlier calls."""
+        self._matches[place] = sources
+        self._used.update(sources)
+
+    def matched_at(self, place: str) -> Sequence[str]:
+        return self._matches.get(place, ())
+
+    def change_world(self, place: str, source: str) -> None:
+        digest = int.from_bytes(hashlib.sha256(source.encode()).digest()[:7])
+        self._changes[place] = digest
+        self.world ^= digest
+
+    def forget(self, place: str) -> None:
+        """Forget the call at a place, because it is made again: after a wait, a crash or a failed attempt."""
+        self._used.subtract(self._matches.pop(place, ()))
+        self.world ^= self._changes.pop(place, 0)
+
+    def unused(self, signature: Signature, journal: str) -> list[EarlierCall]:
+        """Return the equal calls that the try has not used. Those of the same journal come first."""
+        left = [call for call in self._ledger.equal.get(signature, ()) if self._used[call.source] <= 0]
+        return sorted(left, key=lambda call: not call.place.startswith(journal))
+
+    def unmatched(self) -> list[EarlierCall]:
+        """Return the effects that only other tries have made."""
+        left = (call for call in self._ledger.effects if self._used[call.source] <= 0)
+        return [call for call in left if call.signature[1] not in self.harmless]
+
+    def read(self, calls: Sequence[Call]) -> list[MadeCall]:
+        """Note the recorded calls of a run and its sub-agents. Return those whose outcome may belong in a ledger."""
+        compound = {_outermost(call) for call in calls if call.replay == "unsafe" and not call.source}
+        made: list[MadeCall] = []
+        for call in calls:
+            if call.kind in ("model", "tool", "step") and _outermost(call) is call and originals.is_answerable(call):
+                noted = self._note(call, _kind_of(call, is_compound=call in compound))
+                made += filter(None, [noted])
+        return made
+
+    def _note(self, call: Call, kind: Kind) -> MadeCall | None:
+        key, signature = originals.identity_of(call)
+        place = originals.place_of(call.run, call.kind, key)
+        self.forget(place)
+        copied = self._ledger.by_source.get(call.source or "")
+        after = self.world
+        replaced = None
+        if copied is not None:
+            kind = copied.kind
+            self.match(place, [copied.source])
+        elif (call.source or "").startswith("once "):
+            effect_key = _effect_key(call)
+            same_key = (earlier for earlier in self.unmatched() if effect_key and earlier.key == effect_key.key)
+            self.match(place, [earlier.source for earlier in same_key])
+            self.change_world(place, source_of(call))
+            return None
+        elif (call.source and kind != "decision" and not call.is_copied) or not _has_started(call, kind):
+            return None
+        else:
+            replaced = self._replaced_by(signature, journal_of(call.run), kind)
+            self.match(place, [replaced.source] if replaced else [])
+            self.has_new_effect |= kind in (*EFFECTS, "write") and not call.source
+        if call.kind == "model":
+            self.last_reply[journal_of(call.run)] = source_of(call)
+        if kind in ("read", "write"):
+            self.harmless.add(call.name)
+        if kind in (*EFFECTS, "write"):
+            self.change_world(place, source_of(call))
+        return MadeCall(call, kind, after, replaced)
+
+    def _replaced_by(self, signature: Signature, journal: str, kind: Kind) -> EarlierCall | None:
+        equal = self.unused(signature, journal)
+        if kind in (*EFFECTS, "decision"):  # it would have received an equal call's outcome, unless it had asked
+            return next(iter(equal), None)
+        return next((call for call in equal if call.source == self._ledger.again), None)
+
+
+def source_of(call: Call) -> str:
+    """Return the name of the execution that produced a call's outcome, which may be in an earlier try."""
+    if call.source is not None and call.is_copied:
+        return call.source
+    return f"{root_of(call.run)}#{call.position}"
+
+
+def code_of(call: Call) -> CallCode | None:
+    for event in reversed(call.events):
+        code = getattr(getattr(event.record, "role", None) or event.record, "code", None)
+        if isinstance(code, CallCode):
+            return code
+    return None
+
+
+def is_typed(mode: str, request_id: str) -> bool:
+    """Return whether a message is one that no cell sends to the next try in its place."""
+    return mode == "steer" or not request_id.startswith(CELL_REQUEST)
+
+
+def _outermost(call: Call) -> Call:
+    """Return the tool call that a call was made inside, or else the call itself. A sub-agent's calls are its own."""
+    outermost = call
+    enclosing = call.within or call.parent
+    while enclosing is not None:
+        if enclosing.kind == "tool" and enclosing.child is None:
+            outermost = enclosing
+        enclosing = enclosing.within or enclosing.parent
+    return outermost
+
+
+def _kind_of(call: Call, *, is_compound: bool) -> Kind:
+    code = code_of(call)
+    if call.source == SUPPLIED or _is_denied(call):
+        return "decision"
+    if call.replay == "unsafe":
+        return "unsafe"
+    if call.kind == "model":
+        return "reply"
+    if is_compound:
+        return "compound"
+    if call.kind == "step" or (code is not None and code.read_only):
+        return "read"
+    return "keyed" if code is not None and code.takes_key else "write"
+
+
+def _is_denied(call: Call) -> bool:
+    return call.error is not None and call.error.type == "Denied" and call.error.traceback is None
+
+
+def _has_started(call: Call, kind: Kind) -> bool:
+    if kind == "reply":
+        return call.status == "completed"
+    is_refused = call.error is not None and call.error.type in _NOT_STARTED
+    return not is_refused and call.events[-1].kind not in ("not_started", "did_not_happen")
+
+
+def _effect_key(call: Call) -> EffectKey | None:
+    return getattr(call.start.record, "once", None) if call.start else None
+
+
+class LedgerBuilder:
+    """Adds the calls of a try, and of its forks, to the ledger that this try had."""
+
+    def __init__(self, previous: Ledger) -> None:
+        self.veto = previous.veto
+        self._previous = previous
+        self._entries = dict(previous.by_source)  # by the source that first had the entry's position
+        self._messages = {str(typed.message["request_id"]): typed for typed in previous.messages}
+        self._recent: set[str] = set()
+
+    def add_try(self, histories: Sequence[History], calls: Sequence[Call]) -> None:
+        progress = Progress(self._previous)
+        made = progress.read(calls)
+        self._add(made, calls)
+        self._add_messages(made, calls)
+        for position, entry in list(self._entries.items()):
+            if entry.guards and entry.kind != "compound" and entry.signature[1] in progress.harmless:
+                del self._entries[position]  # the user has since declared that it had no effect
+        is_stopped = any(isinstance(event.record, Stopped) for history in histories for event in history.events)
+        if is_stopped or self._messages or any(map(_is_denied, calls)):
+            self.veto = self.veto or "intervened"
+
+    def add_fork(self, calls: Sequence[Call]) -> None:
+        """Add the effects that a fork has had for real."""
+        made = Progress(Ledger()).read(calls)
+        self._add([item for item in made if item.kind in EFFECTS and not item.call.source], calls)
+
+    def _add(self, made: Sequence[MadeCall], calls: Sequence[Call]) -> None:
+        approvals = {key_of_approval(call.key): call for call in calls if call.kind == "question"}
+        last_replies = {(item.call.run, item.call.key): item.call for item in made if item.kind == "reply"}
+        for item in made:
+            call = item.call
+            source = source_of(call)
+            self._recent.add(source)
+            is_resolved = any(event.resolution for event in call.events)
+            if source in self._previous.by_source and call.is_copied and not is_resolved:
+                continue
+            if item.kind == "reply" and last_replies[call.run, call.key] is not call:
+                continue  # the turn was started again, to get another reply
+            entry = _entry_of(item, approvals.get(call.key))
+            if item.replaces is not None:
+                self._entries[item.replaces.source] = entry
+            elif entry.guards or (entry.state == "known" and not entry.has_failed):
+                self._entries[source] = entry
+
+    def _add_messages(self, made: Iterable[MadeCall], calls: Iterable[Call]) -> None:
+        replies = {item.call for item in made if item.call.kind == "model"}
+        last_reply: dict[str, str] = {}
+        for call in calls:
+            journal = journal_of(call.run)
+            record = call.events[0].record
+            if call in replies:
+                last_reply[journal] = source_of(call)
+            elif isinstance(record, InputPlaced) and is_typed(record.mode, record.request_id):
+                after = last_reply.get(journal, journal)
+                self._messages[record.request_id] = TypedMessage(after=after, message=originals.message_of(record))
+
+    def encode(self, copied: Original, again: str | None) -> bytes:
+        """Serialize the ledger. If it is large, leave out the oldest calls that only save money."""
+        entries = list({entry.source: entry for entry in self._entries.values()}.values())
+        ledger = Ledger.model_construct(
+            calls=copied.calls,
+            path=copied.path,
+            stops=copied.stops,
+            earlier=entries,
+            messages=list(self._messages.values()),
+            again=again,
+            veto=self.veto,
+        )
+        data = ledger.model_dump_json(exclude_defaults=True).encode()
+        if len(data) > _MOST_BYTES:
+            ledger.earlier = list(_without_oldest(entries, self._recent, len(data) - _MOST_BYTES))
+            data = ledger.model_dump_json(exclude_defaults=True).encode()
+        return data
+
+
+def _entry_of(item: MadeCall, approval: Call | None) -> EarlierCall:
+    call = item.call
+    code = code_of(call)
+    effect_key = _effect_key(call)
+    frozen = originals.frozen_call(call, ())
+    fields: dict[str, Any] = {**vars(frozen), "source": source_of(call), "input": None, "ended": 0}
+    entry = EarlierCall.model_construct(**fields, kind=item.kind, after=item.after)
+    entry.made_by = code.made_by if code else None
+    entry.guards = item.kind in EFFECTS or (item.replaces is not None and item.replaces.guards)
+    if entry.guards:
+        entry.label = _label_of(call)
+    entry.has_failed = call.status == "failed" and item.kind != "decision"
+    if item.kind == "unsafe" and entry.state == "open":
+        entry.state = "unknown"
+        entry.error = _UNKNOWN
+    if effect_key is not None and call.status == "completed":
+        entry.key = effect_key.key
+    if approval is not None:
+        _note_changes(entry, call, approval)
+    return entry
+
+
+def _note_changes(entry: EarlierCall, call: Call, approval: Call) -> None:
+    question = approval.events[0].record
+    answer = approval.events[-1].record
+    if isinstance(question, Question) and isinstance(answer, Answer):
+        entry.changes = changed_arguments(answer)
+        role = originals.role_of(call)
+        if entry.changes and role is None:
+            entry.proposed = codec.digest(question.input)
+        elif entry.changes:
+            entry.proposed = originals.step_signature("", "", role, question.input)[2]
+
+
+def _label_of(call: Call) -> str:
+    if call.kind == "model":
+        return f"{call.name} with remote tools"
+    text = call_text(call.name, call.input) if call.kind == "tool" else call.name
+    return text if len(text) <= _LABEL else f"{text[:_LABEL]}…"
+
+
+def _without_oldest(entries: Iterable[EarlierCall], recent: Collection[str], excess: int) -> Iterator[EarlierCall]:
+    for entry in entries:
+        if excess > 0 and entry.kind in ("reply", "read", "write") and entry.source not in recent:
+            excess -= len(entry.model_dump_json(exclude_defaults=True))
+        else:
+            yield entry
+
+
+def copied_before(histories: Sequence[History], calls: Sequence[Call], point: Call, message: JsonValue) -> Original:
+    """Return the calls before a recorded follow-up, for a try that has `message` in its place."""
+    original = originals.original_of(histories, point, [message])
+    sources = {f"{root_of(call.run)}#{call.position}": source_of(call) for call in calls}
+    original.calls = original.calls[: original.point + 1]
+    for call in original.calls:
+        call.source = sources.get(call.source, call.source)
+    return original

@@ -1,0 +1,441 @@
+"""The tries of a cell, of a batch's row, or of ``book.start(…, cell=…)``: whether the next one is due, and its start.
+
+`agents/worker/tries.py` decides the calls of a try, and internals/tries.md has the rules. Use these functions on the
+service loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+from agentbook.agents.authoring import BaseAgent
+from agentbook.agents.worker import originals
+from agentbook.agents.worker.interceptors import load_calls
+from agentbook.agents.worker.originals import Original
+from agentbook.agents.worker.try_ledger import Ledger, LedgerBuilder, Progress, code_of, copied_before, is_typed
+from agentbook.base import codec
+from agentbook.base.errors import NotFound, OperationRejected, UsageError
+from agentbook.base.ids import OPENING, first_try, try_id, try_number
+from agentbook.book.runtime.core import Core
+from agentbook.durable.calls.provenance import Provenance, code_and_data, provenance_of
+from agentbook.durable.journal.payloads import store_value
+from agentbook.durable.journal.records import InputPlaced, Replaced
+from agentbook.durable.journal.redaction import LocalRedactor
+from agentbook.durable.runs import inputs, storage
+from agentbook.durable.runs.liveness import holding_of
+from agentbook.durable.runs.replacing import replace_try
+from agentbook.durable.runs.snapshots import RunSnapshot, Try
+from agentbook.durable.runs.wake_conditions import MODES
+from agentbook.history.calls import Call
+from agentbook.history.run_history import History
+from agentbook.history.stored_calls import read_histories
+from agentbook.jetstream.client.connection import Connection
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    """What a cell sends now.
+
+    Attributes:
+        request_id: `OPENING` for the run's input, or the id of a follow-up.
+        replaces: the id under which the run has an earlier text of this follow-up, if that is another one.
+    """
+
+    content: object
+    request_id: str = OPENING
+    replaces: str | None = None
+
+    @property
+    def recorded_id(self) -> str:
+        return self.replaces or self.request_id
+
+
+@dataclass(frozen=True, slots=True)
+class CurrentCode:
+    """An agent as it is when a cell executes. Create it with `of`, in the cell's thread."""
+
+    agent: BaseAgent
+    provenance: Provenance = field(repr=False)
+
+    @classmethod
+    def of(cls, agent: BaseAgent, **parts: object) -> CurrentCode:
+        """Read an agent's code and data. `parts` are options that count as parts of the agent, by name."""
+        return cls(agent, code_and_data(agent, **parts))
+
+    def first_try(self) -> Try:
+        """Return the `RunSnapshot.as_try` of a cell's first run."""
+        return Try(code={OPENING: self.provenance.stored})
+
+    def edits_since(self, run: RunSnapshot, message: str = OPENING) -> list[str]:
+        """Return the parts that differ from those of the agent to which a run's message was sent."""
+        if run.type != self.agent.name:
+            return ["agent"]
+        if run.as_try is None:  # `Book.start` has started it
+            return provenance_of(self.agent).edits(run.made_by)
+        code = run.as_try.code
+        return self.provenance.edits(code.get(message, code.get(OPENING)))
+
+
+class NextTry(NamedTuple):
+    """A try that is ready to start: pass `as_try` among the modes of the run with this id."""
+
+    run_id: str
+    as_try: Try
+
+
+def tries_among(ids: Iterable[str], run: str) -> list[str]:
+    """Return those of `ids` that are tries of the same cell as `run`, oldest first."""
+    first = first_try(run)
+    return sorted((id_ for id_ in ids if id_.startswith(first) and first_try(id_) == first), key=try_number)
+
+
+async def newest_try(connection: Connection, run: str) -> str:
+    """Return the id of the newest try of a run's cell, which is `run` itself if there is no other."""
+    return (tries_among(await storage.ids(connection), run) or [run])[-1]
+
+
+def can_have_tries(run: RunSnapshot) -> bool:
+    """Return False for a workflow or a saga, whose reused calls may have been undone, and for a remote agent."""
+    is_experiment = run.fork is not None and run.fork.of is not None
+    return run.what == "agent" and run.driver == "worker" and not (run.saga or run.by_name or is_experiment)
+
+
+async def why_outdated(core: Core, run: RunSnapshot, code: CurrentCode, message: Message) -> list[str]:
+    """Return why the answer to a message, which `run` has received, is not what the current code does.
+
+    If the list is empty, the caller shows the run, and resumes it if it is interrupted. That includes a run for which
+    the edit is a fix; this function notes the fix, and returns its parts once the run has answered.
+
+    Returns:
+        The names of edited parts, and values of `Why`.
+    """
+    if run.status == "purged":
+        return ["purged"]
+    has_other_text = message.replaces is not None or await _has_other_content(core, run, code.agent, message)
+    edits = code.edits_since(run, message.recorded_id)
+    if has_other_text:
+        return ["message", *edits]
+    fixed = run.as_try.fixed.get(message.request_id, []) if run.as_try else []
+    if await _is_replaced(core.connection, run):
+        return edits or ["replaced"]
+    if "agent" in edits or not (edits or fixed):
+        return edits
+    if not await _resumes_first(core.connection, run, code, message.request_id, edits):
+        return list(dict.fromkeys([*edits, *fixed]))
+    return []
+
+
+async def _has_other_content(core: Core, run: RunSnapshot, agent: BaseAgent, message: Message) -> bool:
+    if message.request_id == OPENING:
+        recorded = (await storage.with_input(core.connection, run)).input
+    else:
+        recorded = (await inputs.received(core.connection, run.run, run.step_name)).get(message.request_id)
+    redactor = LocalRedactor(core.redactor)
+    redactor.learn(agent.secrets)
+    return not codec.same(redactor.value(recorded), redactor.value(codec.encode(message.content, "input")))
+
+
+async def _is_replaced(connection: Connection, run: RunSnapshot) -> bool:
+    """Return True if a try has been given up, although the process died before it had started the next one."""
+    if run.status != "running":
+        return run.replaced
+    return isinstance(await storage.last_record(connection, run.run, run.step_name), Replaced)
+
+
+async def _resumes_first(
+    connection: Connection, run: RunSnapshot, code: CurrentCode, message: str, edits: Sequence[str]
+) -> bool:
+    """Return whether an edit is the fix for a halted or crashed answer. If so, note what it makes outdated."""
+    is_halted = run.shown.status == "halted"
+    if not is_halted and (run.status != "running" or await holding_of(connection, run) == "held"):
+        return False
+    _, all_calls = await read_histories(connection, run)
+    calls = _last_exchange(all_calls, message)
+    if calls is None:
+        return False  # the run was interrupted in another cell's answer
+    ended = [call for call in calls if call.kind in ("model", "tool", "step") and call.status == "completed"]
+    with_outcome = {f"tool {call.name}" for call in calls if call.kind == "tool" and call.end is not None}
+    concerns_past = any(not part.startswith("tool ") or part in with_outcome for part in edits)
+    # After a crash, a try reuses all that a resumed run would, and pays only once for the rest.
+    if not is_halted and ended and concerns_past and not any(map(_needs_its_run, calls)):
+        return False
+
+    def with_fix(noted: Try) -> Try:
+        if not ended:  # the whole answer will be that of the new code
+            return noted.model_copy(update={"code": {**noted.code, message: code.provenance.stored}})
+        fixed = list(dict.fromkeys([*noted.fixed.get(message, ()), *edits]))
+        return noted.model_copy(update={"fixed": {**noted.fixed, message: fixed}})
+
+    await _change_try(connection, run.run, with_fix)
+    return True
+
+
+def _last_exchange(calls: Sequence[Call], message: str) -> list[Call] | None:
+    """Return the calls since a message, or None if another cell's message has followed."""
+    since: list[Call] = []
+    latest = OPENING
+    for call in calls:
+        if _is_follow_up(call) and not is_typed(call.name, call.key):
+            latest = call.key
+            since = []
+        since.append(call)
+    if latest == message:
+        return since
+    return None if message == OPENING or any(call.key == message for call in calls) else []
+
+
+def _is_follow_up(call: Call) -> bool:
+    return call.kind == "input" and call.name == "follow_up" and call.parent is None
+
+
+def _needs_its_run(call: Call) -> bool:
+    """Return True for an interrupted call that only its own run can finish, by its reconciler or its key."""
+    if call.end is not None or call.start is None or call.source:
+        return False
+    code = code_of(call)
+    is_keyed = code is not None and code.takes_key and not code.read_only and call.replay == "safe"
+    return is_keyed or getattr(call.start.record, "reconciles", False)
+
+
+async def note_message(connection: Connection, run: str, code: CurrentCode, request_id: str) -> None:
+    """Note which code a cell's follow-up is sent to. Call it before sending."""
+
+    def with_message(noted: Try) -> Try:
+        if not code.provenance.edits(noted.code.get(request_id, noted.code.get(OPENING))):
+            return noted
+        return noted.model_copy(update={"code": {**noted.code, request_id: code.provenance.stored}})
+
+    await _change_try(connection, run, with_message)
+
+
+async def next_try(
+    core: Core,
+    run: str,
+    code: CurrentCode,
+    changes: Sequence[str],
+    message: Message | None = None,
+    *,
+    again: str | None = None,
+) -> NextTry:
+    """End a cell's newest try, `run`, and prepare the next one.
+
+    Args:
+        changes: why, as from `why_outdated`. With ``afresh``, the try reuses nothing, and its effects do not ask.
+        message: a follow-up that `run` has read. The try copies all calls before it, and gets the input of `run`.
+        again: the `Call.source` of an earlier call that the try executes again, if it makes an equal call.
+
+    Raises:
+        OperationRejected: (``run_conflict``) The run is not one that can have tries.
+        NotFound: The run has not read `message`. It has not been ended.
+    """
+    connection = core.connection
+    previous = (await storage.require(connection, run)).snapshot
+    if not can_have_tries(previous):
+        raise OperationRejected(
+            f"Run {run} cannot have tries: it is a saga, a fork or not a Python agent's. Use another id.",
+            "run_conflict",
+        )
+    is_follow_up = message is not None and message.request_id != OPENING
+    if message is not None and is_follow_up:
+        _point_of(run, (await read_histories(connection, previous))[1], message)
+    previous = await replace_try(connection, run)
+    run_id = try_id(run, try_number(run) + 1)
+    as_try = code.first_try().model_copy(update={"changes": list(changes)})
+    if "afresh" in changes:
+        return NextTry(run_id, as_try)
+
+    base, is_complete = await _newest_stored(connection, previous)
+    noted = (base and base.as_try) or Try()
+    builder = LedgerBuilder(await load_calls(connection, base.run if base else run, noted.ledger, Ledger))
+    copied = Original()
+    if base is not None:
+        histories, calls = await read_histories(connection, base, large_values=True)
+        builder.add_try(histories, calls)
+        if await _has_intervened(connection, base):
+            builder.veto = builder.veto or "intervened"
+        if message is not None and is_follow_up:
+            copied = _copied_before(core, histories, calls, message)
+            as_try = _with_earlier_messages(as_try, base, copied, message.request_id)
+    if not is_complete:
+        builder.veto = "purged"
+    forks = [fork for fork in noted.forks if await _add_fork(connection, builder, fork)]
+    blob = await store_value(connection, run_id, builder.encode(copied, again), f"the calls of run {run}")
+    carried = {"ledger": {"$blob": blob}, "dismissed": noted.dismissed, "forks": forks}
+    return NextTry(run_id, as_try.model_copy(update=carried))
+
+
+async def _newest_stored(connection: Connection, run: RunSnapshot) -> tuple[RunSnapshot | None, bool]:
+    """Return the newest try that is not purged, and whether that is `run`."""
+    if run.status != "purged":
+        return run, True
+    for number in reversed(range(1, try_number(run.run))):
+        current = await storage.load(connection, try_id(run.run, number))
+        if current is not None and current.snapshot.status != "purged":
+            return current.snapshot, False
+    return None, False
+
+
+async def _has_intervened(connection: Connection, run: RunSnapshot) -> bool:
+    """Return True if the user has cancelled a try, or sent a message, perhaps one that it has not read."""
+    if run.cancelled and not run.replaced and run.fork is None:  # an evaluation cancels its own rows
+        return True
+    sent = await inputs.listed(connection, run.run, run.step_name, rare=True)
+    messages = (item for item in sent if item.mode in MODES and item.state != "withdrawn")
+    return any(is_typed(item.mode, item.request_id) for item in messages)
+
+
+def _point_of(run: str, calls: Sequence[Call], message: Message) -> Call:
+    for call in reversed(calls):
+        if _is_follow_up(call) and call.key == message.recorded_id:
+            return call
+    raise NotFound(f"Run {run} has not read the message {message.recorded_id!r}.")
+
+
+def _copied_before(core: Core, histories: Sequence[History], calls: Sequence[Call], message: Message) -> Original:
+    point = _point_of(histories[0].calls[0].run, calls, message)
+    record = point.events[0].record
+    assert isinstance(record, InputPlaced), "it is a follow-up"
+    content = core.redactor.value(codec.encode(message.content, "content"))
+    replacement = {**originals.message_of(record), "request_id": message.request_id, "content": content}
+    return copied_before(histories, calls, point, replacement)
+
+
+def _with_earlier_messages(as_try: Try, base: RunSnapshot, copied: Original, request_id: str) -> Try:
+    """Keep the provenance of the copied answers, which are still those of earlier code."""
+    noted = base.as_try or Try(code={OPENING: base.made_by or ""})
+    messages = (call.value for call in copied.calls[:-1] if call.signature[0] == "input")
+    kept = {OPENING, *(str(message["request_id"]) for message in messages if isinstance(message, dict))}
+    code = {id_: stored for id_, stored in noted.code.items() if id_ in kept}
+    fixed = {id_: parts for id_, parts in noted.fixed.items() if id_ in kept}
+    return as_try.model_copy(update={"code": {**code, request_id: as_try.code[OPENING]}, "fixed": fixed})
+
+
+async def _add_fork(connection: Connection, builder: LedgerBuilder, fork: str) -> bool:
+    """Add the effects of a fork to a ledger. Return True if the fork may have more."""
+    current = await storage.load(connection, fork)
+    if current is None:
+        return False
+    if current.snapshot.status == "purged":
+        if current.snapshot.reserved:
+            builder.veto = "purged"
+        return False
+    _, calls = await read_histories(connection, current.snapshot, large_values=True)
+    builder.add_fork(calls)
+    return not current.snapshot.shown.ended
+
+
+async def note_fork(connection: Connection, original: RunSnapshot, fork: str) -> None:
+    """If a run is a try or a fork of one, let the next try know of the effects of its new fork."""
+    while original.fork is not None and original.fork.of is not None:
+        current = await storage.load(connection, original.fork.of)
+        if current is None:
+            return
+        original = current.snapshot
+    if original.as_try is not None:
+        newest = await newest_try(connection, original.run)
+        await _change_try(connection, newest, _adding("forks", fork))
+
+
+def _adding(name: Literal["forks", "dismissed"], item: str) -> Callable[[Try], Try]:
+    return lambda noted: noted.model_copy(update={name: list(dict.fromkeys([*getattr(noted, name), item]))})
+
+
+async def _change_try(connection: Connection, run: str, changed: Callable[[Try], Try]) -> None:
+    """Update what a snapshot says about its try, even if the run has ended."""
+    while True:
+        current = await storage.load(connection, run)
+        if current is None or current.snapshot.as_try is None:
+            return
+        updated = current.snapshot.model_copy(update={"as_try": changed(current.snapshot.as_try)})
+        if updated == current.snapshot or await storage.save(connection, updated, current.seq):
+            return
+
+
+class OtherEffect(NamedTuple):
+    """An effect that only another try, or a fork, has made. `source` names it for `dismiss`."""
+
+    source: str
+    label: str
+    outcome: Literal["returned", "failed", "unknown"]
+
+
+class Reuse(NamedTuple):
+    """What a try has not taken from the earlier ones, and what it has taken although it may be outdated.
+
+    Attributes:
+        other_effects: the unmatched effects, except dismissed ones. Nothing has undone them.
+        edited_effects: the sources of reused effects whose tools have been edited since.
+    """
+
+    other_effects: tuple[OtherEffect, ...] = ()
+    edited_effects: frozenset[str] = frozenset()
+
+
+async def reuse_of(connection: Connection, run: RunSnapshot, calls: Sequence[Call]) -> Reuse:
+    """Compare a try's ledger with its `calls` so far, which include those of its sub-agents."""
+    if run.as_try is None or run.as_try.ledger is None:
+        return Reuse()
+    ledger = await load_calls(connection, run.run, run.as_try.ledger, Ledger)
+    if not ledger.effects:
+        return Reuse()
+    progress = Progress(ledger)
+    edited: set[str] = set()
+    for made in progress.read(calls):
+        earlier = ledger.by_source.get(made.call.source or "")
+        code = code_of(made.call)
+        if earlier and earlier.guards and code and earlier.made_by not in (None, code.made_by):
+            edited.add(earlier.source)
+    others: list[OtherEffect] = []
+    for effect in progress.unmatched():
+        if effect.source not in run.as_try.dismissed:
+            outcome = "failed" if effect.has_failed else "returned"
+            others.append(OtherEffect(effect.source, effect.label, outcome if effect.state == "known" else "unknown"))
+    return Reuse(tuple(others), frozenset(edited))
+
+
+async def dismiss(connection: Connection, run: str, source: str) -> None:
+    """Declare that an earlier effect is other work than the effects of a cell's newest try and of all later ones.
+
+    Raises:
+        UsageError: No earlier try has made this effect.
+    """
+    newest = (await storage.require(connection, await newest_try(connection, run))).snapshot
+    ledger = await load_calls(connection, newest.run, newest.as_try and newest.as_try.ledger, Ledger)
+    known: Mapping[str, str] = {effect.source: effect.label for effect in ledger.effects}
+    if source not in known:
+        listed = ", ".join(f"{name} is {label}" for name, label in known.items()) or "there are none"
+        raise UsageError(f"{source!r:.80} is not an effect of a try before run {newest.run}: {listed:.400}.")
+    await _change_try(connection, newest.run, _adding("dismissed", source))
+
+
+class RunAgain(NamedTuple):
+    """A prepared try that executes one reused call again, and the input with which it must be started."""
+
+    next: NextTry
+    input: codec.Encoded
+
+
+async def run_again(core: Core, run: str, code: CurrentCode, position: str) -> RunAgain:
+    """Prepare a try that executes the reused call at a position, and answers that call's message again.
+
+    Raises:
+        UsageError: The call was not reused, or `run` is not its cell's newest try.
+    """
+    connection = core.connection
+    newest = await newest_try(connection, run)
+    if newest != run:
+        raise UsageError(f"Run {run} is an earlier try. Run the call again in the newest one, {newest}.")
+    snapshot = await storage.with_input(connection, (await storage.require(connection, run)).snapshot)
+    _, calls = await read_histories(connection, snapshot, large_values=True)
+    message = Message(codec.Encoded(snapshot.input))
+    for call in calls:
+        record = call.events[0].record
+        if _is_follow_up(call) and isinstance(record, InputPlaced):
+            message = Message(codec.Encoded(record.content), call.key)
+        elif call.position == position and call.is_copied:
+            changes = ["run again", *code.edits_since(snapshot, message.request_id)]
+            prepared = await next_try(core, run, code, changes, message, again=call.source)
+            return RunAgain(prepared, codec.Encoded(snapshot.input))
+    raise UsageError(f"Run {run} has no call {position!r:.40} that comes from an earlier try.")

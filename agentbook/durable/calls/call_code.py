@@ -1,0 +1,86 @@
+"""`TurnCode`: the code behind a turn's calls, which a try records so that a later try can tell what was edited."""
+
+from __future__ import annotations
+
+from types import CodeType, FunctionType
+from typing import cast
+
+from agentbook.durable.calls.code_fingerprints import Declared, captured_values, compiled
+from agentbook.durable.calls.provenance import Provenance, code_and_data, provenance_of
+from agentbook.durable.calls.tool_call_types import DeclaredTool
+from agentbook.durable.journal.records import CallCode
+
+_KEY_NAMES = frozenset({"key", "idempotency_key"})
+
+
+class TurnCode:
+    """The provenance of an agent's model and tools. Each is computed once per turn, when its first call is made.
+
+    Attributes:
+        agent: the turn's agent, once it has started.
+    """
+
+    __slots__ = ("_declared", "_model", "_tools", "agent")
+
+    def __init__(self) -> None:
+        self.agent: Declared | None = None
+        self._model: Provenance | None = None
+        self._tools: dict[str, tuple[Provenance, bool]] = {}
+        self._declared: dict[str, object] = {}
+
+    def declare(self, name: str, function: object) -> None:
+        """Name the function of a tool that the agent's definition does not list."""
+        self._declared[name] = function
+
+    def of_model(self) -> Provenance:
+        """Return the provenance of the code that answers requests. All that shapes a request is in its digest."""
+        if self._model is None:
+            model = None if self.agent is None else self.agent.made_of.get("model")
+            self._model = provenance_of([model], entries=True)
+        return self._model
+
+    def of_tool(self, name: str) -> Provenance:
+        return self._tool(name)[0]
+
+    def for_model(self) -> CallCode:
+        """Return what the record of a reply says about its code."""
+        return CallCode(made_by=self.of_model().stored)
+
+    def for_tool(self, name: str, *, read_only: bool) -> CallCode:
+        """Return what the first record of a tool call says about its code."""
+        provenance, takes_key = self._tool(name)
+        flags = {"read_only": read_only, "takes_key": takes_key}
+        return CallCode(made_by=provenance.stored, **{flag: True for flag, is_set in flags.items() if is_set})
+
+    def _tool(self, name: str) -> tuple[Provenance, bool]:
+        if name not in self._tools:
+            tool = self._declared.get(name) or self._listed(name)
+            if isinstance(tool, DeclaredTool):
+                self._tools[name] = code_and_data(tool.function), tool.wants_call
+            elif tool is not None:
+                self._tools[name] = code_and_data(tool), _may_use_key(tool, set())
+            else:  # as with a toolset that is built during the run: any edit of the agent may concern it
+                self._tools[name] = code_and_data(self.agent), True
+        return self._tools[name]
+
+    def _listed(self, name: str) -> object:
+        parts = None if self.agent is None else self.agent.tool_code.get(name)
+        return cast("list[object]", parts)[0] if parts else None
+
+
+def _may_use_key(function: object, seen: set[int]) -> bool:
+    """Return whether another library's tool, or a helper that it calls, may read its call's idempotency key."""
+    function = getattr(function, "__func__", function)
+    if type(function) is not FunctionType or id(function) in seen:
+        return False
+    seen.add(id(function))
+    code = function.__code__
+    if "idempotency_key" in code.co_varnames or _reads_key(code):
+        return True
+    called = [*map(function.__globals__.get, compiled(code).globals), *captured_values(function).values()]
+    return any(_may_use_key(helper, seen) for helper in called if type(helper) is FunctionType)
+
+
+def _reads_key(code: CodeType) -> bool:
+    nested = (constant for constant in code.co_consts if type(constant) is CodeType)
+    return not _KEY_NAMES.isdisjoint(code.co_names) or any(map(_reads_key, nested))
