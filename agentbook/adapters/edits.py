@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from agentbook.adapters import as_steps
 from agentbook.adapters.api import AgentSession
@@ -18,27 +18,17 @@ from agentbook.agents.worker.copying import copier_of
 from agentbook.base import codec
 from agentbook.base.errors import StepMismatch
 from agentbook.durable.calls import mismatches
+from agentbook.durable.calls.earlier_effects import EarlierEffect, EffectDecision, NewEffect, decide_effect
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal import block_steps
 from agentbook.durable.journal.approval_requests import approval_id, key_of_approval
 from agentbook.durable.journal.records import ADAPTER, Role, StepValue
 
+__all__ = ["EarlierExecutions", "EditableSession", "EffectDecision"]
+
 _SAME = "/same"
 """The suffix of the step that names the earlier call whose outcome a call has received."""
-
-
-class UnmatchedCall(NamedTuple):
-    """A recorded unsafe call that this execution has not made.
-
-    Attributes:
-        arguments: the `AgentSession.fingerprint` of its arguments; two if a reviewer has changed them.
-        effect_key: its ``once=`` key, if it has one and has returned.
-    """
-
-    tool: str
-    arguments: set[str]
-    effect_key: str | None
 
 
 class EditableSession(AgentSession):
@@ -60,7 +50,7 @@ class EarlierExecutions:
     """
 
     def __init__(self, session: AgentSession, steps: SessionSteps, replies: Mapping[int, StepValue]) -> None:
-        self.unmatched: dict[str, UnmatchedCall] = {}
+        self.unmatched: dict[str, EarlierEffect] = {}
         self.is_partial = False
         self._prompt = ""
         self._session = session
@@ -93,7 +83,7 @@ class EarlierExecutions:
         self._try_records = max(map(int, numbers), default=0)
         for name in list(self._run.execution.unmatched):
             self._read_unmatched(name)
-        self._done_keys = {call.effect_key for call in self.unmatched.values()}
+        self._done_keys = {call.key for call in self.unmatched.values()}
 
     def _recorded_calls(self) -> Iterator[tuple[str, int]]:
         """Yield the step and the sequence of each record of the session's requests, calls and approvals."""
@@ -121,7 +111,7 @@ class EarlierExecutions:
         if approval is not None:
             arguments.add(codec.digest(approval.input))
         effect_key = intent.once.key if intent.once and step.value else None
-        self.unmatched[self._names.local(name)] = UnmatchedCall(intent.role.name, arguments, effect_key)
+        self.unmatched[self._names.local(name)] = EarlierEffect(intent.role.name, arguments, effect_key)
         if not session.shares_run:  # the adapter asks for an approval where the gate would halt
             self._run.execution.unmatched.match(name)
 
@@ -236,7 +226,7 @@ class EarlierExecutions:
             return session.started_step(earlier) is not None
         return session.was_asked(earlier)
 
-    def equal_approvals(self, call: AdapterCall, repeats: list[str]) -> Iterator[str]:
+    def equal_approvals(self, call: AdapterCall, repeats: Collection[str]) -> Iterator[str]:
         """Yield the steps of equal calls that have got no further than an approval request which shows `repeats`."""
         session = self._session
         facts = self._run.facts
@@ -256,25 +246,42 @@ class EarlierExecutions:
         await self._session.record(self._session.name_of(call) + _SAME, step)
         return replace(call, step=step)
 
-    def done_key(self, call: AdapterCall) -> str | None:
-        """Return a call's effect key if an earlier execution has done that effect. The key then guards the call."""
+    def decide(
+        self, call: AdapterCall, steps: Iterable[str], read_by_model: Collection[str], siblings: Iterable[AdapterCall]
+    ) -> EffectDecision:
+        """Decide about a new unsafe call, as a try does.
+
+        Args:
+            steps: the unmatched calls that it may repeat.
+            read_by_model: those whose results the model has read. An equal call may then be a second order.
+            siblings: the other open calls of its reply.
+        """
+        session = self._session
+        unmatched = {step: self.unmatched[step] for step in steps}
+        not_started = (step for step in unmatched if not session.started_step(replace(call, step=step)))
+        new_siblings = (sibling for sibling in siblings if not session.started_step(sibling))
+        return decide_effect(
+            NewEffect(call.name, session.fingerprint(call.input), self._key_of(call)),
+            unmatched,
+            not_reusable={*read_by_model, *not_started},
+            done_keys=self._done_keys,
+            siblings=[NewEffect(sibling.name, session.fingerprint(sibling.input)) for sibling in new_siblings],
+        )
+
+    def _key_of(self, call: AdapterCall) -> str | None:
         if not any(self._done_keys):
             return None
         try:
             effect = as_steps.effect(call, None)
         except Exception:  # noqa: BLE001 - user code. `AgentSession.tool` reports the error to the model
             return None
-        return effect.key if effect and effect.key in self._done_keys else None
+        return effect and effect.key
 
-    async def match_by_key(self, call: AdapterCall) -> None:
-        """Count the earlier calls that have this call's effect key as matched, whatever their arguments."""
-        if not self.unmatched:
-            return
-        key = self.done_key(call)
-        for step, earlier in list(self.unmatched.items()):
-            if key is not None and earlier.effect_key == key:
-                self.unmatched.pop(step, None)
-                await self._session.skip(step)
+    async def skip(self, steps: Iterable[str]) -> None:
+        """Count unmatched calls as matched, although the loop does not make them."""
+        for step in steps:
+            self.unmatched.pop(step, None)
+            await self._session.skip(step)
 
     def is_unused(self, turn: int) -> bool:
         """Return True if a turn's reply belongs to another version than the one that ran last."""
