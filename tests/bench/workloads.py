@@ -15,6 +15,7 @@ from statistics import mean, median
 
 from bench.front_end import cell_latencies, lags, timeline_latencies
 from bench.processes import Bench, Peer
+from bench.tries import try_seconds
 from bench.volume import batch_seconds, calls_seconds
 
 ROOT = Path(__file__).parents[2]
@@ -296,6 +297,14 @@ def fork(folder: Path, calls: int, rounds: int) -> dict[str, Figures]:
     return {f"fork_at_{calls}": Figures("s to a new request", [answer["s"] for answer in answers])}
 
 
+def tries(folder: Path, turns: Sequence[int], rounds: int) -> dict[str, Figures]:
+    """The time of a try that reuses every call, over that of its original, whose model and tools return at once."""
+    found: dict[str, Figures] = {}
+    for count, (originals, reused) in try_seconds(folder, turns, rounds).items():
+        found[f"try_of_{count}_turns"] = Figures("s to the answer", reused, median(reused) / median(originals), "try 1")
+    return found
+
+
 def calls(folder: Path, runs: int, rounds: int) -> dict[str, Figures]:
     """The rate of `book.calls()`, over that of two loops over the runs."""
     seconds = calls_seconds(folder, runs, rounds)
@@ -340,7 +349,28 @@ def _bytes(folder: Path) -> int:
 
 WORKLOADS = {
     each.__name__: each
-    for each in (w1, w2, w3, w4, w5, w5_new, w6, w7, w8, w9, w10, w11, w12, w13, w14, fork, timeline, calls, batch)
+    for each in (
+        w1,
+        w2,
+        w3,
+        w4,
+        w5,
+        w5_new,
+        w6,
+        w7,
+        w8,
+        w9,
+        w10,
+        w11,
+        w12,
+        w13,
+        w14,
+        fork,
+        tries,
+        timeline,
+        calls,
+        batch,
+    )
 }
 
 QUICK: dict[str, dict] = {
@@ -360,6 +390,7 @@ QUICK: dict[str, dict] = {
     "w14": {"rounds": 1},
     "calls": {"runs": 1000, "rounds": 1},
     "fork": {"calls": 200, "rounds": 1},
+    "tries": {"turns": (3, 46), "rounds": 3},
     "timeline": {"calls": 2000, "records": 1000, "rounds": 1},
 }
 
@@ -382,5 +413,6 @@ FULL: dict[str, dict] = {
     "calls": {"runs": 5000, "rounds": 3},
     "batch": {"small": 200, "large": 2000, "rounds": 3},
     "fork": {"calls": 200, "rounds": 5},
+    "tries": {"turns": (3, 46), "rounds": 15},
     "timeline": {"calls": 10_000, "records": 1000, "rounds": 3},
 }

@@ -1,0 +1,57 @@
+"""The workload `tries`: an original and a try that reuses all of its calls, alternating in one book."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import agentbook
+from agentbook import Agent, ToolCall, tool
+
+
+@tool(read_only=True)
+async def look_up(order: int) -> str:
+    """Return the state of an order."""
+    return f"order {order} was delivered. " * 10
+
+
+@tool(replay="unsafe")
+async def refund(order: int) -> str:
+    """Refund an order."""
+    return "refunded"
+
+
+async def model(request):
+    """Look up an order in each turn and refund every fifth, until the turn that the message names."""
+    turn = request.replies + 1
+    if turn == request.messages[0].content:
+        return "Done."
+    return ToolCall("refund" if turn % 5 == 2 else "look_up", {"order": turn})
+
+
+def _agent(version: int) -> Agent:
+    @tool(read_only=True)
+    async def unused() -> int:
+        """Return a number."""
+        return number[0]
+
+    number = (version,)
+    return Agent("support", model=model, tools=[look_up, refund, unused])
+
+
+def try_seconds(folder: Path, turns: Sequence[int], rounds: int) -> dict[int, tuple[list[float], list[float]]]:
+    """Return, for each number of turns, the seconds of each original and of each try. A first round warms up."""
+    seconds: dict[int, tuple[list[float], list[float]]] = {count: ([], []) for count in turns}
+    with agentbook.open(dir=folder) as book:
+        for number in range(rounds + 1):
+            for count, measured in seconds.items():
+                for version, values in enumerate(measured):
+                    agent = _agent(version)
+                    started = time.perf_counter()
+                    run = book.start(agent, count, cell=f"cell-{count}-{number}")
+                    run.wait()
+                    if number:
+                        values.append(time.perf_counter() - started)
+                    assert {call.is_copied for call in run.calls()} == {bool(version)}
+    return seconds
