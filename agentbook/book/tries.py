@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.worker import originals
-from agentbook.agents.worker.interceptors import load_calls
+from agentbook.agents.worker.interceptors import load_calls, store_ledger
 from agentbook.agents.worker.originals import Original
 from agentbook.agents.worker.try_ledger import Ledger, LedgerBuilder, Progress, code_of, copied_before, is_typed
 from agentbook.base import codec
@@ -20,7 +20,6 @@ from agentbook.base.errors import NotFound, OperationRejected, UsageError
 from agentbook.base.ids import OPENING, first_try, try_id, try_number
 from agentbook.book.runtime.core import Core
 from agentbook.durable.calls.provenance import Provenance, code_and_data, provenance_of
-from agentbook.durable.journal.payloads import store_value
 from agentbook.durable.journal.records import InputPlaced, Replaced
 from agentbook.durable.journal.redaction import LocalRedactor
 from agentbook.durable.runs import inputs, storage
@@ -261,8 +260,8 @@ async def next_try(
     if not is_complete:
         builder.veto = "purged"
     forks = [fork for fork in noted.forks if await _add_fork(connection, builder, fork)]
-    blob = await store_value(connection, run_id, builder.encode(copied, again), f"the calls of run {run}")
-    carried = {"ledger": {"$blob": blob}, "dismissed": noted.dismissed, "forks": forks}
+    blob = await store_ledger(connection, run_id, builder.encode(copied, again))
+    carried = {"ledger": blob, "dismissed": noted.dismissed, "forks": forks}
     return NextTry(run_id, as_try.model_copy(update=carried))
 
 

@@ -71,6 +71,11 @@ class Copier:
             if ahead.place in self._sources or ahead.iteration < place.iteration:
                 self._ahead = None
 
+    @property
+    def has_inputs(self) -> bool:
+        """False if `inputs` has no message for any place."""
+        return self._original.has_inputs
+
     def inputs(self, where: str, *, diverged: bool) -> list[dict[str, Any]]:
         """Return the messages that the original read at a place: before the point, or until a model is asked again."""
         original = self._original

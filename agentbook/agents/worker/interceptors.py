@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from pydantic import JsonValue
 
@@ -15,7 +15,7 @@ from agentbook.base.ids import root_of
 from agentbook.durable.calls.call_code import TurnCode
 from agentbook.durable.calls.gate import AskApproval, Decision, Interceptor, NewCall, NewStep, refuse_new_call
 from agentbook.durable.journal.fenced_writer import Writer
-from agentbook.durable.journal.payloads import fetch_value
+from agentbook.durable.journal.payloads import fetch_value, store_value
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.stored_calls import read_histories
 from agentbook.jetstream.client.connection import Connection
@@ -36,10 +36,21 @@ async def load_calls(connection: Connection, run: str, blob: JsonValue, kind: ty
     calls = _cache.pop(name, None)
     if not isinstance(calls, kind):
         calls = kind.model_validate_json(await fetch_value(connection, root_of(run), blob))
+    _remember(name, calls)
+    return calls
+
+
+async def store_ledger(connection: Connection, run: str, data: bytes) -> JsonValue:
+    """Store the serialized ledger of a try that is about to start, and return the reference to it."""
+    blob = cast("JsonValue", {"$blob": await store_value(connection, run, data, "the calls of the earlier tries")})
+    _remember(str(blob), Ledger.model_validate_json(data))
+    return blob
+
+
+def _remember(name: str, calls: Original) -> None:
     _cache[name] = calls
     for old in list(_cache)[:-_CACHED]:
         _cache.pop(old, None)
-    return calls
 
 
 class EarlierRuns:

@@ -120,6 +120,10 @@ class Original(BaseModel):
         return {call.source: call.changes for call in self.calls if call.changes}
 
     @cached_property
+    def has_inputs(self) -> bool:
+        return any(call.signature[0] == "input" for call in self.calls)
+
+    @cached_property
     def by_place(self) -> dict[str, int]:
         return {call.place: index for index, call in enumerate(self.calls)}
 

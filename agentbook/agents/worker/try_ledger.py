@@ -96,6 +96,10 @@ class Ledger(Original):
     veto: Veto | None = None
 
     @cached_property
+    def has_inputs(self) -> bool:
+        return bool(self.messages or self.path)
+
+    @cached_property
     def by_source(self) -> dict[str, EarlierCall]:
         return {call.source: call for call in self.earlier}
 

@@ -31,7 +31,8 @@ class TurnInputs:
     @property
     def may_be_replayed(self) -> bool:
         """True if the journal or an earlier run may have inputs for this turn, even if none is queued."""
-        return bool(self._placement.placed) or self._journal.services.copies is not None
+        copier = copier_of(self._journal)
+        return bool(self._placement.placed) or (copier is not None and copier.has_inputs)
 
     @library
     async def place(self, mode: str, *more: str) -> list[Placed]:
