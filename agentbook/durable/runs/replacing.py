@@ -93,8 +93,10 @@ async def _fence(connection: Connection, run: str, fold: Fold) -> None:
     has_ended = isinstance(fold.closed_by, Commit) and fold.closed_by.action == "complete"
     if fold.replaced or has_ended:
         return
-    attempt = fold.holder.attempt if fold.holder else 1
-    place = Place(run, AGENT_STEP, fold.iteration, attempt)
+    place = Place(run, AGENT_STEP, fold.iteration, fold.holder.attempt if fold.holder else 1)
+    if isinstance(fold.closed_by, Commit):  # the record belongs where the next claim would
+        is_over = fold.closed_by.advancing
+        place = Place(run, AGENT_STEP, place.iteration + is_over, 1 if is_over else place.attempt + 1)
     deadline = connection.settings.append_deadline
     writer = Writer(connection, place, new_claim_id(), Fold(upto=fold.upto), deadline=deadline, redactor=Redactor())
     await writer.append_claim(Replaced(), what="the replacement of a try")
