@@ -13,7 +13,7 @@ from agentbook.base.errors import ConfigError, FormatVersion
 _ROOT = re.compile(r"[A-Za-z0-9_-]{1,64}(--try\d{1,9})?\Z")
 _ANY_RUN = re.compile(r"[A-Za-z0-9_~-]{1,512}\Z")
 _TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
-_ROW_RESTART = re.compile(r"\A([\w-]+-[0-9a-f]{20})--again(\d+)(?=[.~]|\Z)")
+_ROW_RESTART = re.compile(r"\A([\w-]+-[0-9a-f]{20})--again(\d+)(?=[.~]|--try|\Z)")
 _LATER_TRY = re.compile(r"(.+)--try([2-9]|[1-9]\d{1,8})")
 
 FORMAT_VERSION = 4
@@ -92,11 +92,15 @@ def is_generated_id(run: str) -> bool:
 
 
 def next_run_of_row(run: str) -> str:
-    """Return the id under which the failed row of a batch starts again."""
+    """Return the id under which the failed row of a batch starts again, as the same try."""
     restart = _ROW_RESTART.match(run)
-    if restart is None:
-        return f"{run}--again1"
-    return f"{restart[1]}--again{int(restart[2]) + 1}"
+    restarted = f"{first_try(run)}--again1" if restart is None else f"{restart[1]}--again{int(restart[2]) + 1}"
+    return try_id(restarted, try_number(run))
+
+
+def row_of(run: str) -> str:
+    """Return the id of a row's very first run, given that of any of its tries and restarts."""
+    return first_try(first_run_of_row(run)) if "--" in run else run
 
 
 def first_run_of_row(run_or_key: str) -> str:

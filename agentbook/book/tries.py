@@ -167,7 +167,7 @@ async def _resumes_first(
         fixed = list(dict.fromkeys([*noted.fixed.get(message, ()), *edits]))
         return noted.model_copy(update={"fixed": {**noted.fixed, message: fixed}})
 
-    await _change_try(connection, run.run, with_fix)
+    await change_try(connection, run.run, with_fix)
     return True
 
 
@@ -206,7 +206,7 @@ async def note_message(connection: Connection, run: str, code: CurrentCode, requ
             return noted
         return noted.model_copy(update={"code": {**noted.code, request_id: code.provenance.stored}})
 
-    await _change_try(connection, run, with_message)
+    await change_try(connection, run, with_message)
 
 
 async def next_try(
@@ -334,14 +334,14 @@ async def note_fork(connection: Connection, original: RunSnapshot, fork: str) ->
         original = current.snapshot
     if original.as_try is not None:
         newest = await newest_try(connection, original.run)
-        await _change_try(connection, newest, _adding("forks", fork))
+        await change_try(connection, newest, _adding("forks", fork))
 
 
 def _adding(name: Literal["forks", "dismissed"], item: str) -> Callable[[Try], Try]:
     return lambda noted: noted.model_copy(update={name: list(dict.fromkeys([*getattr(noted, name), item]))})
 
 
-async def _change_try(connection: Connection, run: str, changed: Callable[[Try], Try]) -> None:
+async def change_try(connection: Connection, run: str, changed: Callable[[Try], Try]) -> None:
     """Update what a snapshot says about its try, even if the run has ended."""
     while True:
         current = await storage.load(connection, run)
@@ -406,7 +406,7 @@ async def dismiss(connection: Connection, run: str, source: str) -> None:
     if source not in known:
         listed = ", ".join(f"{name} is {label}" for name, label in known.items()) or "there are none"
         raise UsageError(f"{source!r:.80} is not an effect of a try before run {newest.run}: {listed:.400}.")
-    await _change_try(connection, newest.run, _adding("dismissed", source))
+    await change_try(connection, newest.run, _adding("dismissed", source))
 
 
 class RunAgain(NamedTuple):

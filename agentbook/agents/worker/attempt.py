@@ -150,7 +150,8 @@ def how_to_restart(root: RunSnapshot, ordinary: str = "") -> str:
     """
     if CODE_LABEL in root.labels:
         method = "map" if root.fork is None else "evaluate"
-        return f"call book.{method}() again with name={root.labels[BATCH_LABEL]!r} and keep_old=True"
+        again = f"call book.{method}() again with name={root.labels[BATCH_LABEL]!r}"
+        return again if root.as_try else f"{again} and keep_old=True"
     in_notebook = root.origin is not None
     if root.driver == "cell" and in_notebook:
         return ordinary or "run its cell again"

@@ -1,7 +1,8 @@
-"""A batch: the rows of `Book.map` or `Book.evaluate`, their run ids, and the rule that they all come from one agent.
+"""A batch: the rows of `Book.map` or `Book.evaluate`, their run ids, and the code that they must all come from.
 
 A batch has no record of its own. Each row is an ordinary run whose id is derived from the batch's name and the row's
-input, so a later call with the same name finds the rows that exist.
+input, so a later call with the same name finds the rows that exist. After an edit, an agent's rows get their next tries
+(`row_tries.py`), and a workflow's or handler's batch is refused.
 """
 
 from __future__ import annotations
@@ -16,11 +17,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from pydantic import JsonValue
 
-from agentbook.agents.authoring import Runnable
+from agentbook.agents.authoring import BaseAgent, Runnable
+from agentbook.agents.authoring.agents import RemoteAgent
 from agentbook.base import codec
 from agentbook.base.codec.changed_classes import classes_in
 from agentbook.base.errors import ConfigError, MissingExtra, OperationRejected
-from agentbook.base.ids import first_run_of_row, text_token
+from agentbook.base.ids import row_of, text_token
+from agentbook.book.tries import CurrentCode
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.runs.snapshots import BATCH_LABEL, CODE_LABEL, Fork, RunSnapshot
 
@@ -44,7 +47,9 @@ class BatchRow:
     """One run of a batch. It has the columns that `Book.map` documents; `status` is None until it is known.
 
     Attributes:
-        is_new: False if an earlier call has started the row.
+        is_new: False if an earlier call has started the row, or the try of it that this call shows.
+        earlier: The row's runs before `run`, oldest first.
+        outdated: Why the row needs its next try, until that has started.
         tools: The number of calls of each tool or step. It is read only in a notebook.
         case: The name of an evaluation's case, whose expected output is `expected`.
     """
@@ -60,6 +65,8 @@ class BatchRow:
     seconds: float | None = None
     changed: str | None = None
     is_new: bool = True
+    earlier: Sequence[str] = ()
+    outdated: Sequence[str] = ()
     is_started: bool = False
     tools: Mapping[str, int] = field(default_factory=dict[str, int])
     case: str | None = None
@@ -127,6 +134,9 @@ class Batch:
 
     Attributes:
         fork: For an evaluation, the settings that make each row a fork of nothing. None if the rows are real.
+        code: The agent, if its rows can have tries.
+        number: The number of the batch's try: 1, and one more for each edit that has made rows run again.
+        replayed: In the replay of a calling run, the later runs that it has seen, by `row_of`. Otherwise None.
     """
 
     def __init__(
@@ -159,8 +169,16 @@ class Batch:
         self.per_minute = per_minute
         self.append = append
         self.fork = fork
-        self.provenance = provenance_of(what, entries=True, **(parts or {}))
-        self.labels = {BATCH_LABEL: name, CODE_LABEL: self.provenance.stored}
+        self.code: CurrentCode | None = None
+        if isinstance(what, BaseAgent) and not isinstance(what, RemoteAgent):
+            self.code = CurrentCode.of(what, **(parts or {}))
+            self.provenance = self.code.provenance
+        else:
+            self.provenance = provenance_of(what, entries=True, **(parts or {}))
+        # A try holds its own provenance.
+        self.labels = {BATCH_LABEL: name, CODE_LABEL: "try" if self.code else self.provenance.stored}
+        self.number = 1
+        self.replayed: Mapping[str, str] | None = None
         self._own = provenance_of(what)
         self._prefix = _id_prefix(name)
         self.rows = list(self._rows(inputs))
@@ -178,32 +196,47 @@ class Batch:
 
     def owns(self, run: str) -> bool:
         """Return whether a run id belongs to this batch's name, in this call or another."""
-        prefix, _, token = first_run_of_row(run).rpartition("-")
+        prefix, _, token = row_of(run).rpartition("-")
         return prefix == self._prefix and len(token) == _ROW_DIGITS
 
-    def changes_since(self, run: RunSnapshot) -> str | None:
-        """Return what has changed since an existing row started, or None.
+    def note_outdated(self, row: BatchRow, changes: Sequence[str], number: int) -> None:
+        """Have a row from the batch's try `number` run again, or with `keep_old`, say what has changed since."""
+        if self.keep_old:
+            row.changed = ", ".join(changes)
+            return
+        row.outdated = changes
+        row.is_new = True
+        self.number = max(self.number, number + 1)
 
-        Raises:
-            OperationRejected: (``run_conflict``) The row belongs to another agent, or another kind of batch.
-        """
-        started_with = run.labels.get(CODE_LABEL)
-        if run.status == "purged" or started_with is None:
-            return None
-        if (run.fork is None) != (self.fork is None):
+    def check_kind(self, run: RunSnapshot) -> None:
+        """Raise `OperationRejected` if a row belongs to another kind of batch."""
+        if run.status != "purged" and (run.fork is None) != (self.fork is None):
             method = "map" if run.fork is None else "evaluate"
             raise OperationRejected(f"book.{method}() has used the name {self.name!r}. Use another.", "run_conflict")
-        # These make it another run, which could not be resumed.
+
+    def check_resumable(self, run: RunSnapshot) -> None:
+        """Raise `OperationRejected` if the present code or options would make a row another run."""
         if run.type != self.what.name or (not run.ended and run.fork != self.fork):
             other = f"`{run.type}`" if run.type != self.what.name else "other values of live or pretend"
             advice = "Use another name to run every row again, including its unsafe calls."
+            if self.code is not None and run.what == "agent":
+                advice = "Its unfinished rows cannot be kept. Omit keep_old=True to give them a new try."
             raise OperationRejected(f"Batch {self.name!r} was started with {other}. {advice}", "run_conflict")
+
+    def changes_since(self, run: RunSnapshot) -> str | None:
+        """Return what has changed since a row without tries started, or None. Raises as `check_resumable`."""
+        started_with = run.labels.get(CODE_LABEL)
+        if run.status == "purged" or started_with is None:
+            return None
+        self.check_resumable(run)
+        if run.as_try is not None:
+            return "code"
         if not self.provenance.is_comparable(started_with):
             return "the Python version, so the code cannot be compared"
         return self.provenance.changes(started_with) or self._own.changes(run.made_by) or None
 
     def accept_change(self, run: str, changes: str) -> None:
-        """Raise `OperationRejected` for a row from other code, unless `keep_old` is set."""
+        """Raise `OperationRejected` for a row from other code that cannot have a try, unless `keep_old` is set."""
         if not self.keep_old:
             raise OperationRejected(
                 f"Batch {self.name!r} has rows from another version of `{self.what.name}` (changed: {changes}), such "

@@ -23,10 +23,10 @@ from pydantic_evals.reporting import EvaluationReport, ReportCase, ReportCaseFai
 
 from agentbook.base import codec
 from agentbook.base.errors import AgentbookError, ConfigError, ValueNotJournalable
-from agentbook.base.ids import text_token
+from agentbook.base.ids import row_of, text_token
 from agentbook.book.batches.batch import Batch, BatchRow, Score
 from agentbook.durable.calls.named.step_functions import in_thread
-from agentbook.durable.calls.provenance import provenance_of
+from agentbook.durable.calls.provenance import code_and_data
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.runs.snapshots import JUDGE_TITLE
 
@@ -190,23 +190,50 @@ class _JournaledEvaluator(Evaluator[Any, Any, Any]):
         return self.evaluator.as_spec()
 
     async def evaluate(self, ctx: EvaluatorContext[Any, Any, Any]) -> EvaluatorOutput:
+        """Judge an output once for all tries of its case, or once for each run if the evaluator looks at the run."""
         facts = self.as_spec(), self.get_evaluator_version(), ctx.name, ctx.output, ctx.expected_output, ctx.metadata
         digest = text_token(" ".join([self.code, *map(_digest, facts)]))[:16]
+        run: str = ctx.attributes["run"]
+        title = f"{JUDGE_TITLE}{self.get_default_evaluation_name()} of"
 
-        async def judge() -> object:  # pydantic-evals validates the value, and explains what is wrong
-            # In a thread, a plain evaluator may block and use the book.
-            judgement = await in_thread(self.evaluator.evaluate, [ctx], {})
-            if inspect.isawaitable(judgement):
-                return await judgement
-            return judgement
-
-        key = f"{JUDGE_TITLE}{self.get_default_evaluation_name()} of {ctx.attributes['run']} ({digest})"
-        return await self.once(key, judge, replay="safe")
+        judge = _Judge(self.evaluator, ctx).judge
+        judgement, judged_run = await self.once(f"{title} {row_of(run)} ({digest})", judge, replay="safe")
+        if judged_run not in (None, run):
+            judgement, _ = await self.once(f"{title} run {run} ({digest})", judge, replay="safe")
+        return judgement
 
     @cached_property
     def code(self) -> str:
         """The digest of the evaluator's own methods and functions, which its spec only names."""
-        return provenance_of([self.evaluator, *vars(self.evaluator).values()], entries=True).stored
+        return code_and_data([self.evaluator, *vars(self.evaluator).values()]).stored
+
+
+class _Judge:
+    """Keeps the context out of the step's arguments, which must be equal in all tries of a case."""
+
+    def __init__(self, evaluator: Evaluator[Any, Any, Any], ctx: EvaluatorContext[Any, Any, Any]) -> None:
+        self._evaluator = evaluator
+        self._ctx = ctx
+
+    async def judge(self) -> list[object]:
+        """Return the judgement, which pydantic-evals validates, and the id of the run if it depends on that."""
+        watched = _WatchedContext(**vars(self._ctx))
+        # In a thread, a plain evaluator may block and use the book.
+        judgement = await in_thread(self._evaluator.evaluate, [watched], {})
+        if inspect.isawaitable(judgement):
+            judgement = await judgement
+        return [judgement, self._ctx.attributes["run"] if watched.has_read_run else None]
+
+
+class _WatchedContext(EvaluatorContext[Any, Any, Any]):
+    """Notes whether an evaluator has read what differs between two runs with the same output."""
+
+    has_read_run = False
+
+    def __getattribute__(self, name: str) -> object:
+        if name in ("attributes", "metrics", "duration", "__dict__"):
+            self.has_read_run = True
+        return super().__getattribute__(name)
 
 
 def _digest(value: object) -> str:

@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from agentbook.agents.authoring import Runnable
 from agentbook.agents.authoring.runnables import prepare
@@ -17,10 +17,11 @@ from agentbook.agents.worker.forks import fork_of_nothing, refuse_in_fork
 from agentbook.agents.worker.who_executes_a_run import Started
 from agentbook.base import codec, system
 from agentbook.base.errors import MissingExtra
-from agentbook.base.ids import first_run_of_row
+from agentbook.base.ids import next_run_of_row, row_of, try_number
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.base.wrappers import ForeignAgent
 from agentbook.book.batches.batch import Batch, BatchRow, read_table
+from agentbook.book.batches.row_tries import number_of, prepare_run, supersede, why_row_is_outdated
 from agentbook.book.batches.rows import for_each, read_existing, read_result
 from agentbook.book.reading.export import live_views
 from agentbook.book.reading.outcome import settled, until
@@ -60,13 +61,20 @@ _LONGEST_WAIT = 60.0
 
 
 class IncompleteRows(Exception):
-    """Some rows of a batch have not completed. `rows` has the status and error of each, by its first run id."""
+    """Some rows of a batch have not completed.
 
-    def __init__(self, rows: dict[str, tuple[str | None, str | None]]) -> None:
+    Attributes:
+        rows: the status and error of each, by its first run id.
+        later: as `Batch.replayed`.
+    """
+
+    def __init__(self, rows: dict[str, tuple[str | None, str | None]], later: dict[str, str] | None = None) -> None:
         super().__init__(f"{len(rows)} of the batch's rows did not complete")
         self.rows = rows
+        self.later = later or {}
 
     def restore(self, batch: Batch) -> None:
+        batch.replayed = self.later
         for row in batch.rows:
             if row.run in self.rows:
                 row.status, row.error = self.rows[row.run]
@@ -154,6 +162,7 @@ class BatchRunner:
         """Return a coroutine that executes the batch. A calling run records which rows have not completed.
 
         That record is an error: its replay leaves those rows alone, because the code may have done their work since.
+        The run also records which tries it has seen, and its replay starts no others.
         """
         batch = self._batch
         started = self._core.definitions.as_started(batch.what)
@@ -166,19 +175,23 @@ class BatchRunner:
             work = self._execute(started)
             await awaited(context.run(self._core.service.submit, work), _stopped(batch))
 
-        async def execute_and_check() -> None:
+        async def execute_and_check() -> dict[str, str] | None:
             await execute()
+            later = {row_of(row.run): row.run for row in batch.rows if try_number(row.run) > 1}
             incomplete = [row for row in batch.rows if row.status != "completed"]
-            rows = {first_run_of_row(row.run): (row.status, row.error) for row in incomplete}
+            rows = {row_of(row.run): (row.status, row.error) for row in incomplete}
             if rows:
-                raise IncompleteRows(rows)
+                raise IncompleteRows(rows, later)
+            return later or None
 
         inputs = codec.digest([row.run for row in batch.rows])
         waiting = wait_for_run(batch.name, execute_and_check, inputs=inputs, blocking=blocking)
 
         async def finish() -> None:
             try:
-                await waiting
+                later = await waiting
+                if not is_executed:
+                    batch.replayed = cast("dict[str, str]", later or {})
             except IncompleteRows as incomplete:
                 if not is_executed:
                     incomplete.restore(batch)
@@ -189,11 +202,11 @@ class BatchRunner:
 
     async def _execute(self, started: Started) -> None:
         batch = self._batch
-        modes: dict[str, Any] = {"budget": self._budget, "fork": batch.fork}
         be_patient()
         leave_calling_code()
         async with self._core.worker.room_for_others(within_run(self._core.id)):
-            rows: list[BatchRow] = await read_existing(self._book, batch)
+            remaining = await read_existing(self._book, batch)
+            rows: list[BatchRow] = remaining.rows
             if not rows:
                 return
             await asyncio.to_thread(prepare, batch.what, self._core.redactor)
@@ -203,11 +216,13 @@ class BatchRunner:
                 if batch.tally.fatal_row or (row.is_new and batch.tally.is_failing):
                     return
                 await pace.wait()
-                with self._starter.new_snapshot(batch.what, row.input, row.run, batch.labels, None, modes) as first:
-                    # Shielded: a cancellation between its two writes would leave a run that no worker executes.
-                    is_new = await asyncio.shield(self._starter.create(first, started))
-                row.is_started = True
-                await read_result(self._core.connection, row, await _until_idle(self._core.connection, row.run, is_new))
+                run = await self._run_row(row, started, has_failed=row.run in remaining.failed)
+                changes = await why_row_is_outdated(self._core, batch, row, run) if _is_fixed(run) else []
+                if changes:  # it has resumed with a fix, so a part of its answer is that of the earlier code
+                    batch.note_outdated(row, changes, number_of(run))
+                if row.outdated:
+                    run = await self._run_row(row, started, has_failed=False)
+                await read_result(self._core.connection, row, run)
                 batch.tally.count(row, earlier=False)
 
             # Failures are often quicker than answers, so a row that was still in flight may lift the stop.
@@ -216,6 +231,31 @@ class BatchRunner:
                 rows = [row for row in rows if row.status is None]
             if rows:
                 _skip(batch, rows)
+
+    async def _run_row(self, row: BatchRow, started: Started, *, has_failed: bool) -> RunSnapshot:
+        """Start or resume a row's run, and wait until it needs nothing from this call."""
+        # Shielded: a cancellation between its writes would leave a run that no worker executes.
+        is_new = await asyncio.shield(self._start_row(row, started, has_failed=has_failed))
+        row.is_started = True
+        return await _until_idle(self._core.connection, row.run, is_new)
+
+    async def _start_row(self, row: BatchRow, started: Started, *, has_failed: bool) -> bool:
+        batch = self._batch
+        previous = row.run
+        modes: dict[str, Any] = {"budget": self._budget, "fork": batch.fork}
+        if batch.code is not None:
+            modes["as_try"] = await prepare_run(self._core, batch, batch.code, row, has_failed=has_failed)
+        elif has_failed:
+            row.run = next_run_of_row(previous)
+        with self._starter.new_snapshot(batch.what, row.input, row.run, batch.labels, None, modes) as first:
+            is_new = await self._starter.create(first, started)
+        if row.run != previous:
+            await supersede(self._core.connection, previous)
+        return is_new
+
+
+def _is_fixed(run: RunSnapshot) -> bool:
+    return run.as_try is not None and bool(run.as_try.fixed)
 
 
 def _block_on(work: Future[T], batch: Batch) -> T:

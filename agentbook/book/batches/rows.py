@@ -5,22 +5,21 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from contextvars import Context
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.agents import WrappedAgent
 from agentbook.base import codec
 from agentbook.base.errors import JournalError, OperationRejected
-from agentbook.base.ids import first_run_of_row, next_run_of_row
+from agentbook.base.ids import row_of, try_number
 from agentbook.base.usage import Usage, read_usage
 from agentbook.book.batches.batch import Batch, BatchRow, fields_of
-from agentbook.book.cells.run_blocks import replaying_ended
+from agentbook.book.batches.row_tries import OTHER_CALLS, number_of, why_row_is_outdated, with_other_calls
 from agentbook.book.reading.outcome import info_of, summary
 from agentbook.book.runtime.loop_thread import process_kind
-from agentbook.durable.journal.error_locations import warn
+from agentbook.book.tries import can_have_tries
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.journal.records import Record, usage_in
 from agentbook.durable.runs import storage
@@ -42,8 +41,6 @@ _USAGE_OR_CHILD = re.compile(rb'"(usage|child)":')
 _READERS = 32
 """How many existing rows are read at once."""
 
-_OTHER_CALLS = "the requests or tool calls that it makes"
-
 
 async def for_each(items: Collection[T], limit: int, action: Callable[[T], Awaitable[None]]) -> None:
     """Apply `action` to each item in order, in at most `limit` tasks. The first error cancels the others."""
@@ -61,31 +58,42 @@ async def for_each(items: Collection[T], limit: int, action: Callable[[T], Await
             task.cancel()
 
 
-async def read_existing(book: Book, batch: Batch) -> list[BatchRow]:
-    """Check the existing rows against the agent, read those that have ended, and return the rows that are left."""
-    connection = book.core.connection
-    # In this order, a row's later runs replace its earlier ones.
-    owned = sorted(filter(batch.owns, await storage.ids(connection)), key=lambda run: (len(run), run))
-    latest = {first_run_of_row(run): run for run in owned}
-    for row in batch.rows:
-        row.is_new = row.run not in latest
-        row.run = latest.pop(row.run, row.run)
-    found = [row for row in batch.rows if not row.is_new]
-    omitted = list(latest.values())
+class Remaining(NamedTuple):
+    """The rows that are left to execute, and the ids of the failed runs among them that start again."""
 
-    runs = await _runs_to_keep(connection, [row.run for row in found])
-    if omitted and not any(run.ended for run in runs.values()):  # only the omitted rows can show the earlier code
-        runs |= await _runs_to_keep(connection, omitted)
+    rows: list[BatchRow]
+    failed: Collection[str]
+
+
+async def read_existing(book: Book, batch: Batch) -> Remaining:
+    """Compare the existing rows with the code, read those that are current and have ended, and return the others."""
+    connection = book.core.connection
+    runs_of = await _runs_by_row(connection, batch)
+    for row in batch.rows:
+        row.is_new = row.run not in runs_of
+        *row.earlier, row.run = runs_of.pop(row.run, [row.run])
+    found = [row for row in batch.rows if not row.is_new]
+    omitted = list(runs_of.values())
+
+    runs = await _load(connection, batch, [row.run for row in found])
+    failed = await _restartable(connection, runs.values())
+    kept = [run for run in runs.values() if run.run not in failed]
+    if batch.code is None and not any(run.ended for run in kept):  # only the omitted rows can show the earlier code
+        others = await _load(connection, batch, [ids[-1] for ids in omitted])
+        ignored = await _restartable(connection, others.values())
+        kept += [run for run in others.values() if run.run not in ignored]
     await _check_inputs(connection, batch, omitted, found)
-    changes = await _check_code(book, batch, runs.values())
+    if batch.code is None:
+        changes = await _check_code(connection, batch, kept)
+        for row in found:
+            row.changed = changes.get(row.run)
+    else:
+        await _find_outdated(book, batch, found, runs, failed)
 
     async def read(row: BatchRow) -> None:
-        row.changed = changes.get(row.run)
         if row.status is not None:  # the calling run has recorded it
             return
-        if row.run not in runs:
-            row.run = next_run_of_row(row.run)
-        elif runs[row.run].ended:
+        if runs[row.run].ended and not row.outdated and row.run not in failed:
             await read_result(connection, row, runs[row.run])
             batch.tally.count(row, earlier=True)
 
@@ -93,20 +101,41 @@ async def read_existing(book: Book, batch: Batch) -> list[BatchRow]:
     # Interrupted rows come first: the worker declines their queued tasks until they are started here.
     interrupted = {run.run for run in runs.values() if run.status == "running"}
     remaining = [row for row in batch.rows if row.status is None]
-    return sorted(remaining, key=lambda row: row.run not in interrupted)
+    return Remaining(sorted(remaining, key=lambda row: row.run not in interrupted), failed)
 
 
-async def _runs_to_keep(connection: Connection, ids: Collection[str]) -> dict[str, RunSnapshot]:
-    """Load runs, except the failed ones that can safely start again."""
+async def _runs_by_row(connection: Connection, batch: Batch) -> dict[str, list[str]]:
+    """Return the ids of each row's runs, oldest first. A replay sees none that are newer than it has recorded."""
+    owned = filter(batch.owns, await storage.ids(connection))
+    runs_of: dict[str, list[str]] = {}
+    for run in sorted(owned, key=lambda run: (try_number(run), len(run), run)):
+        row = row_of(run)
+        if batch.replayed is None or try_number(run) <= try_number(batch.replayed.get(row, row)):
+            runs_of.setdefault(row, []).append(run)
+    return runs_of
+
+
+async def _load(connection: Connection, batch: Batch, ids: Collection[str]) -> dict[str, RunSnapshot]:
     runs: dict[str, RunSnapshot] = {}
 
     async def load(id_: str) -> None:
-        run = (await storage.require(connection, id_)).snapshot
-        if run.status != "failed" or await _may_have_effects(connection, run):
-            runs[id_] = run
+        runs[id_] = (await storage.require(connection, id_)).snapshot
+        batch.check_kind(runs[id_])
 
     await for_each(ids, _READERS, load)
     return runs
+
+
+async def _restartable(connection: Connection, runs: Iterable[RunSnapshot]) -> set[str]:
+    """Return the ids of the failed runs that can safely start again."""
+    ids: set[str] = set()
+
+    async def check(run: RunSnapshot) -> None:
+        if not await _may_have_effects(connection, run):
+            ids.add(run.run)
+
+    await for_each([run for run in runs if run.status == "failed"], _READERS, check)
+    return ids
 
 
 async def _may_have_effects(connection: Connection, run: RunSnapshot) -> bool:
@@ -117,20 +146,45 @@ async def _may_have_effects(connection: Connection, run: RunSnapshot) -> bool:
     return await made_unsafe_call(connection, run)
 
 
-async def _check_code(book: Book, batch: Batch, runs: Collection[RunSnapshot]) -> dict[str, str | None]:
-    """Return what has changed since each run started. Raises as `Batch.accept_change`."""
+async def _find_outdated(
+    book: Book, batch: Batch, rows: Sequence[BatchRow], runs: Mapping[str, RunSnapshot], failed: Collection[str]
+) -> None:
+    """Mark the rows of an agent that need their next try, or with `keep_old`, say what has changed since each."""
+    for run in runs.values():
+        if run.status != "purged" and not can_have_tries(run):
+            raise OperationRejected(
+                f"Batch {batch.name!r} was started with the {run.what} `{run.type}`, whose rows cannot have tries. "
+                "Use another name to run every row again, including its unsafe calls.",
+                "run_conflict",
+            )
+        if batch.keep_old and not run.ended:
+            batch.check_resumable(run)
+    changes: dict[str, list[str]] = {}
+
+    async def compare(row: BatchRow) -> None:
+        changes[row.run] = await why_row_is_outdated(book.core, batch, row, runs[row.run])
+
+    await for_each(rows, _READERS, compare)
+    if isinstance(batch.what, WrappedAgent) and batch.what.is_opaque and batch.replayed is None:
+        finished = [run for run in runs.values() if run.status == "completed" and not changes[run.run]]
+        for id_ in await with_other_calls(book, batch.what, finished):
+            changes[id_] = [OTHER_CALLS]
+    for row in rows:
+        batch.number = max(batch.number, number_of(runs[row.run]))
+        if changes[row.run] and not (batch.keep_old and row.run in failed):
+            batch.note_outdated(row, changes[row.run], number_of(runs[row.run]))
+
+
+async def _check_code(connection: Connection, batch: Batch, runs: Collection[RunSnapshot]) -> dict[str, str | None]:
+    """Return what has changed since each run without tries started. Raises as `Batch.accept_change`."""
     changes = {run.run: batch.changes_since(run) for run in runs}
     outdated = [run for run in runs if changes[run.run]]
-    if outdated and not await _has_results(book.core.connection, runs):
+    if outdated and not await _has_results(connection, runs):
         for run in outdated:
-            await storage.change(book.core.connection, run.run, batch.relabeled)
+            await storage.change(connection, run.run, batch.relabeled)
         return {}
     for run in outdated:
         batch.accept_change(run.run, changes[run.run] or "")
-    if isinstance(batch.what, WrappedAgent) and batch.what.is_opaque:
-        finished = [run for run in runs if run.status == "completed" and not changes[run.run]]
-        for id_ in await _with_other_calls(book, batch, batch.what, finished):
-            changes[id_] = _OTHER_CALLS
     return changes
 
 
@@ -144,56 +198,15 @@ async def _has_results(connection: Connection, runs: Iterable[RunSnapshot]) -> b
     return False
 
 
-async def _with_other_calls(
-    book: Book, batch: Batch, agent: WrappedAgent, finished: Sequence[RunSnapshot]
-) -> list[str]:
-    """Return the finished runs whose replay makes a new call. If a sample has none, the others are not replayed."""
-    sample = sorted(finished, key=lambda run: run.created)
-    if len(sample) > 2:
-        # After `keep_old`, the oldest and the newest row come from different code.
-        sample = [sample[0], sample[-1]]
-    for run in sample:
-        new_call = await _new_call(book, agent, run)
-        if new_call is None:
-            continue
-        if new_call != await _new_call(book, agent, run):
-            _warn_unchecked(agent, "its requests differ in each execution, for example by a timestamp")
-            return []
-        batch.accept_change(run.run, _OTHER_CALLS)
-        return [other.run for other in finished if await _new_call(book, agent, other) is not None]
-    return []
-
-
-async def _new_call(book: Book, agent: WrappedAgent, run: RunSnapshot) -> str | None:
-    async def replay() -> str | None:
-        agent.prepare(book.core.redactor)
-        run_input = await storage.input_of(book.core.connection, run)
-        async with replaying_ended(book, run):
-            return await agent.first_new_call(run_input)
-
-    try:
-        # In an empty context, because the replay is no part of a run that calls `map`.
-        return await asyncio.create_task(replay(), context=Context())
-    except Exception as error:  # noqa: BLE001 - user code; finished rows stay readable, for example without an API key
-        _warn_unchecked(agent, f"the replay of run {run.run} raised {type(error).__name__}: {error}")
-        return None
-
-
-def _warn_unchecked(agent: WrappedAgent, reason: str) -> None:
-    warn(
-        f"The finished rows are reused. If `{agent.name}` has changed since, use another name. "
-        f"That could not be checked, because {reason}"
-    )
-
-
 async def _check_inputs(
-    connection: Connection, batch: Batch, omitted: Sequence[str], found: Sequence[BatchRow]
+    connection: Connection, batch: Batch, omitted: Sequence[Sequence[str]], found: Sequence[BatchRow]
 ) -> None:
+    """Refuse new rows that may be edited ones. `omitted` has the runs of each row that is not among the inputs."""
     new = [row for row in batch.rows if row.is_new]
     if omitted and new and (batch.fork is None or batch.fork.live):
-        await _refuse_changed_fields(connection, batch, omitted, found, new)
+        await _refuse_changed_fields(connection, batch, [runs[-1] for runs in omitted], found, new)
         if not batch.append:
-            await _refuse_edited_rows(connection, batch, omitted)
+            await _refuse_edited_rows(connection, batch, [run for runs in omitted for run in runs])
 
 
 async def _refuse_changed_fields(

@@ -65,7 +65,7 @@ class DashboardRuns:
 
 
 def has_row(run: RunSnapshot) -> bool:
-    return run.parent is None and run.status != "purged" and not is_judge(run.run, run.title)
+    return run.parent is None and run.status != "purged" and not (run.superseded or is_judge(run.run, run.title))
 
 
 async def read_once(connection: Connection, limit: int) -> tuple[list[RunSnapshot], list[RunLine]]:
@@ -89,7 +89,7 @@ async def read_once(connection: Connection, limit: int) -> tuple[list[RunSnapsho
 
 def _needs_placeholder(group: Group) -> bool:
     traits = group.traits
-    return not (traits.unfinished or traits.is_judge or traits.status == "purged")
+    return not (traits.unfinished or traits.is_auxiliary or traits.status == "purged")
 
 
 def _placeholder(group: Group, segment: int) -> UnreadRuns:

@@ -28,6 +28,7 @@ class RunFilter:
     Attributes:
         status: the status as it is shown. A purged run matches only ``purged``.
         label: ``name`` or ``name=value``.
+        batch: selects the newest run of each of its rows.
         since: the earliest start, inclusive (RFC 3339 UTC).
         until: the latest start, exclusive.
         after: the `place_of` the last run on the previous page.
@@ -65,6 +66,8 @@ class RunFilter:
 
     def matches(self, run: RunSnapshot) -> bool:
         if run.parent is not None or not self._has_label(run):
+            return False
+        if self.batch is not None and run.superseded:
             return False
         if self.after is not None and place_of(run) >= self.after:
             return False

@@ -71,13 +71,18 @@ class Entry(NamedTuple):
 
 
 class Traits(NamedTuple):
-    """What the runs of a `Group` have in common. `has_note` means an error, a reason or a warning."""
+    """What the runs of a `Group` have in common.
+
+    Attributes:
+        is_auxiliary: True for a judgement, and for an earlier run of a batch's row.
+        has_note: True for an error, a reason or a warning.
+    """
 
     status: str
     agent: str
     batch: str
     unfinished: bool
-    is_judge: bool
+    is_auxiliary: bool
     has_note: bool
 
 
@@ -386,7 +391,8 @@ def _groups(entries: Iterable[Entry]) -> list[Group]:
 def _traits(run: RunSnapshot) -> Traits:
     cause = run.final and (run.final.error or run.final.reason)
     has_note = bool(cause or run.step.doubts or run.skipped or run.redacted)
-    return Traits(run.shown.status, run.shown_type, run.batch, run.unfinished, is_judge(run.run, run.title), has_note)
+    is_auxiliary = run.superseded or is_judge(run.run, run.title)
+    return Traits(run.shown.status, run.shown_type, run.batch, run.unfinished, is_auxiliary, has_note)
 
 
 class _Candidate(NamedTuple):

@@ -163,6 +163,9 @@ class Try(_SnapshotPart):
         ledger: the reference to the earlier tries' calls in the object store (`worker.try_ledger.Ledger`).
         dismissed: the earlier effects, by `Call.source`, that the user has declared to be other work.
         forks: the forks of the cell's tries whose real effects the next try must know.
+        of_batch: for a row, the number of its batch's try. The row's own number is lower if it was added later.
+        scores: for a case of an evaluation, its latest scores, with which the next try's are compared.
+        superseded: True for a row that has a newer run, so that lists show the row once.
     """
 
     code: dict[str, str] = {}
@@ -171,6 +174,9 @@ class Try(_SnapshotPart):
     ledger: JsonValue = None
     dismissed: list[str] = []
     forks: list[str] = []
+    of_batch: int = 1
+    scores: dict[str, bool | float | str | None] = {}
+    superseded: bool = False
 
 
 class Timeout(_SnapshotPart):
@@ -381,6 +387,11 @@ class RunSnapshot(_SnapshotPart):
     def batch(self) -> str:
         """The name of the batch of which the run is a row, or an empty string."""
         return batch_of(self.labels)
+
+    @property
+    def superseded(self) -> bool:
+        """True for a run of a batch's row that has a newer one."""
+        return self.as_try is not None and self.as_try.superseded
 
     @property
     def in_batch(self) -> bool:

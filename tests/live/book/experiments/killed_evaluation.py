@@ -21,7 +21,8 @@ from agentbook import Agent, ToolCall, tool
 
 options = json.loads(sys.argv[1])
 log = Path(options["log"])
-earlier = log.read_text().splitlines()
+# Only state may differ between the processes: other data that the models read would be an edit.
+seen = {"requests": set(log.read_text().splitlines()), "most": options["kill_at"]}
 appending = os.open(log, os.O_WRONLY | os.O_APPEND)
 requests = []
 
@@ -29,7 +30,8 @@ requests = []
 async def note(request):
     requests.append(request)
     os.write(appending, f"{request}\n".encode())
-    if len({*earlier, *requests}) == options["kill_at"]:
+    seen["requests"] |= {request}
+    if len(seen["requests"]) == seen["most"]:
         os.kill(os.getpid(), signal.SIGKILL)
     await asyncio.sleep(0.01)
 
@@ -54,8 +56,8 @@ async def judge(messages, info):
     return ModelResponse([ToolCallPart(info.output_tools[0].name, verdict)])
 
 
-async def evaluate(book, dataset, instructions="Refund it."):
-    billing = Agent("billing", model=model, tools=[refund], instructions=instructions)
+async def evaluate(book, dataset):
+    billing = Agent("billing", model=model, tools=[refund], instructions="Refund it.")
     report = await book.aevaluate(billing, dataset, name="billing", pretend={"refund": "ok"}, limit=options["limit"])
     assert not report.failures, report.failures
     passed = [[case.name, case.assertions["LLMJudge"].value] for case in report.cases]
@@ -71,10 +73,6 @@ async def main():
         await evaluate(book, dataset)
         dataset.cases[1].expected_output = "refunded #0"
         await evaluate(book, dataset)
-        try:
-            await evaluate(book, dataset, "Refuse it.")
-        except agentbook.OperationRejected as error:
-            print(json.dumps(str(error)))
 
 
 asyncio.run(main())

@@ -77,10 +77,11 @@ async def test_a_call_runs_only_if_it_is_named_in_live(book, make):
         assert "wanted refund(order=0) " in held.error_message
     (pretended,) = (await book.aevaluate(billing, dataset, name="pretended", pretend={"refund": "ok"})).cases
     assert ("ok" in pretended.output, effects, book.pending()) == (True, [], [])
-    with pytest.raises(OperationRejected, match="changed: live"):
-        await book.aevaluate(billing, dataset, name="held", live=["refund"])
-    with pytest.raises(OperationRejected, match="changed: pretend"):
-        await book.aevaluate(billing, dataset, name="pretended", pretend={"refund": "no"})
+    if make is steps:  # an agent's cases get a try instead
+        with pytest.raises(OperationRejected, match="changed: live"):
+            await book.aevaluate(billing, dataset, name="held", live=["refund"])
+        with pytest.raises(OperationRejected, match="changed: pretend"):
+            await book.aevaluate(billing, dataset, name="pretended", pretend={"refund": "no"})
     with pytest.raises(OperationRejected, match="evaluate"):
         await book.amap(billing, ["Refund it."], name="pretended", keep_old=True)
     (real,) = (await book.aevaluate(billing, dataset, name="real", live=["refund"])).cases
@@ -163,7 +164,7 @@ def test_a_killed_evaluation_reports_each_case_once_and_repeats_only_the_request
     for kill in range(1, KILLS + 1):
         lives.append(evaluate(kill_at=kill * stretch + chance.randint(3, 5))[0])
     last, printed = evaluate()
-    whole, unchanged, changed, refused = map(json.loads, printed.splitlines())
+    whole, unchanged, changed = map(json.loads, printed.splitlines())
 
     assert whole["passed"] == [[f"order {number}", True] for number in range(CASES)]
     assert {life[-1].split()[0] for life in lives} == {"agent", "judge"}
@@ -176,4 +177,3 @@ def test_a_killed_evaluation_reports_each_case_once_and_repeats_only_the_request
     assert unchanged == whole
     assert last[whole["requests"] :] == ["judge 1"]
     assert [name for name, passed in changed["passed"] if not passed] == ["order 1"]
-    assert "changed: instructions" in refused

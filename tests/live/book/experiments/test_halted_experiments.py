@@ -71,17 +71,17 @@ def test_a_run_that_a_fork_started_resumes_with_registered_code(book):
     assert book.get(inner).wait() == "fixed"
 
 
-def test_a_halted_row_resumes_with_keep_old(book):
+def test_a_halted_row_resumes_with_its_fix(book):
     (run,) = book.map(clerk(broken), ["Go."], name="rows", progress=False)["run"]
-    assert "book.map() again with name='rows' and keep_old=True" in cause_of(book.get(run))
-    again = book.map(clerk(fixed), ["Go."], name="rows", keep_old=True, progress=False)
+    assert "book.map() again with name='rows'." in cause_of(book.get(run))
+    again = book.map(clerk(fixed), ["Go."], name="rows", progress=False)
     assert (*again["run"], *again["output"]) == (run, "fixed")
 
 
 @pytest.mark.filterwarnings("ignore::agentbook.base.notices.AgentbookWarning")
-async def test_a_halted_case_resumes_with_keep_old(book):
+async def test_a_halted_case_resumes_with_its_fix(book):
     dataset = Dataset(name="cases", cases=[Case(inputs="Go.")])
     (failure,) = (await book.aevaluate(clerk(broken), dataset, name="cases", progress=False)).failures
-    assert "book.evaluate() again with name='cases' and keep_old=True" in failure.error_message
-    (case,) = (await book.aevaluate(clerk(fixed), dataset, name="cases", keep_old=True, progress=False)).cases
+    assert "book.evaluate() again with name='cases'." in failure.error_message
+    (case,) = (await book.aevaluate(clerk(fixed), dataset, name="cases", progress=False)).cases
     assert case.output == "fixed"

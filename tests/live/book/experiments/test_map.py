@@ -308,16 +308,15 @@ def _theirs(instructions="Be brief.", temperature=0):
         (_theirs, {"temperature": 1}, "settings"),
     ],
 )
-def test_a_changed_agent_is_refused_unless_the_old_rows_are_kept(book, make, change, changed):
+def test_a_changed_agent_gets_a_try_unless_the_old_rows_are_kept(book, make, change, changed):
     old = book.map(make(), ["a"], name="v1")
     assert book.map(make(), ["a"], name="v1").equals(old)
-    for inputs in (["b", "a"], ["b"]):
-        with pytest.raises(OperationRejected, match=f"changed: {changed}") as refusal:
-            book.map(make(**change), inputs, name="v1")
-    assert (refusal.value.reason, len(book.runs())) == ("run_conflict", 1)
     kept = book.map(make(**change), ["b", "a"], name="v1", keep_old=True)
     assert kept["changed"].fillna("").tolist() == ["", changed]
-    assert kept["status"].tolist() == ["completed", "completed"]
+    assert kept["run"][1] == old["run"][0]
+    new = book.map(make(**change), ["b", "a"], name="v1")
+    assert new["run"].tolist() == [kept["run"][0], f"{old['run'][0]}--try2"]
+    assert new["status"].tolist() == ["completed", "completed"]
 
 
 def test_a_prompt_in_a_global_is_part_of_the_agent(book, monkeypatch):

@@ -9,7 +9,7 @@ from pydantic_evals import Case, Dataset
 from support.library_loops import Setup, openai_loop
 from support.library_shop import calls
 
-from agentbook import AgentbookWarning, FunctionAgent, OperationRejected, journaled_tools
+from agentbook import AgentbookWarning, FunctionAgent, journaled_tools
 
 
 def respond(_, body):
@@ -51,17 +51,20 @@ def test_a_hidden_change_is_found_without_a_request_an_effect_or_a_record(book, 
     assert book.map(library.agent, ["a"], name="v1").equals(old)
 
     library.instructions = lambda: "Be kind."
-    for inputs in (["a", "b"], ["b"]):
-        with pytest.raises(OperationRejected, match="changed: the requests"):
-            book.map(library.agent, inputs, name="v1", append=True)
+    mixed = book.map(library.agent, ["a"], name="v1", keep_old=True)
+    assert mixed["changed"].tolist() == ["requests"]
     assert (len(library.provider.asked), library.paid, len(book.runs())) == (2, ["cup"], 1)
     assert len(book.get(old["run"][0]).frame()) == records
 
-    mixed = book.map(library.agent, ["a", "b"], name="v1", keep_old=True)
-    assert mixed["changed"].notna().tolist() == [True, False]
-    library.instructions = lambda: "Be brief."
-    with pytest.raises(OperationRejected, match=mixed["run"][1]):
-        book.map(library.agent, ["a", "b"], name="v1")
+
+def test_a_hidden_change_starts_a_try_and_its_undo_is_free(book, library):
+    tries = []
+    for instructions in ("Be brief.", "Be kind.", "Be kind.", "Be brief."):
+        library.instructions = lambda text=instructions: text
+        (row,) = book.map(library.agent, ["a"], name="v1").itertuples()
+        tries.append((row.run.partition("--")[2], row.output, len(library.provider.asked)))
+    assert tries == [("", "Paid.", 2), ("try2", "Paid.", 4), ("try2", "Paid.", 4), ("try3", "Paid.", 4)]
+    assert library.paid == ["cup"]
 
 
 @pytest.mark.parametrize("instructions", [lambda: uuid.uuid4().hex, lambda: {}["API_KEY"]], ids=["volatile", "raises"])
@@ -92,6 +95,5 @@ async def test_the_replay_of_a_case_runs_no_pretended_tool(book, library):
     for _ in range(2):
         await book.aevaluate(library.agent, dataset, name="v1", pretend={"pay": "ok"})
     library.instructions = lambda: "Be kind."
-    with pytest.raises(OperationRejected, match="changed: the requests"):
-        await book.aevaluate(library.agent, dataset, name="v1", pretend={"pay": "ok"})
-    assert (len(library.provider.asked), library.paid) == (2, [])
+    await book.aevaluate(library.agent, dataset, name="v1", pretend={"pay": "ok"})
+    assert (len(library.provider.asked), library.paid) == (4, [])
