@@ -107,7 +107,8 @@ class Description:
     """The description of a definition, a function or a list of them.
 
     Args:
-        with_data: False leaves out the global containers and tables, apart from strings read by a fixed key.
+        with_data: False leaves out the containers and tables in variables, apart from strings that are read from a
+            global by a fixed key.
 
     Attributes:
         parts: the texts of each part, by its name for users.
@@ -224,7 +225,7 @@ class Description:
     def _unless_state(self, name: str, value: object) -> str:
         if self._state.includes(name, None):
             return "state"
-        if self._state.includes(name, value):
+        if self._state.includes(name, value) or (not self._with_data and _is_collection(value)):
             self._code_in(value)
             return "state"
         return self._whole(value)
