@@ -247,6 +247,8 @@ class Description:
             if not is_secret(name):
                 yield f"{name}: {self._whole(field)}"
         for name, member in sorted(vars(kind).items(), key=lambda entry: entry[0]):
+            if name.startswith("__annotate"):  # since Python 3.14; the fields cover it
+                continue
             for item in unwrapped_members(member):
                 if type(item) is FunctionType:
                     if any(_is_users_code(held) for held in (item, *_wrapped(item))):

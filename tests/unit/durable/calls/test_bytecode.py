@@ -9,7 +9,7 @@ def root(number, base):
     class Result:
         value: float
 
-    def rounded(value: float | None, digits: list[int] = (2,)) -> Result:
+    def rounded(value: float | None, digits: list[int] = (2,)) -> float:
         return round(value, base)
 
     check(number)
