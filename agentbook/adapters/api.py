@@ -82,7 +82,7 @@ from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.provenance import Provenance, provenance_of
 from agentbook.durable.calls.replay.code_execution import is_replayed_code
 from agentbook.durable.calls.replay.code_tasks import UserLoop
-from agentbook.durable.calls.scopes import CallScope, Scope
+from agentbook.durable.calls.scopes import ApprovedCall, CallScope, Scope
 from agentbook.durable.calls.step_identity import is_serializable
 from agentbook.durable.journal.error_locations import inherit_user_line, remember_user_line, warn
 from agentbook.durable.journal.error_outcomes import names_interruption
@@ -105,6 +105,7 @@ __all__ = [
     "AdapterResult",
     "AgentSession",
     "AnswerStopped",
+    "ApprovedCall",
     "CallScope",
     "CallerStep",
     "ConversationTurn",

@@ -25,13 +25,14 @@ from agentbook.durable.calls.call_policy import OPTIONS, TOOL, Approve, CallPoli
 from agentbook.durable.calls.effect_naming import Effect, Once, check_once, effect_of
 from agentbook.durable.calls.named.step_functions import call as call_function
 from agentbook.durable.calls.named.step_functions import (
-    refuse_keyed_compensation,
+    refuse_guarded_compensation,
     returns,
     routine_of,
     typed_arguments,
 )
 from agentbook.durable.calls.reconcilers import fence_argument
 from agentbook.durable.calls.replay.code_execution import is_replayed_code
+from agentbook.durable.calls.scopes import ApprovedCall, CallScope, Scope
 from agentbook.durable.calls.step_identity import without_partial
 from agentbook.durable.calls.tool_call_types import DeclaredTool, PreparedCall, ToolCall, function_name
 from agentbook.durable.journal.records import OnUnknown, Replay
@@ -214,9 +215,15 @@ class Tool(DeclaredTool, Generic[P, R]):
         return type(self) is Tool and not self.wants_call
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call the function without journaling it. Raise ConfigError if it has a key, or a replay would repeat it."""
+        """Call the function without journaling it. Raise ConfigError if that would bypass a safeguard."""
         if self.policy.once is not None:
             raise self._unchecked_key()
+        if self.policy.approve is not False and Scope.innermost() is not None and not self._is_approved():
+            raise ConfigError(
+                f"Tool {self.name} was not started: a direct call cannot ask for its approval. Give the tool itself to "
+                f"an Agent, or use `await run.step({self.name!r}, {self.name}, …)`, which is `call.step` in a safe "
+                f"tool. To skip the approval, use {self.name}.function(…)."
+            )
         if self.policy.replay == "unsafe" and is_replayed_code():
             raise ConfigError(
                 f"The unsafe tool {self.name} was not started: a direct call is not recorded, so a replay would repeat "
@@ -224,6 +231,10 @@ class Tool(DeclaredTool, Generic[P, R]):
                 f"way, use {self.name}.function(…)."
             )
         return self.function(*args, **kwargs)
+
+    def _is_approved(self) -> bool:
+        call = CallScope.innermost()
+        return isinstance(call, ApprovedCall) and call.function is inspect.unwrap(self.function)
 
     def _unchecked_key(self) -> ConfigError:
         return ConfigError(
@@ -364,6 +375,7 @@ def tool(
             recorded.
         approve: Whether a call needs approval (`Run.approve`, `Run.deny`) before any call of its turn starts. Either a
             bool, or a predicate that takes some of the arguments by name, or the whole input.
+            Inside a run, a direct call raises `ConfigError`.
         reconcile: ``reconcile(input, key)`` looks up an unknown outcome before `on_unknown` applies, within `timeout`.
             It returns `happened(value)`, `did_not_happen` (the call runs again) or `unknown`, which it must return if
             the request may still be in flight. Declare a `fencing_token` parameter to lock out the old worker first.
@@ -481,7 +493,7 @@ class Compensation:
     def __init__(self, undo: Undo, tool: str, function: Callable[..., object], arguments: Collection[str]) -> None:
         if not callable(undo):
             raise ConfigError(f"Tool {tool}: compensate must be a function, not {undo!r}.")
-        refuse_keyed_compensation(undo)
+        refuse_guarded_compensation(undo)
         parameters = _parameters_of(undo, f"Tool {tool}: ").values()
         known = {*arguments, RESULT, CALL}
         by_name = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)

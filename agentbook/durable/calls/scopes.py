@@ -78,6 +78,13 @@ class CallScope(Scope):
 
 
 @dataclass(slots=True, eq=False)
+class ApprovedCall(CallScope):
+    """The scope of a library's tool that has its approval, and may reach `function` through a declared `Tool`."""
+
+    function: object
+
+
+@dataclass(slots=True, eq=False)
 class ToolScope(Scope):
     """Encloses the function of a tool whose call `writer` journals."""
 

@@ -1,5 +1,6 @@
 """Tools in a block that lack their wrapper, change their caller's state, or get other arguments from a reviewer."""
 
+import functools
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +17,7 @@ from support.library_loops import Setup, openai_loop
 from support.library_shop import calls
 from support.processes import wait_until
 
-from agentbook import AgentbookWarning, ConfigError, FunctionAgent, journaled, journaled_tools
+from agentbook import AgentbookWarning, ConfigError, FunctionAgent, journaled, journaled_tools, tool
 
 NOTE = 'A reviewer changed these arguments before the call: {"cents": 5}'
 CELL = "def post(to: str):\n    mails.append(to)"
@@ -158,3 +159,23 @@ def test_an_edited_calls_result_keeps_its_type_and_tells_the_model(book, server,
         wait_until(book.pending)
         book.get("r").approve(book.pending()[0].subject, arguments={"cents": 5})
         assert [first.result(DEADLINE), cell()] == [received, received]
+
+
+def test_a_wrapper_that_has_asked_for_the_approval_may_call_the_declared_tool(book, server):
+    @tool(replay="unsafe", approve=True)
+    def pay(cents: int):
+        return cents
+
+    [wrapped] = journaled_tools([functools.wraps(pay)(lambda cents: pay(cents))])
+    server.say(calls(("pay", {"cents": 9})))
+
+    def cell():
+        with journaled("r", book=book):
+            ask(server, {"name": "pay"})
+            return wrapped(9)
+
+    with ThreadPoolExecutor() as pool:
+        paid = pool.submit(cell)
+        wait_until(book.pending)
+        book.get("r").approve(book.pending()[0].subject)
+        assert paid.result(DEADLINE) == 9

@@ -176,3 +176,17 @@ def test_a_tool_that_is_a_step_receives_its_call_with_the_key_of_the_step(book, 
         return await run.step("pay", pay, 42)
 
     assert book.start(checkout).wait() == [{"order": 42}, True, True]
+
+
+@pytest.mark.anyio
+async def test_a_tool_that_needs_an_approval_refuses_a_direct_call_inside_a_run(book):
+    bank = Bank()
+    charge = tool(replay="unsafe", approve=True)(bank.charge)
+
+    refusal = await run_step(book, lambda: charge())
+    assert refusal.startswith("ConfigError: Tool charge was not started: a direct call cannot ask for its approval.")
+    async with book.run("trip") as run, run.saga() as saga:
+        with pytest.raises(ConfigError, match="cannot be a compensation"):
+            await saga.do("book", bank.charge, undo=charge)
+    assert bank.requests == []
+    assert charge() == 1

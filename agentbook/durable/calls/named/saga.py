@@ -34,7 +34,12 @@ from agentbook.base.halt_messages import handle_code
 from agentbook.base.ids import step_key
 from agentbook.durable.calls.call_policy import DEFAULT_REPLAY, CallPolicy, Reconcile
 from agentbook.durable.calls.effect_naming import Once
-from agentbook.durable.calls.named.step_functions import StepCall, refuse_keyed_compensation, tool_arguments, tool_input
+from agentbook.durable.calls.named.step_functions import (
+    StepCall,
+    refuse_guarded_compensation,
+    tool_arguments,
+    tool_input,
+)
 from agentbook.durable.calls.named.step_functions import call as call_function
 from agentbook.durable.calls.named.steps import Steps
 from agentbook.durable.calls.pausing import PauseCoordinator, UsageChecks
@@ -198,7 +203,7 @@ def _takes_value(undo: Callable[..., object], step: str) -> bool:
         raise ConfigError(
             f"Step {step!r}: undo={undo!r} is not callable. Pass the function itself: a rollback calls it later."
         )
-    refuse_keyed_compensation(undo)
+    refuse_guarded_compensation(undo)
     try:
         signature = inspect.signature(undo)
     except (ValueError, TypeError):

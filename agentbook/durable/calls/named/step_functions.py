@@ -407,14 +407,21 @@ def tool_arguments(call: StepCall, tool: DeclaredTool) -> dict[str, object]:
     return tool.step_arguments(args, kwargs)
 
 
-def refuse_keyed_compensation(undo: object) -> None:
-    """Raise ConfigError for a tool with an effect key, which would otherwise be refused only during a rollback."""
+def refuse_guarded_compensation(undo: object) -> None:
+    """Raise ConfigError for a tool with a key or an approval, which would otherwise be refused in a rollback."""
     tool = tool_of(undo)
-    if tool is not None and tool.policy.once is not None:
-        name = function_name(undo)
+    if tool is None:
+        return
+    name = function_name(undo)
+    if tool.policy.once is not None:
         raise ConfigError(
             f"Tool {name} has an effect key, so it cannot be a compensation, which may run twice. Pass "
             f"{name}.function, and make it idempotent."
+        )
+    if tool.policy.approve is not False:
+        raise ConfigError(
+            f"Tool {name} needs an approval, so it cannot be a compensation: a rollback does not ask. To compensate "
+            f"without an approval, pass {name}.function."
         )
 
 
