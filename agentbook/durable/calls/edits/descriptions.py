@@ -43,6 +43,7 @@ from agentbook.durable.calls.edits.user_code import (
     behavior_of,
     is_agentbooks,
     is_installed,
+    is_ordinary,
     is_secret,
     is_special,
     is_users,
@@ -75,6 +76,7 @@ _MOST_NAMES = 256
 _MOST_SKIPPED = 500_000
 """A dict has no index, so a sample has to pass over the items between."""
 
+_SCALAR_IDS = frozenset(map(id, SCALARS))
 _SEQUENCES: tuple[Any, ...] = (list, tuple, deque, set, frozenset)
 _PRINTABLE = {
     "builtins": ("complex", "range"),
@@ -196,7 +198,7 @@ class Description:
             return
         value = module[name]
         kind = type(value)
-        if self._state.includes(name, None):  # a function assigns it
+        if not is_ordinary(value) or self._state.includes(name, None):  # a function assigns it
             return
         if kind is FunctionType and hasattr(builtins, name) and is_installed(cast("FunctionType", value)):
             return  # IPython has its own `open`
@@ -232,7 +234,7 @@ class Description:
 
     def _code_in(self, value: object) -> None:
         """Follow the class of an object and the functions in a registry, without describing their holder."""
-        if is_users(type(value)):
+        if is_ordinary(value) and is_users(type(value)):
             self._uses.append(type(value))
         for item in items_of(value):
             if type(item) is FunctionType and is_written_by_user(item):
@@ -258,6 +260,8 @@ class Description:
 
     def _whole(self, value: object) -> str:
         """Describe a value with its own limit of effort. Many functions may read the same one."""
+        if not is_ordinary(value):
+            return "unreadable"
         if type(value) in SCALARS:
             return _scalar(value, _LONG_TEXT)
         if id(value) not in self._values:
@@ -274,6 +278,8 @@ class Description:
 
     def _value(self, value: object, limit: int) -> str:
         """Describe a value, until the effort spent reaches `limit`."""
+        if not is_ordinary(value):
+            return "unreadable"
         kind: Any = type(value)
         if kind in SCALARS:
             length = min(length_hint(value), _MOST_CHARACTERS)
@@ -308,7 +314,8 @@ class Description:
         if issubclass(kind, ModuleType):
             return "module" if is_users(value) else str(attributes_of(value).get("__name__"))
         if kind is BuiltinFunctionType:
-            return value.__name__
+            is_lookup = type(value.__self__) in (str, re.Pattern) or (self._with_data and value.__name__ == "get")
+            return f"{value.__name__} of {self._whole(value.__self__)}" if is_lookup else value.__name__
         if kind.__module__ in ("typing", "types") or issubclass(kind, type):
             origin = typing.get_origin(value)
             if origin is not None:
@@ -422,7 +429,7 @@ class Description:
         return f"{length}{{{','.join(keys)}:{self._items([sample[key] for key in keys], limit)}}}"
 
     def _items(self, items: list[object], limit: int) -> str:
-        if SCALARS.issuperset(map(type, items)):
+        if _are_scalars(items):
             effort = len(items) + sum(map(length_hint, items)) // _CHARACTERS_PER_EFFORT
             if self._spent + effort <= limit + _EFFORT_OF_OBJECT:
                 self._spent += effort
@@ -449,6 +456,10 @@ def _scalar(value: Any, longest: int) -> str:
         return repr(value)
     sample = value[:: step_for(len(value), _MOST_CHARACTERS)]
     return f"{len(value)} {zlib.crc32(sample.encode(errors='replace') if type(sample) is str else sample)}"
+
+
+def _are_scalars(items: list[object]) -> bool:
+    return _SCALAR_IDS.issuperset(map(id, map(type, items)))
 
 
 def _is_filled(item: object) -> bool:

@@ -146,8 +146,8 @@ class _Scope:
             case ast.Subscript(value=value, ctx=ast.Store() | ast.Del()):
                 self._change(value)
             case ast.Attribute(value=value, attr=attribute, ctx=ast.Store() | ast.Del()):
-                is_setup = "self" in self._parameters and getattr(self._node, "name", "") in CONSTRUCTORS
-                if not (is_setup and isinstance(value, ast.Name) and value.id == "self"):
+                is_setup = getattr(self._node, "name", "") in CONSTRUCTORS
+                if not (is_setup and isinstance(value, ast.Name) and value.id in self._parameters[:1]):
                     self._changes.update(map(assignment_of, self._attribute(value, attribute)))
                     self._change(value, inside=True)
             case ast.Attribute(value=value, attr=attribute) if attribute in _CHANGING_METHODS:

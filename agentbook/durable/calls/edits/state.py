@@ -26,6 +26,7 @@ from agentbook.durable.calls.edits.user_code import (
     as_definition,
     attributes_of,
     behavior_of,
+    is_ordinary,
     is_special,
     is_users,
     is_written_by_user,
@@ -71,7 +72,7 @@ class State:
 
     def _is_mutated(self, name: str, value: object) -> bool:
         kind = type(value)
-        if kind in SCALARS or issubclass(kind, type | ModuleType | FunctionType):
+        if not is_ordinary(value) or kind in SCALARS or issubclass(kind, type | ModuleType | FunctionType):
             return False
         if Mutation(name, False) in self._mutations:
             return kind not in (tuple, frozenset)
@@ -150,7 +151,7 @@ class _Survey:
     def _visit(self, variables: Iterable[tuple[str, object]], *, is_reached: bool) -> None:
         pending = [(name, value, 0) for name, value in variables]
         for name, value, depth in pending:  # the list grows during the loop
-            if type(value) in SCALARS:
+            if not is_ordinary(value) or type(value) in SCALARS:
                 continue
             if name:
                 self.named.append((name, value))

@@ -61,6 +61,12 @@ def is_secret(name: str) -> bool:
     return names_credential(name) or _SECRET_NAME.search(name.lower()) is not None
 
 
+def is_ordinary(value: object) -> bool:
+    """Return False for a class that cannot be looked up in a set or a cache, and for its instances."""
+    kind = value if issubclass(type(value), type) else type(value)
+    return type(kind).__hash__ is not None
+
+
 def is_special(name: str) -> bool:
     return name.startswith("__") and name.endswith("__")
 

@@ -372,6 +372,13 @@ def test_a_function_without_source_may_change_whatever_it_names(run_all):
     assert code_and_data(notebook.read).edits(before) == []
 
 
+def test_an_unhashable_class_is_passed_over(run_all):
+    source = "class Meta(type): __hash__ = None\nclass Odd(metaclass=Meta): pass\nodd, rows = Odd(), [Odd(), 1]\n"
+    source += "def read(): return Odd, odd, rows"
+    before = code_and_data(run_all(source).read).stored
+    assert code_and_data(run_all(source.replace("1]", "2]")).read).edits(before) == ["variable rows"]
+
+
 def test_a_large_value_is_sampled_and_a_cyclic_one_ends(run_all):
     notebook = run_all("def read(): return value\nvalue = [[number] for number in range(100_000)]")
     notebook.value[0].append(notebook.value)
