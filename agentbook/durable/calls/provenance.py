@@ -22,7 +22,6 @@ from agentbook.base.notices import redacted_by_books
 from agentbook.base.wrappers import try_wrap_foreign
 from agentbook.durable.calls.bytecode import compiled
 from agentbook.durable.calls.code_fingerprints import EMPTY_CELL, Declared, captured_values
-from agentbook.durable.calls.edits.descriptions import VARIABLE, Description
 from agentbook.durable.calls.edits.user_code import is_agentbooks, is_installed, is_secret, is_users
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.records import StepValue
@@ -103,7 +102,10 @@ class _NamedProvenance(Provenance):
     __slots__ = ()
 
     @classmethod
-    def of(cls, description: Description) -> Provenance:
+    def of(cls, subject: object, more: Mapping[str, object], *, with_data: bool) -> Provenance:
+        from agentbook.durable.calls.edits.descriptions import Description  # a program without tries never needs it
+
+        description = Description(subject, more, with_data=with_data)
         digests = [f"{name}={_digest_of(' '.join(map(str, texts)))}" for name, texts in description.parts.items()]
         return cls(f"{_PYTHON};{';'.join(digests)}", description.parts, description.modules)
 
@@ -118,7 +120,7 @@ class _NamedProvenance(Provenance):
         one_sided = before.keys() ^ now.keys()
         changed = [name for name in now | before if before.get(name) != now.get(name)]
         # A variable turns into state once a later cell has defined a function that changes it. That is no edit.
-        changed = [name for name in changed if not (name.startswith(VARIABLE) and name in one_sided)]
+        changed = [name for name in changed if not (name.startswith("variable ") and name in one_sided)]
         if any(name.startswith("tool ") for name in one_sided):
             return [name for name in changed if name != "tools"]
         return changed
@@ -132,7 +134,7 @@ def provenance_of(subject: object, *, entries: bool = False, **more: object) -> 
             from a dict by a fixed key still count, such as ``PROMPTS["system"]``.
     """
     if entries:
-        return _NamedProvenance.of(Description(subject, more, with_data=False))
+        return _NamedProvenance.of(subject, more, with_data=False)
     function = subject.__func__ if type(subject) is MethodType else subject
     last = _walks.get(id(function.__code__)) if type(function) is FunctionType else None
     if last is not None and last.state == last.state_now(subject, cast("FunctionType", function)):
@@ -163,7 +165,7 @@ def code_and_data(subject: object, **more: object) -> Provenance:
     It also covers classes, and the data that the code reads but no function changes. Compare it with `edits`: `stored`
     may differ without an edit.
     """
-    return _NamedProvenance.of(Description(subject, more, with_data=True))
+    return _NamedProvenance.of(subject, more, with_data=True)
 
 
 class ChangeWarnings:

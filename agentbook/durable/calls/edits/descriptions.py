@@ -51,8 +51,6 @@ from agentbook.durable.calls.edits.user_code import (
     unwrapped_members,
 )
 
-VARIABLE = "variable "
-
 _MOST_FUNCTIONS = 500
 """The limit for each part. The nearest functions and classes are read first."""
 
@@ -138,7 +136,7 @@ class Description:
             if part != "name":
                 self.parts[part] = self._part(part, value)
         for name in sorted(self._variables):
-            self.parts[VARIABLE + name] = [*sorted(self._variables[name])]
+            self.parts[f"variable {name}"] = [*sorted(self._variables[name])]
 
     def _part(self, part: str, value: object) -> list[object]:
         self._is_in_function = False
