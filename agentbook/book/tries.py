@@ -217,6 +217,7 @@ async def next_try(
     message: Message | None = None,
     *,
     again: str | None = None,
+    run_id: str | None = None,
 ) -> NextTry:
     """End a cell's newest try, `run`, and prepare the next one.
 
@@ -224,6 +225,7 @@ async def next_try(
         changes: why, as from `why_outdated`. With ``afresh``, the try reuses nothing, and its effects do not ask.
         message: a follow-up that `run` has read. The try copies all calls before it, and gets the input of `run`.
         again: the `Call.source` of an earlier call that the try executes again, if it makes an equal call.
+        run_id: the id of a new line of tries that continues from `run`, which may then be an earlier try.
 
     Raises:
         OperationRejected: (``run_conflict``) The run is not one that can have tries.
@@ -240,7 +242,7 @@ async def next_try(
     if message is not None and is_follow_up:
         _point_of(run, (await read_histories(connection, previous))[1], message)
     previous = await replace_try(connection, run)
-    run_id = try_id(run, try_number(run) + 1)
+    run_id = run_id or try_id(run, try_number(run) + 1)
     as_try = code.first_try().model_copy(update={"changes": list(changes)})
     if "afresh" in changes:
         return NextTry(run_id, as_try)
@@ -308,7 +310,8 @@ def _with_earlier_messages(as_try: Try, base: RunSnapshot, copied: Original, req
     kept = {OPENING, *(str(message["request_id"]) for message in messages if isinstance(message, dict))}
     code = {id_: stored for id_, stored in noted.code.items() if id_ in kept}
     fixed = {id_: parts for id_, parts in noted.fixed.items() if id_ in kept}
-    return as_try.model_copy(update={"code": {**code, request_id: as_try.code[OPENING]}, "fixed": fixed})
+    code[request_id] = as_try.code[OPENING]
+    return as_try.model_copy(update={"code": code, "fixed": fixed, "starts_at": request_id})
 
 
 async def _add_fork(connection: Connection, builder: LedgerBuilder, fork: str) -> bool:

@@ -19,10 +19,10 @@ from agentbook.base import failpoints, system
 from agentbook.base.settings import Settings
 from agentbook.book import open as open_book
 from agentbook.book.runtime.notebook_origin import acting_for
-from agentbook.book.starting import check_startable
+from agentbook.book.starting import Starter, check_startable
 from agentbook.crashlab.faults import Fault, install
 from agentbook.crashlab.trial_worker import user_function
-from agentbook.durable.runs.snapshots import Origin
+from agentbook.durable.runs.snapshots import Origin, Try
 
 
 def main() -> None:
@@ -55,7 +55,9 @@ def _work(config: dict[str, Any]) -> None:
         if not (config["origin"] and config["origin"]["turn"]):  # the child of a %%turn executes only that run
             book.register(*served)
         if config["start"] is not None:
-            book.start(served[0], config["input"], run_id=config["start"], conversation=config["conversation"])
+            as_try = None if config["as_try"] is None else Try.model_validate(config["as_try"])
+            modes = {"conversation": config["conversation"], "as_try": as_try}
+            Starter(book.core).start(served[0], config["input"], config["start"], None, None, modes, detached=False)
         # Returns when the parent closes the pipe or dies.
         os.read(parent, 1)
 

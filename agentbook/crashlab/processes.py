@@ -41,6 +41,7 @@ from agentbook.book.starting import check_startable
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import Forked, fork, send_json
 from agentbook.crashlab.pickling import pickled
+from agentbook.durable.runs.snapshots import Try
 from agentbook.jetstream.client.messages import Target
 from agentbook.jetstream.server import embedded
 from agentbook.models.model import current_answering
@@ -204,6 +205,7 @@ def holder(
     start: str | None = None,
     input: object = None,  # noqa: A002 - the standard term
     conversation: bool = False,
+    as_try: Try | None = None,
     environment: dict[str, str] | None = None,
     effects: Path | None = None,
 ) -> HolderProcess:
@@ -219,6 +221,7 @@ def holder(
         start: If set, the child starts a run of the first item in `serves` with this id.
         input: The input of that run. It must be JSON-serializable.
         conversation: Whether that run waits for follow-ups.
+        as_try: Set by ``%crash``, if that run is a try of a cell.
         environment: Additional environment variables for the child.
         effects: A file to which the child adds a name whenever it starts a tool or step that is not read-only.
 
@@ -254,6 +257,7 @@ def holder(
         "start": start,
         "input": input,
         "conversation": conversation,
+        "as_try": None if as_try is None else as_try.model_dump(),
         "origin": None if origin is None else origin.model_dump(),
     }
     process = fork({**environment_variables(), **(environment or {})})

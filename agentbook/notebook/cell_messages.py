@@ -1,102 +1,279 @@
-"""Send the message of a ``%steer``, ``%followup`` or ``%%turn --run`` cell once, and build the card that shows it."""
+"""Send the message of a ``%steer``, ``%followup`` or ``%%turn --run`` cell once, or start a try from it."""
 
 from __future__ import annotations
 
-from collections.abc import Container
+import time
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 from pydantic import JsonValue
 
-from agentbook.agents.worker.forks import fork_id
+from agentbook.agents.authoring import BaseAgent
 from agentbook.base import codec
-from agentbook.base.ids import CELL_REQUEST
-from agentbook.book import Book, Run
-from agentbook.book.runtime.notebook_origin import acting_for
-from agentbook.durable.runs import control, inputs, storage
+from agentbook.base.errors import RunEnded
+from agentbook.base.ids import CELL_REQUEST, OPENING, try_number
+from agentbook.base.notices import echo
+from agentbook.book import Book, Run, tries
+from agentbook.book.run import snapshot_of
+from agentbook.book.runtime.definitions import variables_named
+from agentbook.book.runtime.notebook_origin import acting_for, here, whose
+from agentbook.book.tries import CurrentCode, Message
+from agentbook.durable.runs import control, inputs
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.notebook.cell_requests import CellRequest
-from agentbook.notebook.widgets import Edit, RunCard
-from agentbook.views import words
-from agentbook.views.chat.exchanges import OPENING
+from agentbook.notebook.cell_agent import CellAgent
+from agentbook.notebook.cell_requests import CellRequest, conversations, is_unattended, plain_id, repeated_id
+from agentbook.notebook.widgets import RunCard
+from agentbook.views.card import Found
 from agentbook.views.chat.types import Mode
+
+Rerun = Literal["current", "keep", "again"]
+"""What a cell does if it has been executed before: show what the current code does, ``--keep``, or ``--again``."""
+
+_COPY_SECONDS = 30.0
+_POLL_SECONDS = 0.02
+
+
+@dataclass(frozen=True, slots=True)
+class _Received:
+    """The messages that cells have sent to a run, by request id.
+
+    Attributes:
+        read: the follow-ups that the run has read, in order. `queued` are the others, except withdrawn ones.
+    """
+
+    contents: dict[str, JsonValue]
+    read: list[str]
+    queued: list[str]
+
+    @classmethod
+    def of(cls, run: Run) -> _Received:
+        core = run.book.core
+        step = snapshot_of(run).step_name
+        stored = core.service.call(inputs.listed, core.connection, run.id, step)
+        read = [call.key for call in _calls_after(run, OPENING) if _is_follow_up(call)]
+        sent = [item.request_id for item in stored if item.mode == "follow_up" and item.state != "withdrawn"]
+        queued = [message for message in sent if message not in read]
+        contents = core.service.call(inputs.received, core.connection, run.id, step)
+        return cls(contents, _of_cells(read), _of_cells(queued))
+
+    @property
+    def follow_ups(self) -> list[str]:
+        return [*self.read, *self.queued]
 
 
 @dataclass(frozen=True, slots=True)
 class CellMessage:
-    """A cell's message to a run. `content` is its text with the variables inserted."""
+    """A cell's message to the newest try of a conversation.
+
+    Attributes:
+        content: its text with the variables inserted.
+        agent: the agent that would answer now, if this kernel has it.
+    """
 
     request: CellRequest
     run: Run
     mode: Mode
     content: object
+    rerun: Rerun = "current"
+    agent: CellAgent | None = None
 
-    def recorded(self) -> RunCard | None:
-        """Return the card of this message if the run already has it, or if the user must decide about an edit."""
-        run = self.run
-        book = run.book
-        snapshot = book.core.service.call(storage.require, book.core.connection, run.id).snapshot
-        receipt = self.request.receipt(run.id)
-        if snapshot.status == "purged":
-            return RunCard(run, found="purged") if receipt else None
+    def answered(self) -> RunCard | None:
+        """Return the card of this message, after starting a try if it is outdated. Return None if it must be sent.
 
-        received = book.core.service.call(inputs.received, book.core.connection, run.id, snapshot.step_name)
-        message = receipt.result if receipt else self.request.id_for(run.id)
-        if message in received and differs(book, self.content, received[message]):
-            return self.offer(message, words.VARIABLE_CHANGED)
-        if message in received and receipt is None and snapshot.fork is None:
-            self.request.record(run.id, message)  # the kernel died between the two writes
-        # Only the receipt remains of a message that was withdrawn a week ago.
-        if receipt or message in received:
-            return RunCard(run, found="finished", message=message)
-        return self._offer_if_edited(snapshot, received)
-
-    def _offer_if_edited(self, snapshot: RunSnapshot, received: Container[str]) -> RunCard | None:
-        """Return an offer to fork if the cell has sent another text before, and the conversation has continued."""
-        if self.mode == "steer":
+        Raises:
+            RunEnded: The conversation was purged.
+        """
+        if self.run.status == "purged":
+            return self._purged()
+        if not _has_reached_its_message(self.run):
+            echo(f"Run {self.run.id} has stopped before its edited message, so this cell has sent nothing.")
+            return RunCard(self.run)
+        if self.rerun == "again":
             return None
+        received = _Received.of(self.run)
+        if self.mode == "steer":
+            return self._steered(received)
+        recorded = self._recorded(received)
+        if recorded is not None:
+            return self._current(recorded, received)
+        own = self._own(received)
+        # Only the receipt remains of a message that was withdrawn a week ago.
+        if own or self.request.receipt(self.run.id):
+            return self._card(own or self._id, "finished")
+        later = self._next_cells_message(received)
+        if later is None:
+            return None
+        return self._in_place_of(later, received, ["message"], keeps_it=True)
 
-        earlier = [message for message in self.request.earlier_results() if message in received]
-        origin = snapshot.origin
-        opening_cell = origin.cell if origin and origin.turn else None
-        if opening_cell and opening_cell == self.request.origin.cell:
-            earlier.append(OPENING)
-        if earlier and self._has_continued_after(earlier[0]):
-            return self.offer(earlier[0], words.MESSAGE_EDITED)
+    def send(self) -> RunCard:
+        """Send the message, and return its card."""
+        return self._send(repeated_id(self._id) if self.rerun == "again" else self._id)
+
+    @property
+    def _id(self) -> str:
+        return self.request.id_for(self.run.id)
+
+    @property
+    def _trying_agent(self) -> CellAgent | None:
+        """The agent with which this message may start a try."""
+        return self.agent if self.rerun == "current" and is_of_turn(snapshot_of(self.run)) else None
+
+    def _purged(self) -> RunCard:
+        if self.rerun == "keep" or (self.mode == "steer" and self.request.history(self.run.id)):
+            return RunCard(self.run, found="purged")
+        raise RunEnded(f"Run {self.run.id} was purged. Run the first cell of its conversation, and then this one.")
+
+    def _own(self, received: _Received) -> str | None:
+        """Return the id of the newest message with this text, even a withdrawn one."""
+        return next((message for message in reversed(received.contents) if plain_id(message) == self._id), None)
+
+    def _steered(self, received: _Received) -> RunCard | None:
+        """A steer is sent once to all tries: it was meant for a moment of one, and the next ones repeat it there."""
+        own = self._own(received)
+        if own is not None:
+            self._report_if_edited(own, received)
+            return self._card(own, "finished")
+        receipt = self.request.receipt(self.run.id, any_try=True)
+        if receipt is None:
+            return None
+        if receipt.run != self.run.id:
+            echo(f"This cell has steered try {try_number(receipt.run)}. To steer the newest try, add --again.")
+        return RunCard(Run(self.run.book, receipt.run), found="finished", message=receipt.result)
+
+    def _recorded(self, received: _Received) -> str | None:
+        """Return the id under which the run has this follow-up, or else an earlier text of it."""
+        for request in self.request.own_ids(self.run.id):
+            for message in reversed(received.follow_ups):
+                if plain_id(message) == request:
+                    return message
         return None
 
-    def send(self, *, again: bool = False) -> RunCard:
-        """Send the message, and return its card."""
-        message = self.request.id_for(self.run.id, again=again)
+    def _is_edited(self, recorded: str, received: _Received) -> bool:
+        return differs(self.run.book, self.content, received.contents[recorded])
+
+    def _report_if_edited(self, recorded: str, received: _Received) -> None:
+        if self.rerun != "keep" and self._is_edited(recorded, received):
+            echo("This cell has already sent another message. To send this one too, add --again.")
+
+    def _current(self, recorded: str, received: _Received) -> RunCard:
+        agent = self._trying_agent
+        if agent is None:
+            self._report_if_edited(recorded, received)
+            return self._card(recorded, "finished")
+        is_edited = plain_id(recorded) != self._id or self._is_edited(recorded, received)
+        run = snapshot_of(self.run)
+        if recorded in received.read or is_edited:
+            message = Message(self.content, self._id, recorded) if is_edited else Message(self.content, recorded)
+            changes = agent.why_outdated(run, message)
+            if changes:
+                return self._in_place_of(recorded, received, changes)
+        else:
+            self._note_code(recorded)
+            self.run.book.core.definitions.renew_for_message(run.run, self.mode)
+        return self._card(recorded, "finished")
+
+    def _next_cells_message(self, received: _Received) -> str | None:
+        """Return the first follow-up that is known to come from a cell below this one."""
+        shown = conversations.shown_since_opening(self.run.id)
+        if shown is None or self._trying_agent is None:
+            return None
+        others = [message for message in received.follow_ups if plain_id(message) not in shown]
+        if is_unattended() and not self.request.origin.cell:  # a program has executed all cells above
+            return next(iter(others), None)
+        for receipt in self.request.history(self.run.id)[:1] if others else ():
+            if self.run.book.core.snapshot_of(receipt.run) is None:
+                break
+            before = list(map(plain_id, _Received.of(Run(self.run.book, receipt.run)).follow_ups))
+            if receipt.request in before:
+                below = before[before.index(receipt.request) + 1 :]
+                return next((message for message in others if plain_id(message) in below), None)
+        return None
+
+    def _in_place_of(
+        self, recorded: str, received: _Received, changes: Sequence[str], *, keeps_it: bool = False
+    ) -> RunCard:
+        """Put this message at the place of a recorded one. If that is still queued, `keeps_it` queues it again."""
+        if recorded in received.queued:
+            queue = received.queued[received.queued.index(recorded) :]
+            if all(self.run.withdraw(message) for message in reversed(queue)):
+                # The id of a withdrawn message cannot be used again.
+                card = self._send(repeated_id(self._id))
+                for message in queue if keeps_it else queue[1:]:
+                    self.run.follow_up(codec.Encoded(received.contents[message]), request_id=repeated_id(message))
+                return card
+        agent = self.agent
+        assert agent is not None
+        run = snapshot_of(self.run)
+        message = Message(self.content, self._id, None if recorded == self._id else recorded)
+        started = agent.next_try(run, changes, agent.opening_of(run), message)
+        self.request.record(started.id, self._id)
+        conversations.note_message(started.id, self._id)
+        return RunCard(started, found="new", message=self._id)
+
+    def _send(self, message: str) -> RunCard:
+        self._note_code(message)
         send = self.run.steer if self.mode == "steer" else self.run.follow_up
         with acting_for(self.request.origin):
             send(self.content, request_id=message)
-        self.request.record(self.run.id, message)
-        return RunCard(self.run, found="new", message=message)
+        return self._card(message, "new")
 
-    def _has_continued_after(self, message: str) -> bool:
-        later = {call.key for call in _calls_after(self.run, message) if _is_follow_up(call)}
-        return bool(later - self.request.results_of_cell())
+    def _note_code(self, message: str) -> None:
+        if self.agent is not None:
+            core = self.run.book.core
+            core.service.call(tries.note_message, core.connection, self.run.id, self.agent.code, message)
 
-    def offer(self, message: str, notice: str) -> RunCard:
-        """Return the card of a recorded message, with the buttons that replace it by this one or send this one."""
-        edit = Edit(notice, fork=lambda: self._fork(message), send=lambda: self.send(again=True))
-        return RunCard(self.run, found="finished", message=message, edit=edit)
+    def _card(self, message: str, found: Found) -> RunCard:
+        if plain_id(message) == self._id:
+            self.request.record(self.run.id, message)
+        conversations.note_message(self.run.id, message)
+        return RunCard(self.run, found=found, message=message)
 
-    def _fork(self, message: str) -> RunCard:
-        """Fork the run with this content in place of a recorded message, and continue the conversation there."""
-        run = self.run
-        name = fork_id(run.id, self.request.id_for(run.id, again=True))
-        with acting_for(self.request.origin):
-            if message == OPENING:
-                fork = run.book.fork(run, name, input=self.content)
-            else:
-                fork = run.book.fork(run, name, at=message, value=self.content)
-        self.request.move_conversation(run.id, fork.id)
-        self.request.record(fork.id, message)
-        return RunCard(fork, found="new", message=message, visited=(run.id, fork.id))
+
+def is_of_turn(run: RunSnapshot) -> bool:
+    """Return True for a try of a ``%%turn`` cell of this notebook. No other conversation is replaced by a message."""
+    origin = run.origin
+    if origin is None or origin.turn is None or not tries.can_have_tries(run):
+        return False
+    return whose(origin, here()) != "other"
+
+
+def agent_of_conversation(run: Run) -> CellAgent | None:
+    """Return the agent that the ``%%turn`` cell of a conversation would use now, if this kernel has it."""
+    snapshot = snapshot_of(run)
+    if not is_of_turn(snapshot):
+        return None
+    variables = variables_named(snapshot.type)
+    started = run.book.core.worker.known.runs.get(run.id)
+    candidates = [variables.get(started.variable or "", started.what)] if started else list(variables.values())
+    codes = [CurrentCode.of(agent) for agent in reversed(candidates) if isinstance(agent, BaseAgent)]
+    if not codes:
+        return None
+    return CellAgent(run.book, min(codes, key=lambda code: len(code.edits_since(snapshot))))
+
+
+def _has_reached_its_message(run: Run) -> bool:
+    """Wait until a try that starts at a follow-up has copied the answers before it, which calls no model."""
+    core = run.book.core
+    snapshot = snapshot_of(run)
+    awaited = snapshot.as_try and snapshot.as_try.starts_at
+
+    def has_received() -> bool:
+        return awaited in core.service.call(inputs.received, core.connection, run.id, snapshot.step_name)
+
+    if not awaited or has_received():
+        return True
+    continue_here(run, even_if_halted=True)
+    deadline = time.monotonic() + _COPY_SECONDS
+    while run.status == "running" and not has_received() and time.monotonic() < deadline:
+        time.sleep(_POLL_SECONDS)
+    return has_received()
+
+
+def _of_cells(messages: Sequence[str]) -> list[str]:
+    return [message for message in messages if message.startswith(CELL_REQUEST)]
 
 
 def differs(book: Book, content: object, recorded: JsonValue) -> bool:

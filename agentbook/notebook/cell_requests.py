@@ -11,11 +11,11 @@ from typing import Any
 from IPython.core.getipython import get_ipython
 from pydantic import BaseModel
 
-from agentbook.agents.worker.forks import fork_prefix
 from agentbook.base.errors import UsageError
-from agentbook.base.ids import CELL_RECEIPTS, CELL_REQUEST, text_token
+from agentbook.base.ids import CELL_RECEIPTS, CELL_REQUEST, first_try, text_token
 from agentbook.book import Book, Run
 from agentbook.book.runtime.notebook_origin import here, whose
+from agentbook.book.tries import newest_try
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import Origin, RunSnapshot
 
@@ -25,10 +25,18 @@ trail: list[str] = [""]
 
 @dataclass(slots=True)
 class _Execution:
-    """The cell that is executing, and how often it has called each magic, and each magic with one text."""
+    """The cell that is executing.
+
+    Attributes:
+        calls: how often it has called each magic, and each magic with one text.
+        opened: the conversations that it has started or found again, by their first try.
+        messages: the request ids of the messages that it has sent or found again.
+    """
 
     source: str = ""
     calls: Counter[str] = field(default_factory=Counter[str])
+    opened: set[str] = field(default_factory=set[str])
+    messages: set[str] = field(default_factory=set[str])
 
 
 _execution = _Execution()
@@ -36,8 +44,8 @@ _execution = _Execution()
 _senders: dict[tuple[str, str], list[str]] = {}
 """For each run and text, the cells without an id that have sent that text in this kernel, in order."""
 
-_addressed: dict[tuple[str, str], Receipt] = {}
-"""The latest receipt of each cell without an id, by that cell and its text."""
+_receipts: dict[str, list[Receipt]] = {}
+"""The receipts that each cell without an id has stored or found in this kernel, oldest first."""
 
 
 def note_cell(text: str) -> None:
@@ -45,6 +53,8 @@ def note_cell(text: str) -> None:
     trail.append(text_token(trail[-1] + text.strip()))
     _execution.source = text.strip()
     _execution.calls.clear()
+    _execution.opened.clear()
+    _execution.messages.clear()
 
 
 def executing_cell() -> Origin:
@@ -71,10 +81,63 @@ def _name_in_kernel() -> str:
     return trail[-1] if is_unattended() else _execution.source
 
 
+class _Conversations:
+    """What this kernel has seen of the cells of each conversation. Any of its tries names a conversation."""
+
+    def __init__(self) -> None:
+        self._first_cells: dict[str, str] = {}
+        self._shown: dict[str, set[str]] = {}
+
+    def note_opening(self, run: str) -> None:
+        """Note that the executing cell has the first message of a conversation."""
+        line = first_try(run)
+        if not self.is_taken(run):
+            self._shown[line] = set()
+        self._first_cells[line] = _name_in_kernel()
+        _execution.opened.add(line)
+
+    def note_message(self, run: str, message: str) -> None:
+        self._shown.get(first_try(run), set()).add(plain_id(message))
+        _execution.messages.add(plain_id(message))
+
+    def is_taken(self, run: str) -> bool:
+        """Return whether a conversation is known to be that of another ``%%turn``: in this cell, or in one above."""
+        if is_unattended() and not executing_cell().cell:
+            return first_try(run) in self._first_cells
+        return first_try(run) in _execution.opened
+
+    def is_opened_by_this_cell(self, run: str) -> bool:
+        return self._first_cells.get(first_try(run)) == _name_in_kernel()
+
+    def shown_since_opening(self, run: str) -> set[str] | None:
+        """Return the messages whose cells have run since the first cell did, or None if that has not run."""
+        return self._shown.get(first_try(run))
+
+
+conversations = _Conversations()
+
+
+def repeated_id(message: str) -> str:
+    """Return a new request id for a message that is sent again."""
+    return f"{plain_id(message)}.{secrets.token_hex(4)}"
+
+
+def plain_id(message: str) -> str:
+    """Return the request id from which a `repeated_id` was made."""
+    return message.partition(".")[0]
+
+
+def newest_of(run: Run) -> Run:
+    """Return the newest try of a run's cell."""
+    core = run.book.core
+    newest = core.service.call(newest_try, core.connection, run.id)
+    return run if newest == run.id else Run(run.book, newest)
+
+
 def last_run(book: Book) -> Run:
     """Return the run that a cell last started, resumed or found again; after a restart, the notebook's newest run."""
     if book.last_run is not None:
-        return Run(book, book.last_run)
+        return newest_of(Run(book, book.last_run))
     for run in reversed(_top_level_runs(book)):
         if run.origin and whose(run.origin, here()) == "own":
             return Run(book, run.run)
@@ -82,16 +145,13 @@ def last_run(book: Book) -> Run:
 
 
 def tries_of(run: Run) -> list[str]:
-    """Return the ids of the runs of a run's ``%%turn`` cell and of all their forks, oldest first."""
+    """Return the ids of the tries of a run's cell and of all their forks, oldest first."""
     groups: dict[str, str] = {}
     for found in _top_level_runs(run.book):
-        origin = found.origin
         if found.fork and found.fork.of:
-            groups[found.run] = groups.get(found.fork.of, found.fork.of)
-        elif origin and origin.turn == "unnamed" and whose(origin, here()) != "other":
-            groups[found.run] = f"cell {origin.starter}"
+            groups[found.run] = groups.get(found.fork.of, first_try(found.fork.of))
         else:
-            groups[found.run] = found.run
+            groups[found.run] = first_try(found.run)
     return [name for name, group in groups.items() if group == groups.get(run.id)]
 
 
@@ -113,7 +173,7 @@ class Receipt(BaseModel, frozen=True, defer_build=True):
         run: the run's id; empty for a command to the whole book.
         created: when that run was created. The id of a purged run may be used again.
         word: the id or variable by which the magic named the run.
-        starter: the cell that had started the run. Its next run is a new try of the conversation.
+        starter: the cell that had started the run. If that cell starts another, the magic addresses the other one.
         result: the request id of the message, the id of the fork, or the outcome of another command.
     """
 
@@ -150,68 +210,68 @@ class CellRequest:
         self._sender = f"{self._cell} {_execution.calls[self._text]}"
         self._starter: str | None = None
 
-    def id_for(self, run: str, *, again: bool = False) -> str:
-        """Return the request id, which is the same in every execution of the cell, unless `again` is set."""
+    def id_for(self, run: str) -> str:
+        """Return the request id, which is the same in every execution of the cell, and for every try."""
         sender = self._sender
         if not self.origin.cell:
             # Counting equal texts gives an identity that survives a restart, and edits of other cells.
-            senders = _senders.setdefault((run, self._text), [])
+            senders = _senders.setdefault((first_try(run), self._text), [])
             if sender not in senders:
                 senders.append(sender)
             sender = str(senders.index(sender))
-        request = CELL_REQUEST + text_token(f"{sender} {self._text}")[:24]
-        return f"{request}.{secrets.token_hex(4)}" if again else request
+        return CELL_REQUEST + text_token(f"{sender} {self._text}")[:24]
 
     def address(self, named: Run | None) -> Run:
-        """Return the run that the magic addressed before, or its new try. At first, that is `named` or the default."""
+        """Return the newest try of the magic's conversation. An id such as ``shop--try2`` means exactly that try."""
+        if named is not None and named.id == self._word != first_try(named.id):
+            return named
+        return newest_of(self._conversation(named))
+
+    def _conversation(self, named: Run | None) -> Run:
+        """Return the run that the magic addressed before, or its successor; at first, `named` or the default."""
         receipt = self._latest()
         before = self._run_of(receipt) if receipt else None
         if receipt is None or before is None or receipt.word != self._word:
             return named or last_run(self.book)
         self._starter = receipt.starter
-        newest = self.book.core.run_of_cell.get(receipt.starter or "")
-        if named is not None and not (newest or "").startswith(fork_prefix(named.id)):
+        if named is not None:
             # A variable such as `run` may hold another conversation by now.
             is_reused = named.id != self._word and self._starter_of(named.id) not in (None, receipt.starter)
             if not is_reused:
-                newest = named.id
-        current = self.book.core.snapshot_of(newest) if newest else None
-        if current is None:
+                return named
+        successor = self.book.core.run_of_cell.get(receipt.starter or "")
+        if successor is None or self.book.core.snapshot_of(successor) is None:
             return Run(self.book, before.run)
-        went_to_fork = before.run.startswith(fork_prefix(current.run)) and before.created > current.created
-        if went_to_fork:
-            self.move_conversation(current.run, before.run)
-            return Run(self.book, before.run)
-        return Run(self.book, current.run)
-
-    def move_conversation(self, original: str, fork: str) -> None:
-        """Make a fork the newest try of a conversation, which its other cells then address."""
-        self._starter = self._starter or self._starter_of(original)
-        if self._starter is not None:
-            self.book.core.run_of_cell[self._starter] = fork
+        return Run(self.book, successor)
 
     def note_started(self, run: str) -> None:
         """Note that this magic has started a run or found it again, so that later cells follow its new tries."""
         self.book.core.run_of_cell[text_token(f"{self._cell} {self._slot}")] = run
 
-    def receipt(self, run: str) -> Receipt | None:
-        """Return the newest receipt of this request for a run."""
+    def receipt(self, run: str, *, any_try: bool = False) -> Receipt | None:
+        """Return the newest receipt of this request for a run, or for any try of its cell."""
         request = self.id_for(run)
         for receipt in reversed(self._own(run)):
-            if receipt.request == request and receipt.run == run and (not run or self._run_of(receipt)):
-                _addressed[self._sender, self._text] = receipt
+            is_for_run = first_try(receipt.run) == first_try(run) if any_try else receipt.run == run
+            if receipt.request == request and is_for_run and (not run or self._run_of(receipt)):
+                self._remember(receipt)
                 return receipt
         return None
 
-    def earlier_results(self) -> list[str]:
-        """Return the results of all texts that this magic has had, newest first."""
+    def history(self, run: str) -> list[Receipt]:
+        """Return this magic's receipts for all tries of a conversation, whatever its text was, newest first."""
+        request = self.id_for(run)
+        receipts = self._own(run)
         if not self.origin.cell:
-            return []
-        return [receipt.result for receipt in reversed(self._own("")) if receipt.slot == self._slot]
+            receipts = [*(receipt for receipt in receipts if receipt.request == request), *self._of_cell()]
+        of_line = [receipt for receipt in reversed(receipts) if first_try(receipt.run) == first_try(run)]
+        # If a line was deleted from the cell, this magic has the slot of one that is still there.
+        unclaimed = [receipt for receipt in of_line if receipt.request not in _execution.messages]
+        return [receipt for receipt in unclaimed if receipt.request == request or receipt.slot == self._slot]
 
-    def results_of_cell(self) -> set[str]:
-        """Return the results of all magics of this cell, if it has an id."""
-        return {receipt.result for receipt in self._own("")}
+    def own_ids(self, run: str) -> list[str]:
+        """Return the request id, and then those of the magic's earlier texts."""
+        return [self.id_for(run), *(receipt.request for receipt in self.history(run))]
 
     def record(self, run: str, result: str = "") -> None:
         """Store the receipt of this request for a run."""
@@ -226,18 +286,27 @@ class CellRequest:
             starter=self._starter or self._starter_of(run),
             result=result,
         )
-        others = [stored for stored in self._load(run) if stored != receipt]
+        self._remember(receipt)
+        stored = self._load(run)
+        if stored[-1:] == [receipt]:
+            return
+        others = [other for other in stored if other != receipt]
         data = _Receipts(receipts=[*others, receipt]).model_dump_json().encode()
         self.book.core.service.call(self.book.core.connection.blobs.put, self._object_name(run), data)
-        _addressed[self._sender, self._text] = receipt
+
+    def _remember(self, receipt: Receipt) -> None:
+        if not self.origin.cell:
+            others = [other for other in _receipts.get(self._cell, ()) if other != receipt]
+            _receipts[self._cell] = [*others, receipt]
+
+    def _of_cell(self) -> list[Receipt]:
+        """Return the receipts that are known to be this cell's, oldest first."""
+        return self._own("") if self.origin.cell else _receipts.get(self._cell, [])
 
     def _latest(self) -> Receipt | None:
         """Return the newest receipt of this request, or else that of the text from which it was edited."""
-        if not self.origin.cell:
-            return _addressed.get((self._sender, self._text))
-        request = self.id_for("")
-        receipts = self._own("")
-        same = [receipt for receipt in receipts if receipt.request == request]
+        receipts = self._of_cell()
+        same = [receipt for receipt in receipts if receipt.request == self.id_for(receipt.run)]
         edited = [receipt for receipt in receipts if receipt.slot == self._slot]
         return next(reversed(same or edited), None)
 
@@ -267,4 +336,4 @@ class CellRequest:
     def _object_name(self, run: str) -> str:
         if self.origin.cell:
             return f"{CELL_RECEIPTS}/{text_token(self.origin.cell)}"
-        return f"{run or CELL_RECEIPTS}/receipts"
+        return f"{first_try(run) or CELL_RECEIPTS}/receipts"

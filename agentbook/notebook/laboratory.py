@@ -24,7 +24,7 @@ from agentbook.crashlab import Fault, HolderProcess, failpoints, holder
 from agentbook.crashlab.faults import place
 from agentbook.crashlab.processes import joining, temporary_file
 from agentbook.durable.journal.records import TERMINAL
-from agentbook.durable.runs.snapshots import Origin
+from agentbook.durable.runs.snapshots import Origin, Try
 from agentbook.views.untrusted_text import visible
 
 _START_SECONDS = 30.0
@@ -47,19 +47,29 @@ class Laboratory:
         self._reported: set[str] = set()
 
     def start(
-        self, book: Book, agent: BaseAgent, run_input: object, run_id: str, fault: Fault, *, conversation: bool
+        self,
+        book: Book,
+        agent: BaseAgent,
+        run_input: object,
+        run_id: str,
+        fault: Fault,
+        *,
+        conversation: bool,
+        as_try: Try | None,
     ) -> Run:
         """Start or resume a run in a child process that has a fault installed.
 
         Raises:
             AgentbookError: The child did not take the run. The message includes its last error.
         """
-        _check_tool(agent, fault)
+        check_tool(agent, fault)
         self.end(run_id)
         # Otherwise this kernel might execute a turn itself, and the child would never reach the failpoint.
         book.core.service.call(_release, book, run_id, agent.name)
         previous_owner = _owner(book, run_id)
-        child = holder(agent, engine=False, fault=fault, start=run_id, input=run_input, conversation=conversation)
+        child = holder(
+            agent, engine=False, fault=fault, start=run_id, input=run_input, conversation=conversation, as_try=as_try
+        )
         _await_owner(Run(book, run_id), child, previous_owner)
         self._children[run_id] = child
         book.last_run = run_id
@@ -124,7 +134,7 @@ class Laboratory:
 laboratory = Laboratory()
 
 
-def _check_tool(agent: BaseAgent, fault: Fault) -> None:
+def check_tool(agent: BaseAgent, fault: Fault) -> None:
     """Reject a fault at a tool that the agent lacks, because the run would have all its effects without stopping."""
     if fault.tool is None or fault.failpoint not in _TOOL_FAILPOINTS:
         return
@@ -221,7 +231,7 @@ class Plan:
 
     def __post_init__(self) -> None:
         if self.fault is not None:
-            _check_tool(self.agent, self.fault)
+            check_tool(self.agent, self.fault)
 
 
 class Experiment:

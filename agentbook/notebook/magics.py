@@ -27,9 +27,11 @@ import agentbook
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.runnables import declared_in
 from agentbook.agents.worker.forks import fork_id
+from agentbook.agents.worker.tries import EARLIER_TRY
 from agentbook.agents.worker.who_executes_a_run import ask_owner
+from agentbook.base import codec
 from agentbook.base.errors import AgentbookError, ConfigError, RunNotFound
-from agentbook.base.ids import text_token
+from agentbook.base.ids import OPENING, first_try, text_token, try_number
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run
 from agentbook.book.book import open_books
@@ -43,13 +45,31 @@ from agentbook.book.recordings.recording import Models
 from agentbook.book.run import execute, snapshot_of
 from agentbook.book.runtime.loop_thread import detached, interrupted
 from agentbook.book.runtime.notebook_origin import here, whose
+from agentbook.book.tries import CurrentCode
 from agentbook.crashlab import Exploration, explore, failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install, place
 from agentbook.crashlab.processes import discard_empty_book
 from agentbook.durable.runs import storage
 from agentbook.jetstream.server import embedded
-from agentbook.notebook.cell_messages import CellMessage, answer_to, continue_here, has_moved_on
-from agentbook.notebook.cell_requests import CellRequest, executing_cell, last_run, trail, tries_of
+from agentbook.notebook.cell_agent import CellAgent
+from agentbook.notebook.cell_messages import (
+    CellMessage,
+    Rerun,
+    agent_of_conversation,
+    answer_to,
+    continue_here,
+    has_moved_on,
+)
+from agentbook.notebook.cell_requests import (
+    CellRequest,
+    executing_cell,
+    is_unattended,
+    last_run,
+    newest_of,
+    repeated_id,
+    trail,
+    tries_of,
+)
 from agentbook.notebook.example_agent import EXAMPLE, example_clerk
 from agentbook.notebook.journal_table import shown_in_short
 from agentbook.notebook.laboratory import Plan, laboratory
@@ -60,6 +80,7 @@ from agentbook.notebook.turn_magic import TurnCell
 from agentbook.notebook.variables import Part, expand, expand_line, user_variables
 from agentbook.notebook.widgets import RunCard, settle
 from agentbook.views.chat.types import Mode
+from agentbook.views.untrusted_text import visible
 
 _SHOWN_SECONDS = 5.0
 _TICK_SECONDS = 0.1
@@ -76,6 +97,9 @@ _CRASH_HINT = "For example %crash after_intent:refund. The failpoints: %crash?"
 
 T = TypeVar("T")
 Method = Callable[..., object]
+
+_assigned: dict[str, tuple[str, Run]] = {}
+"""The variable of each conversation's latest ``%%turn -o NAME``, and its value, by the id of the first try."""
 
 
 def magic(
@@ -187,6 +211,21 @@ async def _fault_report(run: Run) -> str | None:
     return None
 
 
+async def _fail_if_a_try_asks(run: Run) -> None:
+    """Wait until a try has stopped, and raise if it holds back an effect. Nobody would see its question."""
+    as_try = snapshot_of(run).as_try
+    if as_try is None or as_try.ledger is None:
+        return
+    while run.info.status == "running":  # noqa: ASYNC110 - another process may execute the run
+        await asyncio.sleep(_TICK_SECONDS)
+    for held in await asyncio.to_thread(run.pending, 0):
+        if EARLIER_TRY in held.prompt:
+            raise UsageError(
+                f"Run {run.id} waits for an approval: {visible(held.prompt)}\nAnswer it (`agentbook pending`), and "
+                "execute the notebook again. If this is other work, give it its own run, as in --run order-{order}."
+            )
+
+
 async def shown_until_it_ends(card: RunCard, *, waits: bool = True) -> object:
     """Show a card until its message is answered, and return the answer. With ``%crash``, return after the crash."""
     run = card.run
@@ -206,6 +245,8 @@ async def shown_until_it_ends(card: RunCard, *, waits: bool = True) -> object:
             if run.status in ("running", "rolling_back"):
                 await asyncio.wait([asyncio.wrap_future(shown)], timeout=_SHOWN_SECONDS)
                 return None
+        if is_unattended():
+            await _fail_if_a_try_asks(run)
         latest_answer = await run
         if card.message is None:
             return latest_answer
@@ -236,56 +277,49 @@ class _ShownRun(Run):
 @magics_class
 class TurnMagics(AgentbookMagics):
     @magic(
-        "AGENT [--run ID] [--conversation] [--timeline] [--again] [--raw] [--wait] [-o NAME]",
+        "AGENT [--run ID] [--conversation] [--timeline] [--again] [--keep] [--raw] [--wait] [-o NAME]",
         hint="The cell's text is the message",
-        expands=False,
         kind=cell_magic,
     )
     def turn(self, args: Namespace, cell: str) -> object:
         """Send the cell's text to an agent: ``%%turn AGENT [--wait] [--timeline] [--run ID] [-o NAME]``.
 
-        The cell and its text identify one run, so you can execute it again at any time. After a crash the run resumes
-        without repeating finished calls; after its end the cell shows the result. New text starts a new run. In Python:
-        ``agentbook.current().start(AGENT, text, run_id=…)``.
+        You can execute the cell again at any time. It shows the recorded run, and resumes it after a crash. After an
+        edit of the agent or the text, it starts a new try, which pays only for calls that have changed, and repeats no
+        effect unasked. In Python: ``agentbook.current().start(AGENT, text, cell=…)``.
 
         --wait          the cell ends when the agent has answered
         --raw           sends ``{name}`` as it is, instead of inserting that variable
         --timeline      opens the timeline
-        --run ID        names the run, for other cells and programs; new text is then its next message
-        --again         starts a new run if this one has ended, or is halted and has made no unsafe call; with --run,
-                        sends the text again
+        --run ID        names the conversation, as in ``--run order-{order}``; another cell's text is its next message
+        --keep          shows the recorded result, whatever has changed
+        --again         starts afresh, with real effects, once the run has ended; sends a later message again
         --conversation  the run waits for a follow-up after each answer instead of finishing, and is never purged
         -o NAME         assigns the run to that variable
         """
         text = cell.strip()
         if not text:
             raise UsageError(f"The cell is empty. Write the message to {args.agent} below the first line.")
-        agent = self.agent_of(args.agent)
+        rerun = _rerun(again=args.again, keep=args.keep)
+        code = CurrentCode.of(self.agent_of(args.agent))
         content = text if args.raw else self.expanded(text)
+        book = agentbook.current()
         noted = {
             "trail": trail[-1],
             "text": text_token(text),
+            "message": codec.digest(book.core.redactor.value(codec.encode(content, "input"))),
             "turn": "named" if args.run else "unnamed",
             "finishes": not args.conversation,
         }
         origin = executing_cell().model_copy(update=noted)
-        turn = TurnCell(agentbook.current(), agent, text, content, origin, laboratory.armed)
+        turn = TurnCell(CellAgent(book, code, laboratory.armed), text, content, origin, rerun)
         laboratory.armed = None
-
-        def new_run() -> Run:
-            return self.assign(turn.new_run(self.agent_of(args.agent)), args.o)
-
-        def fork(shown: Run) -> Run:
-            return turn.fork(shown, self.agent_of(args.agent))
-
-        if args.run:
-            card = turn.named_run(args.run, again=args.again)
-        else:
-            card = replace(turn.own_run(again=args.again), new_run=new_run)
+        card = turn.named_run(args.run) if args.run else turn.own_run()
+        self._update_variables(card.run)
         self.assign(card.run, args.o)
-        turn.resume_forks()
-        tab = "timeline" if args.timeline else "chat"
-        card = replace(card, tab=tab, fork=fork, cell=turn.facts)
+        if args.o:
+            _assigned[first_try(card.run.id)] = (args.o, card.run)
+        card = replace(card, tab="timeline" if args.timeline else "chat")
         if args.wait:
             return shown_until_it_ends(card, waits=card.found is not None)
         return _ShownRun(card)
@@ -307,13 +341,15 @@ class TurnMagics(AgentbookMagics):
         """Continue a conversation: ``%followup [RUN] TEXT``, ``run.follow_up(TEXT)``.
 
         With ``%%followup [RUN]``, the cell's text is the message. The agent reads it after its current answer, and the
-        cell shows this exchange. Executing the cell again sends nothing.
+        cell shows this exchange. Executing the cell again sends nothing. After an edit of the agent or the text, the
+        cell starts a new try from this message.
 
         --wait   the cell ends when the agent has answered; ``answer = %followup --wait TEXT`` assigns the answer
+        --keep   shows the recorded exchange, whatever has changed
         --again  sends the message again
         --raw    sends ``{name}`` as it is, instead of inserting that variable
         """
-        flags, word, text = self._parse_message("%followup", line, cell, ("--wait", "--again", "--raw"))
+        flags, word, text = self._parse_message("%followup", line, cell, ("--wait", "--again", "--keep", "--raw"))
         card = self._send_once("follow_up", word, text, flags)
         if "--wait" in line.split():  # the call is awaited even if the word is part of the message
             return shown_until_it_ends(card, waits="--wait" in flags)
@@ -343,17 +379,37 @@ class TurnMagics(AgentbookMagics):
 
     def _send_once(self, mode: Mode, word: str | None, text: str, flags: set[str]) -> RunCard:
         content = text if "--raw" in flags else self.expanded(text)
+        rerun = _rerun(again="--again" in flags, keep="--keep" in flags)
         request, run = self.addressed(mode, text, word)
-        message = CellMessage(request, run, mode, content)
-        again = "--again" in flags
-        card = None if again else message.recorded()
-        if card is None:
-            card = message.send(again=again)
-        elif mode == "follow_up" and card.message and not has_moved_on(run, card.message):
-            laboratory.settle(run)
+        agent = None
+        if mode == "follow_up":
+            run = newest_of(run)
+            if request.history(run.id):
+                laboratory.settle(run)
+            agent = agent_of_conversation(run)
+        message = CellMessage(request, run, mode, content, rerun, agent)
+        card = message.answered() or message.send()
+        if mode == "follow_up" and card.found == "finished" and not has_moved_on(run, card.message or OPENING):
             continue_here(run, even_if_halted=True)
-        _make_default(run)
+        self._update_variables(card.run)
+        _make_default(card.run)
         return card
+
+    def _update_variables(self, run: Run) -> None:
+        """If a later message has started a try, assign it to the variable of the conversation's ``-o``."""
+        name, before = _assigned.get(first_try(run.id), ("", run))
+        snapshot = run.book.core.snapshot_of(run.id)
+        is_from_message = snapshot is not None and snapshot.as_try is not None and snapshot.as_try.starts_at
+        if is_from_message and self.user_namespace.get(name) is before and try_number(before.id) < try_number(run.id):
+            _assigned[first_try(run.id)] = (name, self.assign(run, name))
+
+
+def _rerun(*, again: bool, keep: bool) -> Rerun:
+    if again and keep:
+        raise UsageError("--again repeats the work, and --keep shows its recorded result. Use only one of them.")
+    if again:
+        return "again"
+    return "keep" if keep else "current"
 
 
 def _make_default(run: Run) -> None:
@@ -467,13 +523,15 @@ class RunMagics(AgentbookMagics):
         code = self._code_of(args.code) if args.code else args.code
         change = options.change(code)
         request, run = self.addressed("fork", f"{options.model_dump_json(exclude_defaults=True)} {args.code}", args.run)
-        receipt = None if args.again else request.receipt(run.id)
+        # A new try is forked again, unless that would repeat real effects, or needs another id.
+        receipt = None if args.again else request.receipt(run.id, any_try=bool(options.live or args.id))
         if receipt is not None and run.book.core.snapshot_of(receipt.result) is not None:
             fork = Run(run.book, receipt.result, is_fork=True)
             continue_here(fork)
-            echo(f"This cell has already forked run {run.id}. For another fork, add --again.")
+            echo(f"This cell has already forked run {receipt.run}. For another fork, add --again.")
         else:
-            name = args.id or fork_id(run.id, request.id_for(run.id, again=args.again))
+            request_id = request.id_for(run.id)
+            name = args.id or fork_id(run.id, repeated_id(request_id) if args.again else request_id)
             result = execute(run, forking.fork, replace(change, run_id=name))
             request.record(run.id, name)
             fork = Run(run.book, name, is_new=result.value[1], is_fork=True)
@@ -497,9 +555,11 @@ class RunMagics(AgentbookMagics):
         the status of the same run, unless you pass --again.
         """
         request, run = self.addressed("cancel", "", args.run)
-        if request.receipt(run.id) and not args.again:
+        receipt = request.receipt(run.id, any_try=True)
+        if receipt and not args.again:
             advice = "" if run.info.ended else " To cancel it now, add --again."
-            echo(f"This cell has already been executed for run {run.id}, which is {run.status}.{advice}")
+            subject = ", which" if receipt.run == run.id else f". The newest try, {run.id},"
+            echo(f"This cell has already been executed for run {receipt.run}{subject} is {run.status}.{advice}")
             return
         result = execute(run, operations.cancel, args.reason)
         request.record(run.id)

@@ -161,7 +161,7 @@ async def _mark_purged(connection: Connection, run: str) -> str:
         reserved = snapshot.parent is None and await made_unsafe_call(connection, snapshot)
         # A `%%turn` cell finds its tries by their origin, also after an edit of its text.
         origin = None
-        if snapshot.fork is None and snapshot.origin and snapshot.origin.turn == "unnamed":
+        if snapshot.fork is None and snapshot.origin and snapshot.origin.turn:
             origin = snapshot.origin
         emptied = _tombstone(snapshot, now_of(connection)).model_copy(update={"reserved": reserved, "origin": origin})
         ttl = None if reserved else TOMBSTONE_TTL

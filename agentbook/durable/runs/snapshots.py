@@ -102,6 +102,7 @@ class Origin(_SnapshotPart):
         cell: the cell id. Empty if the front end has no stable ids, None if it reports no cell.
         trail: for a ``%%turn``, a digest of the source of all cells executed before it.
         text: for a ``%%turn``, a digest of its text before variables were inserted.
+        message: for a ``%%turn``, a digest of its text with the variables.
         turn: for a ``%%turn``, whether the user named the run.
         finishes: True for a conversation that counts as completed whenever it has answered.
     """
@@ -112,6 +113,7 @@ class Origin(_SnapshotPart):
     cell: str | None = None
     trail: str = ""
     text: str = ""
+    message: str = ""
     turn: Literal["named", "unnamed"] | None = None
     finishes: bool = False
 
@@ -160,6 +162,7 @@ class Try(_SnapshotPart):
             has the provenance of `OPENING`.
         fixed: by message, the parts of the agent that were edited before its interrupted answer was resumed.
         changes: why the try was started: the names of edited parts, such as ``tool search``, or one of `Why`.
+        starts_at: the request id of the follow-up before which the try copies its predecessor's answers.
         ledger: the reference to the earlier tries' calls in the object store (`worker.try_ledger.Ledger`).
         dismissed: the earlier effects, by `Call.source`, that the user has declared to be other work.
         forks: the forks of the cell's tries whose real effects the next try must know.
@@ -171,6 +174,7 @@ class Try(_SnapshotPart):
     code: dict[str, str] = {}
     fixed: dict[str, list[str]] = {}
     changes: list[str] = []
+    starts_at: str | None = None
     ledger: JsonValue = None
     dismissed: list[str] = []
     forks: list[str] = []

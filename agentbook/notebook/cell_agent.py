@@ -1,0 +1,109 @@
+"""Start and resume the tries of a cell with its agent, in this kernel or in the child process of ``%crash``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from agentbook.base.notices import echo
+from agentbook.book import Book, Run, tries
+from agentbook.book.runtime.notebook_origin import acting_for
+from agentbook.book.starting import Starter, check_try
+from agentbook.book.tries import CurrentCode, Message
+from agentbook.crashlab import Fault
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.snapshots import Origin, RunSnapshot, Try
+from agentbook.notebook.cell_requests import executing_cell
+from agentbook.notebook.laboratory import check_tool, laboratory
+
+
+@dataclass(frozen=True, slots=True)
+class Opening:
+    """The first message of a conversation, and the ``%%turn`` cell that has sent it."""
+
+    content: object
+    origin: Origin
+    title: str | None = None
+
+
+@dataclass(slots=True)
+class CellAgent:
+    """An agent as the executing cell finds it.
+
+    Attributes:
+        fault: the fault armed by ``%crash``, until a run receives it.
+    """
+
+    book: Book
+    code: CurrentCode
+    fault: Fault | None = None
+
+    def why_outdated(self, run: RunSnapshot, message: Message) -> list[str]:
+        """Return why a message needs a new try. If the run first resumes with an edit, say so."""
+        core = self.book.core
+        changes = core.service.call(tries.why_outdated, core, run, self.code, message)
+        now = None if changes else core.snapshot_of(run.run)
+        if now is not None and now.as_try is not None and message.request_id in now.as_try.fixed:
+            echo("The run resumes with your edit. To apply the edit to its earlier calls too, run the cell again.")
+        return changes
+
+    def first_try(self, run_id: str, opening: Opening) -> Run:
+        return self._start(run_id, opening, self.code.first_try())
+
+    def next_try(
+        self,
+        run: RunSnapshot,
+        changes: Sequence[str],
+        opening: Opening,
+        message: Message | None = None,
+        *,
+        run_id: str | None = None,
+    ) -> Run:
+        """End a try, and start the next one. `message` and `run_id` are those of `tries.next_try`."""
+        core = self.book.core
+        # A try that cannot start must not end the previous one.
+        check_try(self.code.agent, (message or opening).content, core.redactor)
+        if self.fault is not None:
+            check_tool(self.code.agent, self.fault)
+        prepared = core.service.call(tries.next_try, core, run.run, self.code, changes, message, run_id=run_id)
+        return self._start(prepared.run_id, opening, prepared.as_try)
+
+    def attach(self, run: RunSnapshot) -> None:
+        """Let this agent continue a run, and resume the run if it is interrupted."""
+        # Only a cell that creates an unnamed run must be its origin.
+        origin = executing_cell().model_copy(update={"turn": "named"})
+        opening = Opening(self._input_of(run), origin)
+        self._start(run.run, opening, None, conversation=run.conversation)
+        if run.origin is not None and run.origin.turn and run.fork is None:
+            self.book.core.run_of_cell[run.origin.starter or ""] = run.run
+
+    def opening_of(self, run: RunSnapshot) -> Opening:
+        """Return the opening for a try that starts at a later message of a run. The notebook may have moved."""
+        assert run.origin is not None, "a %%turn cell has started it"
+        notebook = executing_cell().model_dump(include={"notebook", "host", "inode"})
+        return Opening(self._input_of(run), run.origin.model_copy(update=notebook), run.title)
+
+    def _input_of(self, run: RunSnapshot) -> object:
+        core = self.book.core
+        run_input = core.service.call(storage.input_of, core.connection, run)
+        if isinstance(run_input, str):
+            return core.redactor.value(run_input)
+        return run_input
+
+    def _start(self, run_id: str, opening: Opening, as_try: Try | None, *, conversation: bool = True) -> Run:
+        book = self.book
+        agent = self.code.agent
+        fault = self.fault
+        self.fault = None
+        with acting_for(opening.origin):
+            if fault is None:
+                modes = {"conversation": conversation, "as_try": as_try}
+                _, is_new = Starter(book.core).start(
+                    agent, opening.content, run_id, None, opening.title, modes, detached=False
+                )
+                return Run(book, run_id, is_new=is_new)
+            if opening.origin.starter:
+                book.core.run_of_cell[opening.origin.starter] = run_id
+            return laboratory.start(
+                book, agent, opening.content, run_id, fault, conversation=conversation, as_try=as_try
+            )
