@@ -19,7 +19,7 @@ from agentbook.base import codec
 from agentbook.base.errors import NotFound, OperationRejected, UsageError
 from agentbook.base.ids import OPENING, first_try, try_id, try_number
 from agentbook.book.runtime.core import Core
-from agentbook.durable.calls.provenance import Provenance, code_and_data, provenance_of
+from agentbook.durable.calls.provenance import Provenance, code_and_data, edits_between, provenance_of
 from agentbook.durable.journal.records import InputPlaced, Replaced
 from agentbook.durable.journal.redaction import LocalRedactor
 from agentbook.durable.runs import inputs, storage
@@ -387,7 +387,7 @@ async def reuse_of(connection: Connection, run: RunSnapshot, calls: Sequence[Cal
     for made in progress.read(calls):
         earlier = ledger.by_source.get(made.call.source or "")
         code = code_of(made.call)
-        if earlier and earlier.guards and code and earlier.made_by not in (None, code.made_by):
+        if earlier and earlier.guards and code and edits_between(earlier.made_by or "", code.made_by):
             edited.add(earlier.source)
     others: list[OtherEffect] = []
     for effect in progress.unmatched():

@@ -6,7 +6,7 @@ from types import CodeType, FunctionType
 from typing import cast
 
 from agentbook.durable.calls.code_fingerprints import Declared, captured_values, compiled
-from agentbook.durable.calls.provenance import Provenance, code_and_data, provenance_of
+from agentbook.durable.calls.provenance import Provenance, code_and_data
 from agentbook.durable.calls.tool_call_types import DeclaredTool
 from agentbook.durable.journal.records import CallCode
 
@@ -36,7 +36,7 @@ class TurnCode:
         """Return the provenance of the code that answers requests. All that shapes a request is in its digest."""
         if self._model is None:
             model = None if self.agent is None else self.agent.made_of.get("model")
-            self._model = provenance_of([model], entries=True)
+            self._model = code_and_data([model])
         return self._model
 
     def of_tool(self, name: str) -> Provenance:

@@ -168,6 +168,11 @@ def code_and_data(subject: object, **more: object) -> Provenance:
     return _NamedProvenance.of(subject, more, with_data=True)
 
 
+def edits_between(before: str, after: str) -> list[str]:
+    """Return the parts in which two stored results of `code_and_data` differ. Other Python versions show none."""
+    return _NamedProvenance(after, {}, []).edits(before) if before[:1] == after[:1] else []
+
+
 class ChangeWarnings:
     """Warns that code has changed, once for each kind of change."""
 

@@ -26,6 +26,8 @@ from agentbook.book.starting import Starter
 from agentbook.durable.runs import storage
 from agentbook.testing import assert_replays
 
+REPLIES = ["old"]
+
 
 @pytest.fixture
 def book(new_book):
@@ -72,6 +74,17 @@ def test_a_fixed_read_runs_again_and_only_the_request_after_it_is_paid_for(book,
     assert fixed.calls().find("mail").source == "ask#1.1"
     assert book.start(agent("mail a", "read", read=edited_read), "go", cell="ask").id == fixed.id
     assert not fixed.check().violations
+
+
+def test_an_edit_of_the_data_of_a_scripted_model_is_not_answered_with_its_old_reply(book, monkeypatch):
+    async def scripted(request):
+        return REPLIES[0]
+
+    clerk = agentbook.Agent("clerk", model=scripted)
+    assert answer(book, clerk) == "old"
+    monkeypatch.setitem(globals(), "REPLIES", ["new"])
+
+    assert answer(book, clerk) == "new"
 
 
 def test_an_undo_is_free_although_the_first_try_is_purged(book, agent):
