@@ -48,7 +48,7 @@ export class Card {
     const named = make("div", { class: "ab-named" }, this.title, this.agent);
     const top = make("div", { class: "ab-top" }, named, this.tries.root, this.state, this.tabs.root);
     this.root = make("div", { class: "agentbook-run agentbook-chat ab-card ab-live-card", role: "group" }, top);
-    this.root.append(this.tries.notices, this.tries.comparison, this.error);
+    this.root.append(this.tries.bar, this.tries.comparison, this.error);
     this.root.append(...this.panes.values(), this.drawer.root, this.busy);
     el.append(this.root);
 
@@ -71,7 +71,7 @@ export class Card {
     const copy = copyButton("the run's id", () => this.run);
     const identity = make("span", {}, this.runId, " ", copy);
     const foot = make("div", { class: "ab-bar ab-foot" }, this.summary, identity, this.cancel);
-    return [this.log.root, this.box.root, foot];
+    return [this.log.root, this.tries.effects, this.box.root, foot];
   }
 
   /** @param {string} name */

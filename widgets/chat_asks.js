@@ -145,7 +145,7 @@ export class Asks {
     const title = marked.length > 0 ? make("div", { class: "ab-text ab-held" }, ...marked) : question;
     const detail = ask.detail ? make("div", { class: "ab-text" }, ask.detail) : undefined;
     const answers = make("div", { class: "ab-answers" });
-    const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": question.textContent }, title, ...rows, detail, answers);
+    const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": question.textContent }, title, ...rows, ...inert(ask.difference ?? ""), detail, answers);
     if (!["unreadable", "rerun"].includes(ask.kind)) this.choices(ask, answers);
     return card;
   }

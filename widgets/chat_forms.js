@@ -83,6 +83,50 @@ export class Forker {
   }
 }
 
+const AGAIN_NOTE = "This starts a new try with your current code, which makes this call again.";
+const EFFECT_NOTE = "The call's effect happens a second time, for real.";
+
+// The "Run it again" `button` of a reused call. For a call with an effect, its `form` asks first.
+export class Repeater {
+  /** @param {string} position @param {ab.Send} send */
+  constructor(position, send) {
+    this.send = (done) => send({ type: "run_again", position }, done);
+    const onclick = (event) => event.detail > 1 || (this.kind === "effect" ? this.ask() : this.start());
+    this.button = make("button", { type: "button", title: AGAIN_NOTE, hidden: true, onclick }, "Run it again");
+    this.form = make("div", { class: "ab-forking", hidden: true });
+  }
+
+  /** @param {ab.Reply["again"]} kind */
+  offer(kind) {
+    this.kind = kind;
+    this.button.hidden = !kind;
+    if (!kind) this.form.hidden = true;
+  }
+
+  ask() {
+    const confirm = make("button", { type: "button", class: "ab-primary", onclick: (event) => event.detail > 1 || this.start() }, "Run it for real");
+    const cancel = make("button", { type: "button", onclick: () => this.close() }, "Cancel");
+    this.form.replaceChildren(confirm, cancel, dim(`${EFFECT_NOTE} ${AGAIN_NOTE}`));
+    this.form.hidden = false;
+    cancel.focus(); // a repeated key must not confirm
+  }
+
+  close() {
+    this.form.hidden = true;
+    this.button.focus();
+  }
+
+  start() {
+    if (this.sending) return;
+    this.sending = true;
+    this.send((error) => {
+      this.sending = false;
+      this.form.replaceChildren(error ? wrong(error) : "");
+      this.form.hidden = !error;
+    });
+  }
+}
+
 // The "Sample 20×" `button` of a model call. Its `form` shows the cost, and sends nothing until that is confirmed.
 export class Sampler {
   /** @param {string} position @param {ab.Send} send */

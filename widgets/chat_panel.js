@@ -1,6 +1,6 @@
 // The panel that opens on a call. `agentbook/views/chat/call_panel.py` renders its tabs.
 
-import { Forker, Sampler } from "./chat_forms.js";
+import { Forker, Repeater, Sampler } from "./chat_forms.js";
 import { bdi, inert, make } from "./dom.js";
 import { Tabs } from "./tabs.js";
 
@@ -11,7 +11,8 @@ export class Panel {
     this.position = position;
     this.send = send;
     this.forker = new Forker(position, send);
-    const actions = kind === "model" ? [new Sampler(position, send), this.forker] : [this.forker];
+    this.repeater = new Repeater(position, send);
+    const actions = [this.repeater, ...(kind === "model" ? [new Sampler(position, send)] : []), this.forker];
     this.tabs = new Tabs("Details of the call", (name, label) => {
       this.body.setAttribute("aria-label", label);
       this.body.replaceChildren(...inert(this.contents.get(name)));
@@ -35,7 +36,8 @@ export class Panel {
   }
 
   /** @param {ab.Reply} reply */
-  show({ tabs }) {
+  show({ tabs, again }) {
+    this.repeater.offer(again);
     const focused = this.tabs.root.contains(document.activeElement);
     this.contents = new Map(tabs.map(([name, , html]) => [name, html]));
     this.unread = this.contents.has("unread");

@@ -1,14 +1,13 @@
-// A card's tries: the switch between them, the bar that starts another, and the comparison of two.
-// `agentbook/views/cell_changes.py` describes a frame's `cell`.
+// A card's tries and forks: the switch between them, the line on why a try ran, the comparison of two, and the effects
+// of other tries. `agentbook/views/tries.py` describes a frame's `tries`.
 
-import { bdi, confirming, inert, make } from "./dom.js";
+import { bdi, inert, make } from "./dom.js";
 
-const AGENT_CHANGED = "The agent has changed since this run started.";
-/** @type {ab.CellFacts} */
-const NO_CELL = { tries: [], number: 0, unfinished: [], changes: [], unsafe: "" };
+const OTHER_EFFECTS = "Only other tries made these calls. Nothing was undone.";
+const DISMISS = "Removes the call from this list. New calls then no longer need an approval because of it.";
 
 export class Tries {
-  // `root` belongs in the card's header, and `notices` and `comparison` below that.
+  // `root` belongs in the card's header, `bar` and `comparison` below that, and `effects` below the conversation.
   /** @param {ab.Send} send @param {ab.ShowError} showError */
   constructor(send, showError) {
     /** @type {ab.Send} */
@@ -18,55 +17,37 @@ export class Tries {
         done?.(error, reply);
       });
     };
-    this.previous = this.step("Previous try", "‹", -1);
-    this.next = this.step("Next try", "›", 1);
+    this.previous = this.step("Previous try", "‹", "previous");
+    this.next = this.step("Next try", "›", "next");
     this.position = make("span", { "aria-live": "polite" });
-    this.steps = make("span", {}, this.previous, this.position, this.next);
+    this.root = make("span", { class: "ab-tries", hidden: true }, this.previous, this.position, this.next);
+
     const onclick = () => this.showComparison(this.comparison.hidden);
     this.compare = make("button", { type: "button", "aria-expanded": "false", onclick }, "Compare");
-    this.root = make("span", { class: "ab-tries", hidden: true }, this.steps, " ", this.compare);
     const region = { class: "ab-compared", role: "group", "aria-label": "Comparison", tabindex: 0, hidden: true };
     this.comparison = make("div", region);
-
-    this.fork = this.action("Fork and compare", "fork_and_compare", () => this.showComparison(true));
-    this.fork.classList.add("ab-primary");
-    this.fork.title = "Tries your current code. A call with an effect gets its recorded result, or waits for approval.";
-    this.newRun = this.action("New run", "new_run");
-    this.newRun.title = "Starts again with your current code, and calls the model and every tool for real.";
-    this.back = this.action("Back to the original", "show_original", () => this.showComparison(false));
-    this.forkEdited = this.action("Fork from here", "fork_edited");
-    this.forkEdited.classList.add("ab-primary");
-    this.forkEdited.title = "Replaces the message in a copy of the conversation. A new effect waits for approval.";
-    this.sendEdited = this.action("Send as a new message", "send_edited");
-    this.sendEdited.title = "Adds the message to the end of this conversation, as --again does.";
+    this.newest = this.link("Show the newest", "show_newest");
+    this.fork = this.link("Show the fork", "show_fork");
+    this.back = this.link("Back to the original", "show_original");
     this.notice = make("div", { role: "status" });
-    this.bar = make("div", { class: "ab-bar ab-news", hidden: true }, this.notice, this.fork, this.back, this.newRun);
-    this.changes = make("div", { class: "ab-changes", role: "group", "aria-label": "Changes", tabindex: 0 });
-    this.bar.append(this.forkEdited, this.sendEdited, this.changes);
-    this.unfinished = make("div", { role: "status" });
-    this.notices = make("div", {}, this.bar, this.unfinished);
+    this.bar = make("div", { class: "ab-bar ab-news", hidden: true }, this.notice, this.newest, this.fork, this.back, this.compare);
+    this.effects = make("div", { class: "ab-effects", role: "group", "aria-label": "Calls of other tries", hidden: true });
   }
 
-  step(label, sign, by) {
-    const onclick = () => this.neighbour(by) && this.send({ type: "show_try", run: this.neighbour(by) });
+  /** @param {string} label @param {string} sign @param {"previous" | "next"} side */
+  step(label, sign, side) {
+    const onclick = () => this.tries[side] && this.send({ type: "show_try", run: this.tries[side] });
     return make("button", { type: "button", class: "ab-step", "aria-label": label, title: label, onclick }, sign);
   }
 
-  action(label, type, then) {
+  link(label, type) {
     const onclick = (event) => {
       // After the first click of a double click, another button may be under the pointer.
-      if (this.sending || event.detail > 1) return;
-      this.sending = true;
-      this.send({ type }, (error) => {
-        this.sending = false;
-        if (!error) then?.();
-      });
+      if (event.detail > 1) return;
+      this.showComparison(false);
+      this.send({ type });
     };
-    return make("button", { type: "button", class: `ab-${type}`, onclick }, label);
-  }
-
-  neighbour(by) {
-    return this.cell.tries[this.cell.number - 1 + by];
+    return make("button", { type: "button", onclick }, label);
   }
 
   showComparison(isShown) {
@@ -83,46 +64,44 @@ export class Tries {
   // `before` is the previous frame of the same run. Write only what differs: a screen reader announces every write.
   /** @param {ab.Frame} frame @param {Partial<ab.Frame>} before */
   show(frame, before) {
-    const differs = (name) => JSON.stringify(frame[name]) !== JSON.stringify(before[name]);
-    const changed = (...names) => !before.title || names.some(differs);
-    this.cell = frame.cell ?? NO_CELL;
-    const isEdited = this.cell.changes.length > 0;
-    if (changed("cell")) this.showCell(this.cell);
-    if (changed("cell", "lead", "news")) {
-      const lead = isEdited ? `${AGENT_CHANGED} ${frame.lead}` : frame.lead;
-      this.notice.replaceChildren(make("b", {}, lead), ` ${frame.news}`);
-      this.changes.replaceChildren(...this.cell.changes.map(changeRow));
-      this.changes.hidden = !isEdited;
+    const differs = (read) => !before.title || JSON.stringify(read(frame)) !== JSON.stringify(read(before));
+    const { lead, news, original, fork, tries } = frame;
+    this.tries = tries;
+    this.root.hidden = !tries;
+    if (tries && differs((each) => each.tries)) this.showPosition(tries);
+    if (differs((each) => [each.lead, each.news, each.tries?.html])) {
+      this.notice.replaceChildren(make("b", {}, lead), ` ${news} `, ...inert(tries?.html ?? ""));
     }
-    this.root.hidden = this.steps.hidden && !frame.original;
-    this.fork.hidden = !isEdited || frame.tone === "busy";
-    this.forkEdited.hidden = !frame.edited;
-    this.sendEdited.hidden = !frame.edited;
-    this.back.hidden = !frame.original;
-    this.newRun.hidden = !frame.new_run;
-    this.bar.hidden = !(isEdited || frame.lead || frame.news || frame.new_run);
-    if (changed("state", "ended")) this.showComparison(!this.comparison.hidden && !this.root.hidden);
+    if (differs((each) => [each.tries?.effects, each.tries?.more_effects])) this.showEffects(tries);
+    this.compare.textContent = tries?.compare ?? "Compare";
+    this.compare.hidden = !original && !tries?.compare;
+    this.newest.hidden = !tries?.is_outdated;
+    this.fork.hidden = !fork;
+    this.back.hidden = !original;
+    this.bar.classList.toggle("ab-why", !lead && !news);
+    this.bar.hidden = !(lead || news || fork || tries?.html || tries?.compare);
+    if (differs((each) => [each.state, each.ended])) this.showComparison(!this.comparison.hidden && !this.compare.hidden);
   }
 
-  /** @param {ab.CellFacts} cell */
-  showCell({ tries, number, unfinished, unsafe }) {
-    this.steps.hidden = tries.length < 2;
-    this.position.textContent = this.steps.hidden ? "" : `try ${number} of ${tries.length}`;
+  /** @param {ab.TryNote} tries */
+  showPosition({ number, count, previous, next }) {
+    const position = `try ${number} of ${count}`;
+    if (this.position.textContent !== position) this.position.textContent = position;
     // Not `disabled`, which would take the focus away.
-    this.previous.setAttribute("aria-disabled", !this.neighbour(-1));
-    this.next.setAttribute("aria-disabled", !this.neighbour(1));
-    this.newRun.textContent = unsafe ? `New run (may call ${unsafe} again)` : "New run";
-    const notices = unfinished.map(([run, sentence]) => {
-      const cancel = confirming("Cancel that run", () => this.send({ type: "cancel_try", run }));
-      return make("div", { class: "ab-notice" }, sentence, " ", cancel);
-    });
-    this.unfinished.replaceChildren(...notices);
+    this.previous.setAttribute("aria-disabled", !previous);
+    this.next.setAttribute("aria-disabled", !next);
   }
-}
 
-/** @param {ab.Change} change */
-function changeRow({ part, pieces }) {
-  const marked = pieces.map(([text, change]) => (["del", "ins"].includes(change) ? make(/** @type {ab.Mark} */ (change), {}, text) : text));
-  const difference = marked.length > 0 ? make("bdi", {}, ...marked) : bdi("changed");
-  return make("div", { class: "ab-change" }, bdi(part), " ", difference);
+  /** @param {ab.TryNote | null} tries */
+  showEffects(tries) {
+    const rows = (tries?.effects ?? []).map(({ source, call, where }) => {
+      // The next row moves under the pointer, and must not get the second click of a double click.
+      const onclick = (event) => event.detail > 1 || this.send({ type: "dismiss", source });
+      const dismiss = make("button", { type: "button", class: "ab-dismiss", title: DISMISS, onclick }, "Dismiss");
+      return make("div", { class: "ab-effect" }, make("span", {}, `${where} `, make("code", {}, bdi(call))), dismiss);
+    });
+    const more = tries?.more_effects ? `and ${tries.more_effects} more` : "";
+    this.effects.replaceChildren(...(rows.length > 0 ? [OTHER_EFFECTS, ...rows, more] : []));
+    this.effects.hidden = rows.length === 0;
+  }
 }

@@ -64,14 +64,19 @@ function runScreen(run) {
     query.tabs += ` ${part}`;
     return connect();
   };
-  let original;
-  const model = new Model(card, { snapshot, show_original: () => openRun(original) }, run);
+  let shown;
+  const links = {
+    show_original: () => openRun(shown.original),
+    show_newest: () => openRun(shown.tries.newest),
+    show_try: (message) => openRun(message.run),
+  };
+  const model = new Model(card, { snapshot, ...links }, run);
   main.append(proofForm(run));
   const tell = (_, message) => {
     const { frame } = message.chat ?? message;
     if (frame) {
       entitle(frame.title);
-      original = frame.original;
+      shown = frame;
     }
     model.tell(message);
   };

@@ -88,6 +88,7 @@ declare namespace ab {
     kind: string;
     title: string;
     tabs: [name: string, label: string, html: string][];
+    again?: "read" | "effect";
     comparison: string;
     field: FormField | null;
     refusal: string;
@@ -101,7 +102,7 @@ declare namespace ab {
   type Send = (message: Request, done?: Done, quiet?: boolean) => void;
   type ShowError = (error: string | undefined) => void;
 
-  // The card of a run: agentbook/views/chat/types.py, agentbook/views/card.py and agentbook/views/cell_changes.py.
+  // The card of a run: agentbook/views/chat/types.py, agentbook/views/card.py and agentbook/views/tries.py.
 
   type Pieces = [text: string, mark: string][];
   type Mark = "b" | "code" | "ins" | "del";
@@ -139,6 +140,7 @@ declare namespace ab {
     fields: FormField[] | null;
     pretend: boolean;
     held: Pieces | null;
+    difference: string | null;
     html: string | null;
   }
 
@@ -159,17 +161,23 @@ declare namespace ab {
     only_if_typed: boolean;
   }
 
-  interface Change {
-    part: string;
-    pieces: Pieces;
+  interface Effect {
+    source: string;
+    call: string;
+    where: string;
   }
 
-  interface CellFacts {
-    tries: string[];
+  interface TryNote {
     number: number;
-    unfinished: [run: string, sentence: string][];
-    changes: Change[];
-    unsafe: string;
+    count: number;
+    previous?: string;
+    next?: string;
+    newest: string;
+    compare?: string;
+    is_outdated?: boolean;
+    effects: Effect[];
+    more_effects: number;
+    html: string;
   }
 
   interface Frame {
@@ -185,11 +193,10 @@ declare namespace ab {
     news: string;
     stop: boolean;
     cancel: boolean;
-    new_run: boolean;
-    edited: boolean;
     original: string | null;
     tab: string;
-    cell: CellFacts | null;
+    fork: string | null;
+    tries: TryNote | null;
   }
 
   interface Chat {

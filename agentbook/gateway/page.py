@@ -23,7 +23,7 @@ from agentbook.base.errors import AgentbookError
 from agentbook.book import Book
 from agentbook.book.live.book_follower import LiveRuns
 from agentbook.book.live.chat_actions import act, act_on_book, sample
-from agentbook.book.live.fork_actions import compare_tries, edit_or_fork
+from agentbook.book.live.fork_actions import compare_with_other, edit_or_fork
 from agentbook.book.live.presenters import (
     CardPresenter,
     DashboardPresenter,
@@ -31,7 +31,6 @@ from agentbook.book.live.presenters import (
     Send,
     read_now,
 )
-from agentbook.durable.runs import storage
 from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, TheBook, one_per_app, require
 from agentbook.gateway.bodies import JsonRoute, check_values
 from agentbook.gateway.problems import Refused, problem_of
@@ -64,6 +63,7 @@ _RIGHTS: dict[str, Right] = {
     "stop": "talk",
     "resolve": "run",
     "rule": "run",
+    "dismiss": "run",
     "raise": "run",
     "resume": "run",
     "retry": "run",
@@ -132,14 +132,15 @@ class Pages:
     def __init__(self, book: Book) -> None:
         self._book = book
         self._runs = _Shared(partial(RunViews, book))
+        self._runs_alone = _Shared(partial(RunViews, book, with_tries=False))  # for a token that may read one run
         self._dashboards = _Shared(lambda _: LiveRuns(book))
 
-    async def show(self, watched: Watched, send: Callable[[ViewName, Message], None]) -> None:
+    async def show(self, watched: Watched, caller: Grant, send: Callable[[ViewName, Message], None]) -> None:
         """Send snapshots, and then every change, until this is cancelled."""
         if watched.run is None:
             await self._show_dashboard(watched, partial(send, "dashboard"))
         else:
-            await self._show_run(watched.run, watched.tabs.split(), partial(send, "card"))
+            await self._show_run(watched.run, watched.tabs.split(), caller, partial(send, "card"))
 
     async def answer(self, run: str, message: ViewMessage, caller: Grant) -> Message:
         """Execute a view's action or query, and return the reply."""
@@ -155,15 +156,17 @@ class Pages:
         if await act(target, message.model_dump(), caller.name, only=caller.run):
             for runs in self._dashboards.open.values():
                 runs.settled(run)
+            if message.type == "dismiss" and run in self._runs.open:
+                self._runs.open[run].live.wake()
             return chat_display.done(message.id)
         return await self._query(run, message)
 
     async def _compare(self, run: str, message: ViewMessage) -> Message:
-        current = await storage.require(self._book.core.connection, run)
-        fork = current.snapshot.fork
-        original = fork.of if fork else None
         target = await handle(self._book, run)
-        comparison = await compare_tries(target, original)
+        with self._runs.use(run) as views:
+            await read_now(views.timeline, views.chat)
+            frame = views.chat.chat.frame
+        comparison = await compare_with_other(target, frame)
         html = comparison._repr_html_()  # pyright: ignore[reportPrivateUsage]
         return {**chat_display.done(message.id), "comparison": html}
 
@@ -184,9 +187,10 @@ class Pages:
             await dashboard.answer({"type": "snapshot"})
             await asyncio.Event().wait()
 
-    async def _show_run(self, run: str, tabs: list[str], send: Send) -> None:
+    async def _show_run(self, run: str, tabs: list[str], caller: Grant, send: Send) -> None:
         await handle(self._book, run)
-        with self._runs.use(run) as views, closing(CardPresenter(send, views)) as card:
+        runs = self._runs if caller.run is None else self._runs_alone
+        with runs.use(run) as views, closing(CardPresenter(send, views)) as card:
             await read_now(views.timeline, views.chat)
             await card.open()
             for tab in dict.fromkeys(tabs):
@@ -238,13 +242,15 @@ def page_caller(book: TheBook, caller: MayRead) -> dict[str, object]:
 
 
 @router.get("/page/stream")
-async def page_stream(book: TheBook, pages: ThePages, watched: Annotated[Watched, Depends(_watched)]) -> EventStream:
+async def page_stream(
+    book: TheBook, pages: ThePages, watched: Annotated[Watched, Depends(_watched)], caller: MayRead
+) -> EventStream:
     """Stream ``[view, message]`` for a page's views. A page that falls behind is disconnected, and reconnects."""
     # FastAPI's own stream would leave a generator that is suspended at a `yield` to the garbage collector.
-    return EventStream(_page_events(book, pages, watched))
+    return EventStream(_page_events(book, pages, watched, caller))
 
 
-async def _page_events(book: Book, pages: Pages, watched: Watched) -> Chunks:
+async def _page_events(book: Book, pages: Pages, watched: Watched, caller: Grant) -> Chunks:
     loop = asyncio.get_running_loop()
     unsent: deque[tuple[float, ViewName, Message]] = deque()
     changed = asyncio.Event()
@@ -258,7 +264,7 @@ async def _page_events(book: Book, pages: Pages, watched: Watched) -> Chunks:
     def send(view: ViewName, message: Message) -> None:
         loop.call_soon_threadsafe(put, view, message)
 
-    showing = asyncio.wrap_future(book.core.service.submit(pages.show(watched, send)))
+    showing = asyncio.wrap_future(book.core.service.submit(pages.show(watched, caller, send)))
     showing.add_done_callback(lambda _: changed.set())
     try:
         while not showing.done():
@@ -284,7 +290,7 @@ async def page_message(run: str, message: ViewMessage, book: TheBook, pages: The
             422, "invalid_request", f"Invalid message type: expected one of {', '.join(_RIGHTS)}.", "Reload the page."
         )
     require(caller, right)
-    if message.type in ("fork", "compare"):  # these involve a second run
+    if message.type in ("fork", "compare", "dismiss"):  # these involve a second run
         require(caller, _RIGHTS[message.type], "*")
     if message.type in ("answer", "resolve", "edit_arguments", "pretend", "fork"):  # these fields may be parsed as JSON
         for field in ("text", "value", "changes"):

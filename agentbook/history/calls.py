@@ -40,6 +40,7 @@ Origin = Literal[
     "outcome unknown",
     "stopped",
     "from the original",
+    "from an earlier try",
     "already done",
     "started",
     "continued",
@@ -159,9 +160,9 @@ class Call:
         replay: whether a tool or step is declared ``safe`` or ``unsafe``.
         call_id: the model's own id for a tool call.
         child: the id of the sub-agent's run, if this call started one.
-        source: where the outcome came from if the call was not executed: a call of a fork's original, such as
-            ``order-42#2.1``; ``edited``, ``pretend`` or ``denial`` in a fork; ``supplied`` by `Run.approve`; or
-            ``recording``. Otherwise None.
+        source: where the outcome came from if the call was not executed: a call of a fork's original or of an earlier
+            try, such as ``order-42#2.1``; ``edited``, ``pretend`` or ``denial`` in a fork; ``supplied`` by
+            `Run.approve`; or ``recording``. Otherwise None.
         done_by: the tool or step that owns the call's effect key, if that has another name.
         saga: the saga that a step belongs to.
         branch: the path of the asyncio task that made a step, question or sleep.
@@ -265,7 +266,7 @@ class Call:
 
     @property
     def is_copied(self) -> bool:
-        """True if a fork took the outcome from its original. `source` then names the original's call."""
+        """True if a fork or a try took the outcome from an earlier run. `source` then names that run's call."""
         return self.source is not None and "#" in self.source
 
     @property

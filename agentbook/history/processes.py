@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from agentbook.base.ids import CELL_CODE
+from agentbook.base.ids import CELL_CODE, root_of, try_number
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.block_steps import Tries
 from agentbook.durable.journal.records import (
@@ -302,7 +302,7 @@ def _why_not_executed(call: Call, event: Event) -> Origin | None:
     if event.kind in ("unknown", "interrupted") and (call.source or "").startswith("once "):
         return "outcome unknown"  # like that of the call that has its effect key
     if call.is_copied:
-        return "from the original"
+        return "from an earlier try" if try_number(root_of(call.run)) > 1 else "from the original"
     if call.source is not None:
         return _OF_SOURCE.get(call.source.partition(" ")[0], "supplied")
     # The user's own exceptions may have the same names.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
 from dataclasses import KW_ONLY, dataclass, replace
@@ -24,13 +24,14 @@ from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.reloading import outdated_tools
 from agentbook.base import system
 from agentbook.base.errors import RunNotFound, UsageError
+from agentbook.base.ids import first_try, try_number
 from agentbook.base.notices import NO_TYPESETTING
 from agentbook.book import Book, Run
 from agentbook.book.listings import WaitingList
 from agentbook.book.live.book_follower import LiveRuns
 from agentbook.book.live.chat_actions import act, act_on_book, sample
 from agentbook.book.live.followers import report
-from agentbook.book.live.fork_actions import compare_tries, edit_or_fork
+from agentbook.book.live.fork_actions import compare_with_other, edit_or_fork, message_in
 from agentbook.book.live.presenters import (
     CardPresenter,
     DashboardPresenter,
@@ -39,14 +40,16 @@ from agentbook.book.live.presenters import (
 )
 from agentbook.book.reading.export import LoadedRun
 from agentbook.book.runtime.definitions import variables_named
+from agentbook.book.starting import Starter
+from agentbook.book.tries import CurrentCode, newest_try
 from agentbook.book.waiting import front_end
 from agentbook.durable.journal.records import timestamp
 from agentbook.durable.runs import storage
-from agentbook.views import messages, words
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.views import messages
 from agentbook.views.card import Found, Frame, TabName, for_execution
-from agentbook.views.cell_changes import CellFacts
 from agentbook.views.chat import display as chat_display
-from agentbook.views.chat.exchanges import OPENING, exchange_of
+from agentbook.views.chat.exchanges import exchange_of
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.graph import run_graph as graph
 from agentbook.views.html import stylesheet
@@ -179,11 +182,15 @@ class CardWidget(LiveWidget):
         self._drawing = asyncio.Lock()
         self._graph: dict[object, str] = {}  # the latest drawing, by the state that it shows
         self._presenter = None
+        self._messages: dict[str, str | None] = {}  # the exchange that the card has shown of each run
+        self._forks: dict[str, str] = {}  # the latest fork that the card has made of each run
+        self._running_again = asyncio.Lock()
+        self._run_again: tuple[str, str] | None = None  # the position of the call, and the try that it has started
         if isinstance(card, Book):
             return
-        self._present(card, card.facts())
+        self._present(card)
         self._made = timestamp(card.run.book.core.connection.clock.now())
-        self._service.submit(self._presenter.open()).add_done_callback(lambda done: self._failed({}, done))
+        self._service.submit(self._open()).add_done_callback(lambda done: self._failed({}, done))
 
     def __repr__(self) -> str:
         return "<live card>"
@@ -243,19 +250,19 @@ class CardWidget(LiveWidget):
 
     def _frame(self) -> Frame:
         card = self._card
-        frame = replace(self._chat().frame, cell=self._facts)
-        frame = for_execution(frame, card.found, self._made, tab=card.tab, new_run=card.new_run is not None)
-        if card.edit is None:
-            return frame
-        offers = {"edited": card.edit.fork is not None, "new_run": card.new_run is not None}
-        return replace(frame, lead=card.edit.notice, news=words.NOT_SENT, **offers)
+        frame = replace(self._chat().frame, fork=self._forks.get(card.run.id))
+        return for_execution(frame, card.found, self._made, tab=card.tab)
 
-    def _present(self, card: RunCard, facts: CellFacts) -> None:
-        run = card.run
+    def _present(self, card: RunCard) -> None:
         self._card = card
-        self._facts = facts
-        self._views = _views_of(run)
-        self._presenter = CardPresenter(self.send, self._views, self._frame, card.message)
+        self._messages[card.run.id] = card.message
+        self._views = _views_of(card.run)
+        self._views.chat.reread_tries()
+        self._presenter = CardPresenter(self.send, self._views, self._frame, card.message, runs_again=True)
+
+    async def _open(self) -> None:
+        _tell_earlier_tries(self._card.run)
+        await self._presenter.open()
 
     async def _answer(self, message: dict[str, object]) -> None:
         kind = message.get("type")
@@ -268,32 +275,32 @@ class CardWidget(LiveWidget):
         if kind == "say":
             await self._warn_of_outdated_tools(message.get("request"))
         reply = chat_display.done(request)
-        if kind == "new_run":
-            await self._start_new_run()
-        elif kind in ("fork_edited", "send_edited"):
-            await self._apply_edit(forks=kind == "fork_edited")
+        run = self._card.run
+        if kind == "run_again":
+            await self._run_call_again(str(message.get("position")))
         elif kind == "show_try":
-            await self._switch_to(self._card.showing(self._try(message).id))
-        elif kind == "fork_and_compare" and self._card.fork is not None:
-            fork = await asyncio.to_thread(self._card.fork, self._card.run)
-            await self._switch_to(self._card.showing(fork.id))
-        elif kind == "compare":
-            comparison = await compare_tries(self._card.run, self._frame().original, self._facts.tries)
-            reply["comparison"] = comparison._repr_html_()
-        elif kind == "cancel_try":
-            await act(self._try(message), {"type": "cancel"})
-            await self._switch_to(self._card)
-        elif kind in ("estimate", "sample"):
-            reply = await sample(self._card.run, message)
-        elif kind in ("edit", "fork"):
-            reply = await edit_or_fork(self._card.run, message)
-            if "run" in reply:
-                await self._switch_to(self._card.showing(str(reply["run"])))
+            await self._show_try(str(message.get("run")))
+        elif kind == "show_newest":
+            await self._show_try(await newest_try(run.book.core.connection, run.id))
         elif kind == "show_original":
-            await self._show_original()
-        elif not await act(self._card.run, message):
+            await self._show_run(self._frame().original)
+        elif kind == "show_fork":
+            await self._show_run(self._frame().fork)
+        elif kind == "compare":
+            comparison = await compare_with_other(run, self._frame(), self._card.message)
+            reply["comparison"] = comparison._repr_html_()
+        elif kind in ("estimate", "sample"):
+            reply = await sample(run, message)
+        elif kind in ("edit", "fork"):
+            reply = await edit_or_fork(run, message)
+            if "run" in reply:
+                self._forks[run.id] = str(reply["run"])
+                await self._show_run(self._forks[run.id])
+        elif not await act(run, message):
             await self._presenter.answer(message)
             return
+        if kind == "dismiss":
+            self._views.live.wake()
         self.send(reply)
 
     async def _warn_of_outdated_tools(self, request: object) -> None:
@@ -306,55 +313,40 @@ class CardWidget(LiveWidget):
                 "creates the agent, or send the message again to keep the old definition."
             )
 
-    def _try(self, message: Mapping[str, object]) -> Run:
-        run = str(message.get("run"))
-        if run not in self._facts.tries:
-            raise UsageError(f"Run {run!r:.80} is not a try of this cell.")
-        return Run(self._card.run.book, run)
+    async def _show_try(self, other: str) -> None:
+        run = self._card.run
+        if first_try(other) != first_try(run.id):
+            raise UsageError(f"Run {other!r:.80} is not a try of this cell.")
+        if other not in self._messages:
+            self._messages[other] = await message_in(Run(run.book, other), run, self._card.message)
+        await self._show_run(other)
 
-    async def _show_original(self) -> None:
-        original = self._frame().original
-        if original is None:
-            return
-        run = Run(self._card.run.book, original)
-        await asyncio.to_thread(lambda: run.status)  # raises if the original was purged
-        await self._switch_to(self._card.showing(original))
-
-    async def _start_new_run(self) -> None:
-        card = self._card
-        if card.new_run is None or not self._frame().new_run:
+    async def _show_run(self, other: str | None) -> None:
+        if other is None:
             return  # another view of the card was faster
-        self._card = replace(card, new_run=None)
-        try:
-            run = await asyncio.to_thread(card.new_run)
-        except BaseException:
-            self._card = card
-            raise
-        # Until the switch, a second click does nothing.
-        await self._switch_to(replace(card, run=run, found="new", message=OPENING, edit=None))
+        run = Run(self._card.run.book, other)
+        await asyncio.to_thread(lambda: run.status)  # raises if the run is gone
+        await self._switch_to(replace(self._card, run=run, found=None, message=self._messages.get(other)))
 
-    async def _apply_edit(self, *, forks: bool) -> None:
-        card = self._card
-        if card.edit is None or card.edit.fork is None or card.edit.send is None:
-            return  # another view of the card was faster
-        self._card = replace(card, edit=None)
-        try:
-            applied = await asyncio.to_thread(card.edit.fork if forks else card.edit.send)
-        except BaseException:
-            self._card = card
-            raise
-        await self._switch_to(applied)
+    async def _run_call_again(self, position: str) -> None:
+        """Start a try that executes a reused call again, and show it. A repeated request starts no other."""
+        async with self._running_again:
+            run = self._card.run
+            if self._run_again == (position, run.id):
+                return
+            started = await asyncio.to_thread(_start_again, run, position)
+            self._run_again = (position, started.id)
+            await self._switch_to(replace(self._card, run=started, found="new"))
 
     async def _switch_to(self, card: RunCard) -> None:
-        facts = await asyncio.to_thread(card.facts)
         previous = self._presenter
         if previous is not None:
             previous.close()
         if previous is None or card.run.id != self._card.run.id:
             self._made = timestamp(card.run.book.core.connection.clock.now())
-        self._present(card, facts)
+        self._present(card)
         await read_now(self._views.timeline, self._views.chat)
-        await self._presenter.open()
+        await self._open()
         if self._displayed:
             self.save(self._static())
             self._keep_saved()
@@ -364,58 +356,20 @@ _views: WeakKeyDictionary[Book, dict[str, RunViews]] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
-class Edit:
-    """A cell's message that differs from the recorded one, and was not sent.
-
-    Attributes:
-        notice: Says what has changed.
-        fork: Forks the run with the changed message, and returns the card to show. It blocks.
-        send: Sends the changed message, and returns the card to show. It blocks.
-    """
-
-    notice: str
-    fork: Callable[[], RunCard] | None = None
-    send: Callable[[], RunCard] | None = None
-
-
-@dataclass(frozen=True)
 class RunCard:
     """A run as displayed below a cell: its chat, timeline and graph.
 
     Attributes:
         found: The state in which the cell found the run, or None if the cell only displays it.
         message: The request id of the message whose exchange the chat shows; None for the whole conversation.
-        edit: Set if the cell's message differs from the recorded one.
         tab: The tab that is initially open.
-        new_run: Starts a new run for the card. The "New run" button calls it in a thread.
-        fork: Forks a run with the current code. "Fork and compare" calls it in a thread.
-        visited: The runs that the card has shown. Without a `cell`, these are its tries.
-        cell: Returns what the card shows about the cell of a run. It blocks.
     """
 
     run: Run
     _: KW_ONLY
     found: Found | None = None
     message: str | None = None
-    edit: Edit | None = None
     tab: TabName = "chat"
-    new_run: Callable[[], Run] | None = None
-    fork: Callable[[Run], Run] | None = None
-    visited: tuple[str, ...] = ()
-    cell: Callable[[Run], CellFacts] | None = None
-
-    def facts(self) -> CellFacts:
-        if self.cell is not None:
-            return self.cell(self.run)
-        tries = self.visited or (self.run.id,)
-        return CellFacts(tries, tries.index(self.run.id) + 1)
-
-    def showing(self, run: str) -> RunCard:
-        """Return this card with another of its tries."""
-        visited = tuple(dict.fromkeys([*self.visited, self.run.id, run]))
-        found = "finished" if self.cell else None
-        # No other cell shows the rest of that try, so this card shows all of it.
-        return replace(self, run=Run(self.run.book, run), found=found, visited=visited, message=None, edit=None)
 
     def show(self) -> Future[None]:
         """Display the card. The future completes once the run is idle and the static copy is up to date."""
@@ -449,15 +403,41 @@ def _outdated_tools_of(run: Run) -> list[str]:
     snapshot = run.book.core.snapshot_of(run.id)
     if snapshot is None or snapshot.ended:
         return []
-    variables = variables_named(snapshot.type)
-    started = run.book.core.worker.known.runs.get(run.id)
-    if started is None:
-        agent = next(reversed(variables.values()), None)
-    else:
-        agent = variables.get(started.variable or "", started.what)
-    if isinstance(agent, BaseAgent):
-        return list(outdated_tools(agent))
-    return []
+    agents = _agents_of(run.book, snapshot)
+    return list(outdated_tools(agents[-1])) if agents else []
+
+
+def _agents_of(book: Book, run: RunSnapshot) -> list[BaseAgent]:
+    """Return the notebook's current definition of a run's agent, or else all of its agents with that name."""
+    variables = variables_named(run.type)
+    started = book.core.worker.known.runs.get(run.run)
+    found = variables.values() if started is None else [variables.get(started.variable or "", started.what)]
+    return [agent for agent in dict.fromkeys(found) if isinstance(agent, BaseAgent)]
+
+
+def _start_again(run: Run, position: str) -> Run:
+    core = run.book.core
+    snapshot = core.service.call(storage.require, core.connection, run.id).snapshot
+    agents = _agents_of(run.book, snapshot)
+    name = snapshot.type
+    if not agents:
+        raise UsageError(f"This kernel has no agent `{name}`. Run the cell that assigns it to a variable, and retry.")
+    if len(agents) > 1:
+        agents = [agent for agent in agents if not CurrentCode.of(agent).edits_since(snapshot)]
+    if not agents:
+        raise UsageError(f"Several agents are named `{name}`, and none is this try's. Run its cell, and retry.")
+    return Run(run.book, Starter(core).start_again(run.id, agents[-1], position))
+
+
+def _tell_earlier_tries(run: Run) -> None:
+    """Refresh the cards of earlier tries that do not yet say that they are outdated."""
+    for id_, views in list(_views.get(run.book, {}).items()):
+        if first_try(id_) != first_try(run.id) or try_number(id_) >= try_number(run.id):
+            continue
+        tries = views.chat.chat.tries
+        if tries is None or tries.next is None or (tries.kept_later and tries.newest != run.id):
+            views.chat.reread_tries()
+            views.live.wake()
 
 
 def _state_of(timeline: Timeline) -> object:

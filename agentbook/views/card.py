@@ -11,8 +11,8 @@ from typing import Literal
 
 from agentbook.durable.journal.records import TERMINAL
 from agentbook.views import words
-from agentbook.views.cell_changes import CellFacts
 from agentbook.views.timeline.run_timeline import Timeline
+from agentbook.views.tries import TryNote
 
 Found = Literal["new", "taken_up", "finished", "purged"]
 """The state in which an execution of a cell found its run."""
@@ -35,10 +35,9 @@ class Frame:
         stop: whether to offer the "Stop" button, which ends the answer and keeps the conversation.
         cancel: whether to offer the "Cancel run" button.
         recorded: whether the run had ended before this execution of the cell, and nothing has run since.
-        new_run: whether to offer the "New run" button.
-        edited: whether to offer the buttons that fork with, or send, the changed message of the card's cell.
         original: the id of the run of which this one is a fork.
-        cell: the other runs of the card's ``%%turn`` cell, and the changes to its agent.
+        fork: the id of the latest fork that the card has made of this run.
+        tries: set if the run is one of several tries.
     """
 
     title: str = ""
@@ -55,11 +54,9 @@ class Frame:
     stop: bool = False
     cancel: bool = False
     recorded: bool = False
-    new_run: bool = False
-    edited: bool = False
-    halted: bool = False
     original: str | None = None
-    cell: CellFacts | None = None
+    fork: str | None = None
+    tries: TryNote | None = None
 
 
 def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: str) -> Frame:
@@ -89,25 +86,19 @@ def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: 
         summary=words.joined(head.detail, head.spent),
         eventful=bool(timeline.history.takeovers or head.check or went_wrong),
         cancel=head.status in ("running", "waiting", "halted") and head.tone != "ok",
-        halted=head.status == "halted",
     )
 
 
-def for_execution(frame: Frame, found: Found | None, at: str, *, tab: TabName, new_run: bool) -> Frame:
-    """Adapt a card's notice and buttons to the state in which the cell `found` the run, such as finished.
-
-    Args:
-        at: when the cell was executed (RFC 3339).
-        new_run: whether the cell can start a new run.
-    """
+def for_execution(frame: Frame, found: Found | None, at: str, *, tab: TabName) -> Frame:
+    """Adapt a card's notice to the state in which the cell `found` the run, when it was executed `at` (RFC 3339)."""
     if found == "purged":
-        return replace(frame, lead="", news=words.PURGED, new_run=new_run)
+        return replace(frame, lead="", news=words.PURGED)
     frame = replace(frame, tab=tab)
-    if frame.original is not None:
-        return replace(frame, new_run=new_run and frame.ended is not None)
+    if frame.original is not None or (frame.tries and frame.tries.is_outdated):
+        return frame
     if found == "finished" and frame.ended is not None and frame.ended <= at:
-        return replace(frame, lead="", news=words.RECORDED_RESULT, recorded=bool(frame.ended), new_run=new_run)
+        tries = frame.tries and replace(frame.tries, is_recorded=True)
+        return replace(frame, lead="", news=words.RECORDED_RESULT, recorded=bool(frame.ended), tries=tries)
     if found == "taken_up" and not frame.eventful:
-        frame = replace(frame, lead="Resumed.", news="This run was started earlier. Completed calls are not repeated.")
-    unsuccessful = frame.halted or (frame.ended is not None and not frame.state.startswith(words.FINISHED))
-    return replace(frame, new_run=new_run and unsuccessful)
+        return replace(frame, lead="Resumed.", news="This run was started earlier. Completed calls are not repeated.")
+    return frame

@@ -272,7 +272,7 @@ class Dashboard:
 def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
     run = run.shown
     step = run.step
-    status_text = words.status(run.status, step.wait)
+    status_text = "replaced" if run.replaced and run.cancelled else words.status(run.status, step.wait)
     detail = _detail(run, status_text)
     if detail:
         detail = sentence(detail, _LONGEST)

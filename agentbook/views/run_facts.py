@@ -32,6 +32,7 @@ class RunFacts:
         in_cell: whether a cell or script drives the run, which then waits for answers without pausing.
         finished: whether the run is completed. A message reopens a finished `conversation`.
         finishes: whether the run counts as finished after each answer.
+        replaced: whether the run is a try that the next one has ended.
         taken_by: the other notebooks that the user has handed the run to, by the digest of their code.
     """
 
@@ -53,6 +54,7 @@ class RunFacts:
     finishes: bool = False
     title: str = ""
     fork: Fork | None = None
+    replaced: bool = False
     taken_by: Mapping[str, str] = field(default_factory=dict[str, str])
     redacted: Redactions = field(default_factory=Redactions)
 
@@ -75,6 +77,7 @@ def facts_of(run: RunSnapshot) -> RunFacts:
         finishes=run.finishes,
         title=run.shown_title,
         fork=run.fork,
+        replaced=run.replaced,
         taken_by=run.taken_by,
         redacted=run.redacted,
     )

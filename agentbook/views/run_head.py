@@ -209,6 +209,8 @@ class HeadBuilder:
             error = self._ending.error
             reason = visible(error.type) if error else paused(self._ending, self._history)
             return f"{label} · {reason.removeprefix('halted: ')}"
+        if facts.replaced and status == "cancelled":
+            return "replaced"
         if facts.cause and status in ("halted", "failed", "cancelled", "aborted"):
             return f"{label} · {sentence(facts.cause, 200)}"
         return label

@@ -1,8 +1,12 @@
-"""The edit loop in JupyterLab: a changed agent, tries, a halted card, and a group of equal halts."""
+"""The edit loop in JupyterLab: Run All after a fix, the card of a try, and a group of equal halts."""
 
 from __future__ import annotations
 
+import nbformat
+from bs4 import BeautifulSoup
+from nbconvert import HTMLExporter
 from playwright.sync_api import expect
+from support.jupyter_lab import choose
 
 AGENTS = """
 %load_ext agentbook
@@ -11,78 +15,151 @@ book = %agentbook up --durability process
 
 @tool(replay="unsafe")
 def email(to: str):
+    with open(f"{to}.mails", "a") as file:
+        print("mail", file=file)
     return "sent"
 
-def analyst_with(instructions, answer):
-    model = ScriptedModel([ToolCall("email", {"to": "ada"}), answer])
-    return Agent("analyst", model=model, tools=[email], instructions=instructions)
-
-def refuses(request):
-    raise ModelError("the request is longer than the context")
-
-analyst = analyst_with("You analyse the sales table. Be brief.", "The north.")
-reader = Agent("reader", model=ScriptedModel([refuses]))
-for number in range(12):
-    book.start(reader, f"question {number}")
+async def model(request):
+    last = request.messages[-1]
+    if last.role == "tool":
+        return f"Result: {last.output}."
+    verb, _, subject = last.content.partition(" ")
+    return ToolCall("email", {"to": subject}) if verb == "Mail" else ToolCall("rain", {"month": subject})
 """
-QUESTION, EDIT = "Which region has the highest revenue?", "Group <b>before</b> you compare."
+ANALYST = """
+@tool(read_only=True)
+def rain(month: str):  # the tool to fix
+    return f"{month} had {len(month) * 10} inches"
+
+analyst = Agent("analyst", model=model, tools=[rain, email], instructions="Be brief.")
+"""
+BATCH = 'list(book.map(analyst, ["Check June", "Check August"], name="months")["output"])'
 
 
-def test_a_changed_agent_is_tried_again_and_halts_are_left(open_cells, shoot):
-    edit = f"analyst = analyst_with('You analyse the sales table. {EDIT}', 'The **west**.')"
-    page = open_cells(
-        f"%%turn analyst --wait\n{QUESTION}", edit, "%%turn reader\nRead the log.", "book  # the dashboard"
-    )
+def press(view, name):
+    view.get_by_role("button", name=name, exact=True).click()
 
-    def press(view, name):
-        view.get_by_role("button", name=name, exact=True).click()
 
-    def look(view, name):
-        assert page.violations(view) == []
-        shoot(view, f"edit-loop-{name}")
-
+def test_run_all_after_a_fix_shows_the_new_answers_on_the_screen_in_the_file_and_in_the_export(open_cells, lab):
+    answers = {"Check May": "Result: May had 30 mm.", "Mail ada": "Result: sent.", "Check April": "April had 50 mm."}
+    page = open_cells(ANALYST, "%%turn analyst\nCheck May", "%followup Mail ada", "%followup Check April", BATCH)
     page.page.set_viewport_size({"width": 1300, "height": 3000})  # JupyterLab renders only the visible cells
     page.run_all()
+    expect(page.chat("Check April")).to_contain_text("April had 50 inches.")
+    expect(page.cell("book.map")).to_contain_text("August had 60 inches.")
+
+    page.edit("the tool to fix", "inches", "mm")
+    page.restart()
+    page.run_all()
+
+    for cell, answer in answers.items():
+        expect(page.chat(cell).locator(".ab-agent")).to_contain_text(answer)
+        expect(page.chat(cell).locator(".ab-news")).to_contain_text("Ran again because the tool rain changed.")
+        expect(page.chat(cell).locator(".ab-news button:visible")).to_have_text(["Compare with try 1"])
+        expect(page.saved_chat(cell)).to_contain_text(answer)
+    expect(page.chat("Mail ada").locator(".ab-call .ab-how")).to_have_text("↺ from try 1")
+    expect(page.cell("book.map")).to_contain_text("August had 60 mm.")
+    notices = ".ab-ask, .ab-effects, .ab-wrong, [data-mime-type='application/vnd.jupyter.stderr']"
+    expect(page.page.locator(notices).locator("visible=true")).to_have_count(0)
+    assert (lab.notebooks / "ada.mails").read_text() == "mail\n"
+
+    page.save()
+    saved = nbformat.read(lab.notebooks / page.name, 4)
+    outputs = [output for cell in saved.cells for output in cell.outputs]
+    exported, _ = HTMLExporter(exclude_input=True).from_notebook_node(saved)
+    plain = "\n".join(output.get("data", {}).get("text/plain", "") for output in outputs)
+    for text in (plain, BeautifulSoup(exported, "html.parser").get_text()):
+        assert [answer for answer in (*answers.values(), "August had 60 mm.") if answer not in text] == []
+        assert [stale for stale in ("inches", "Only other tries", "earlier try") if stale in text] == []
+    assert [output for output in outputs if output.output_type == "error" or output.get("name") == "stderr"] == []
+
+
+def test_a_try_is_compared_runs_a_call_again_and_lists_the_effects_of_others(open_cells, lab, shoot):
+    def look(name):
+        assert page.violations(card) == []
+        shoot(card, f"edit-loop-{name}")
+
+    page = open_cells(ANALYST, "%%turn analyst --wait\nMail bob")
+    page.page.set_viewport_size({"width": 1300, "height": 3000})
+    page.run_all()
     page.await_all()
-    page.run_cell(QUESTION)
-    card = page.chat(QUESTION)
-    expect(card.locator(".ab-change ins")).to_contain_text(["<b>before</b>"])
-    look(card, "changed")
-    press(card, "Fork and compare")
-    expect(card).to_contain_text("try 2 of 2")
-    expect(card.locator(".ab-compared .ab-md")).to_have_text(["The north.", "The west."])
-    expect(card.locator(".ab-compared ins")).to_contain_text(["<b>before</b>"])
-    look(card, "tries")
-    press(card, "Back to the original")
-    press(card, "New run (may call email again)")
-    expect(card).to_contain_text("try 3 of 3")
-    expect(card.locator(".ab-top")).to_contain_text("finished")
+    page.edit("the tool to fix", "Be brief.", "Be <b>kind</b>.")
+    page.run_all()
+    card = page.chat("%%turn")
+    top = card.locator(".ab-top")
+    expect(card.locator(".ab-change ins")).to_contain_text(["<b>kind</b>"])
+    press(card, "Compare with try 1")
+    expect(card.locator(".ab-compared ins")).to_contain_text(["<b>kind</b>"])
+    look("compared")
+    press(card, "Compare with try 1")
+
+    card.locator(".ab-call summary").click()
+    press(card, "Run it again")
+    look("again")
+    card.get_by_role("button", name="Run it for real").dblclick()
+    expect(card.locator(".ab-news")).to_contain_text("you asked to run a call again. 2 calls were reused.")
+    expect(top).to_contain_text("try 3 of 3")
+    assert (lab.notebooks / "bob.mails").read_text() == "mail\n" * 2
+
+    press(card, "Previous try")
+    expect(card.locator(".ab-news")).to_contain_text("This is an earlier try.")
+    expect(card.get_by_role("textbox")).to_have_count(0)
+    look("earlier")
+    press(card, "Show the newest")
+    expect(top).to_contain_text("try 3 of 3")
+
     card.locator(".ab-model summary").first.click()
     card.get_by_role("tab", name="Request").wait_for()
     press(card.locator(".ab-panel"), "Edit and fork")
     card.get_by_role("textbox", name="Instructions").fill("Answer in Norwegian.")
-    look(card, "instructions")
     press(card, "Fork")
-    expect(card).to_contain_text("try 4 of 4")
+    expect(card).to_contain_text("This is an experiment.")
+    press(card, "Back to the original")
+    expect(top).to_contain_text("try 3 of 3")
+    press(card, "Show the fork")
     card.get_by_role("tab", name="Timeline").click()
-    expect(card.locator(".ab-top")).to_contain_text("finished")
+    expect(top).to_contain_text("finished")
     card.get_by_role("slider").press("ArrowLeft")
+    fork = card.locator(".ab-id").text_content()
     press(card, "Fork from here")
     press(card, "Fork")
-    expect(card).to_contain_text("try 5 of 5")
+    expect(card.locator(".ab-id")).not_to_have_text(fork)
+
+    page.edit("%%turn", "--wait\nMail bob", "\nMail eve")
+    page.run_cell("%%turn")
+    expect(card.locator(".ab-difference")).to_contain_text("Try 3 has already called email, with other arguments:")
+    look("held")
+    choose(card.get_by_role("button", name="Approve", exact=True))
+    expect(card.locator(".ab-effect")).to_contain_text(['In try 3: email(to="bob")'])
+    look("effects")
+    press(card, "Dismiss")
+    expect(card.locator(".ab-effects")).to_be_hidden()
+
+
+def test_halted_runs_are_cancelled_in_their_card_or_together(open_cells, shoot):
+    readers = """
+def refuses(request):
+    raise ModelError("the request is longer than the context")
+
+reader = Agent("reader", model=ScriptedModel([refuses]))
+for number in range(12):
+    book.start(reader, f"question {number}")
+"""
+    page = open_cells(readers, "%%turn reader\nRead the log.", "book  # the dashboard")
+    page.page.set_viewport_size({"width": 1300, "height": 3000})
+    page.run_all()
 
     halted = page.chat("Read the log.")
-    press(halted, "New run")
-    expect(halted).to_contain_text("try 2 of 2")
     expect(halted.locator(".ab-ask")).to_contain_text("longer than the context")
-    look(halted, "halted")
+    assert page.violations(halted) == []
     press(halted, "Cancel run")
     press(halted, "Cancel run permanently?")
     expect(halted.locator(".ab-top")).to_contain_text("cancelled")
 
     board = page.cell("the dashboard").locator(".ab-dashboard")
     expect(board.locator(".ab-ask")).to_contain_text(["12 runs of reader"])
-    look(board.locator(".ab-needs"), "halts")
+    assert page.violations(board.locator(".ab-needs")) == []
+    shoot(board.locator(".ab-needs"), "edit-loop-halts")
     press(board, "Cancel all 12")
     press(board, "Cancel all 12 permanently?")
     expect(board.locator(".ab-ask")).to_have_count(0)

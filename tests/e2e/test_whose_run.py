@@ -68,8 +68,10 @@ def test_a_cut_run_is_for_its_own_cell_not_an_older_one_nor_another_notebook(lab
 
     page.run_cell(TURN)
     page.chat(TURN).get_by_text("this is the recorded result").wait_for()
-    page.chat(TURN).get_by_role("button", name="New run").click()
+    page.edit(TURN, "billing", "billing --again")
+    page.run_cell(TURN)
     come("second.ipynb refund", "second.ipynb notify")
+    page.edit(TURN, " --again", "")
     box = page.chat(TURN).get_by_placeholder("Ask something else")
     box.fill("Anything else?")
     box.press("Enter")

@@ -46,9 +46,9 @@ def test_a_message_needs_the_right_for_what_it_does(gateway):
         assert send(reader, run.id, kind).status_code == 403
     for kind in ("resolve", "rule", "raise", "resume", "retry", "cancel", "edit_arguments", "pretend", "edit", "fork"):
         assert send(talker, run.id, kind).status_code == 403
-    for kind in ("estimate", "sample"):
+    for kind in ("estimate", "sample", "dismiss"):
         assert send(talker, run.id, kind).status_code == 403
-    assert send(gateway.http, run.id, "new_run").status_code == 422
+    assert send(gateway.http, run.id, "run_again").status_code == 422
     send(reader, run.id, "cancel", part="graph")  # a tab's message needs only the right to read, and is no command
     assert run.pending(DEADLINE)
 
@@ -61,6 +61,19 @@ def test_a_token_for_one_run_sees_no_other(gateway):
             assert response.status_code == 403
     assert send(http, other.id, "earlier").status_code == 403
     assert send(http, other.id, "snapshot", part="timeline").status_code == 403
+
+
+def test_the_page_compares_tries_unless_its_token_is_for_one_run(gateway):
+    for instructions in ("Say hush.", "Say hello."):
+        run = gateway.book.start(Agent("a", model=ScriptedModel(["ok"]), instructions=instructions), "go", cell="ask")
+        run.wait(DEADLINE)
+
+    with watching(gateway.http, run=run.id) as told:
+        assert "<del>hush</del>" in next(told)["chat"]["frame"]["tries"]["html"]
+    assert "<del>hush</del>" in send(gateway.http, run.id, "compare").json()["comparison"]
+    assert "again" not in send(gateway.http, run.id, "panel", position="1.0").json()
+    with watching(gateway.client(gateway.issue("one", "run", run=run.id)), run=run.id) as told:
+        assert "hush" not in str(next(told))
 
 
 def test_another_gateway_answers_a_page_in_its_readers_name(gateway):

@@ -88,6 +88,27 @@ asking = book.start(sender, EVIL)
 done.wait(), greeted.wait(), asking.pending(DEADLINE), book.start(questions, EVIL).pending(DEADLINE)
 with contextlib.suppress(RunHalted):
     halted.wait()
+
+
+def mailer(text, name):
+    @tool(replay="unsafe")
+    def mail(text: str) -> str:
+        return text
+
+    model = ScriptedModel([ToolCall("mail", {"text": text}), text])
+    return book.start(Agent("mailer", model=model, tools=[mail], instructions=text), text, cell=f"{name}-{NAME}")
+
+
+def second_try(name, *, approved):
+    mailer(EVIL, name).wait()
+    run = mailer(f"other {EVIL[::-1]}", name)
+    (held,) = run.pending(DEADLINE)
+    if approved:
+        run.approve(held.subject)
+        run.wait()
+    return run
+
+
 loaded = agentbook.load(done.export(f"{NAME}.jsonl"))
 trial = Trial(None, True, CallCounts({EVIL: 1}), "failed", loaded, halted.timeline, EVIL)
 dataset = Dataset(name=EVIL, cases=[Case(name=EVIL, inputs=EVIL, expected_output=EVIL)])
@@ -102,6 +123,8 @@ TABS = [{**SNAPSHOT, "part": "timeline"}, {**SNAPSHOT, "part": "graph"}]
 VIEWS = [
     ("Run CardWidget LiveWidget", "done", [SNAPSHOT, *PANELS, *TABS]),
     ("RunCard", "RunCard(asking)", [SNAPSHOT, *TABS]),
+    ("", "second_try('held', approved=False)", [SNAPSHOT]),
+    ("", "second_try('approved', approved=True)", [SNAPSHOT]),
     ("CellRun", "async with book.run(NAME) as block:\n    await block.step(LINE, lambda: EVIL)\nblock", [SNAPSHOT]),
     ("_ShownRun", "%%turn greeter --wait\n{EVIL}", [SNAPSHOT]),
     ("LoadedRun LoadedRunWidget", "loaded", [SNAPSHOT, *PANELS]),

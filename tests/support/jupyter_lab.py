@@ -205,6 +205,16 @@ class NotebookPage:
         self.cell(begins).locator(".jp-InputArea-editor").click()
         self.command("notebook:run-cell")
 
+    def edit(self, begins: str, old: str, new: str) -> None:
+        """Replace a text in a cell, without running it."""
+        self.cell(begins).evaluate(
+            """(node, [old, text]) => {
+                const cell = jupyterapp.shell.currentWidget.content.widgets.find((each) => each.node === node);
+                cell.model.sharedModel.setSource(cell.model.sharedModel.getSource().replace(old, text));
+            }""",
+            [old, new],
+        )
+
     def save(self) -> None:
         """Save the notebook."""
         self.command("docmanager:save")

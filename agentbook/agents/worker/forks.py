@@ -58,7 +58,6 @@ class ForkChange:
 
     Attributes:
         instructions: replaces the instructions of the `Agent` that makes the call `at`.
-        outdated: the names of the tools and models whose recorded outcomes are not used after the point.
     """
 
     run_id: str | None = None
@@ -70,7 +69,6 @@ class ForkChange:
     pretend: Mapping[str, object] | None = None
     budget: Budget | None = None
     instructions: str | None = None
-    outdated: frozenset[str] = frozenset()
 
 
 @dataclass(slots=True, eq=False)

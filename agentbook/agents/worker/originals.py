@@ -6,7 +6,7 @@ The list is stored once, as a large value of the fork, so the original may be pu
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property
 from itertools import chain
 from typing import Any, Literal, cast
@@ -172,14 +172,11 @@ def wait_signature(run: str, kind: CallKind, name: str, prompt: object) -> Signa
     return kind, name.removeprefix(f"{run}.").partition("·")[0], codec.digest(str(prompt))
 
 
-def original_of(
-    histories: Sequence[History], point: Call | None, value: list[JsonValue], outdated: Container[str] = ()
-) -> Original:
+def original_of(histories: Sequence[History], point: Call | None, value: list[JsonValue]) -> Original:
     """Freeze the calls of a run (first) and of its sub-agents, after `call_tree` has linked them.
 
     Args:
         value: the serialized value that replaces the point's outcome, or an empty list to make that call again.
-        outdated: the names of the calls after the point that are made again.
     """
     events = list(chain.from_iterable(history.events for history in histories))
     in_order = sorted(events, key=lambda event: event.seq)
@@ -192,13 +189,9 @@ def original_of(
     for call, copy in zip(usable, frozen, strict=True):
         copy.changes = changed_arguments(approvals.get(call.key))
 
-    start = 0 if point is None else usable.index(point)
-    for index in range(start, len(usable)):
-        if usable[index].name in outdated:
-            frozen[index].state = "open"
-
     stops: dict[str, OriginalStop] = {}
     if point is not None:
+        start = usable.index(point)
         frozen[start] = _as_point(frozen[start], value)
         records = [event.record for event in events if isinstance(event.record, Stopped)]
         stops = _stops_before(point, records, usable)

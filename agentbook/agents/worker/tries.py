@@ -171,7 +171,7 @@ class TryInterceptor(Copier):
             shown = ", ".join(labels[:_MOST_SHOWN])
             if len(labels) > _MOST_SHOWN:
                 shown += f" and {len(labels) - _MOST_SHOWN} more"
-            return AskApproval(f"{EARLIER_TRY} has already called {shown}.")
+            return AskApproval(already_called(shown))
         if self._ledger.veto is not None:
             return AskApproval(_VETOES[self._ledger.veto])
         return None
@@ -213,6 +213,10 @@ class TryInterceptor(Copier):
         started = [past for past in fold.intents.values() if past.intent and past.intent.key == call.key]
         resolutions = (past.resolution for past in (*started, step) if past is not None)
         return any(resolution and resolution.outcome == "did_not_happen" for resolution in resolutions)
+
+
+def already_called(calls: str) -> str:
+    return f"{EARLIER_TRY} has already called {calls}."
 
 
 def _as_effect(earlier: EarlierCall) -> EarlierEffect:

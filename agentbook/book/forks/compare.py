@@ -19,6 +19,7 @@ from agentbook.book.reading.export import LoadedRun
 from agentbook.book.run import Run, as_loaded
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
+from agentbook.history.exchanges import by_message
 from agentbook.models.plain_values import MAX_CELLS, of_stored
 from agentbook.views import tables, words
 from agentbook.views.comparison import Pair, SideBySide, aligned, word_diff
@@ -159,17 +160,31 @@ def compare(*runs: Comparable) -> Comparison:
     return Comparison([_outline(run) for run in runs])
 
 
-def compare_named(runs: Mapping[str, Comparable]) -> Comparison:
-    """Compare runs, and show their keys in place of their ids."""
-    return Comparison([replace(_outline(run), id=name) for name, run in runs.items()])
+def compare_named(runs: Mapping[str, Run], messages: Mapping[str, str] | None = None) -> Comparison:
+    """Compare runs, and show their keys in place of their ids. `messages` limits a run, by id, to one exchange."""
+    messages = messages or {}
+    return Comparison([replace(_outline(run, messages.get(run.id)), id=name) for name, run in runs.items()])
 
 
-def _outline(handle: Comparable) -> _Outline:
+def _outline(handle: Comparable, message: str | None = None) -> _Outline:
     run = as_loaded(handle)
     snapshot = run.snapshot.shown
     calls = list(_depth_first(call for call in run.calls() if call.parent is None))
+    seconds = run.timeline.head.seconds
+    exchanges = by_message(calls)
+    is_continued = False
+    if message is not None and len(exchanges) > 1:
+        calls = exchanges[message]
+        executed = (call for call in calls if call.parent is None and call.kind != "question" and not call.source)
+        seconds = sum(call.ms or 0 for call in executed) / 1000
+        is_continued = message != next(reversed(exchanges))
     setup = _setup_of(snapshot, calls)
-    if snapshot.status == "completed":
+    if message:
+        setup[""].pop("input", None)  # the follow-up is the first call
+    if is_continued:
+        snapshot = snapshot.model_copy(update={"status": "completed"})
+        output = result = _last_reply(calls)
+    elif snapshot.status == "completed":
         output = run.output(plain=True)
         result = _text(output)
     else:
@@ -180,7 +195,6 @@ def _outline(handle: Comparable) -> _Outline:
         if not call.source:
             usage.update(call.usage)
     spent = read_usage(dict(usage))
-    seconds = run.timeline.head.seconds
     return _Outline(snapshot.run, snapshot.status, setup, calls, output, result, spent.tokens, spent.cost, seconds)
 
 
@@ -203,14 +217,19 @@ def _setup_of(snapshot: RunSnapshot, calls: Sequence[Call]) -> dict[str, dict[st
 def _result_without_output(snapshot: RunSnapshot, calls: Sequence[Call]) -> str:
     """Return the last answer of a conversation that waits for a message, and otherwise the run's status."""
     if words.status(snapshot.status, snapshot.step.wait) == words.YOUR_TURN:
-        for call in reversed(calls):
-            if call.kind == "model" and not call.parent:
-                return _outcome(call)
+        return _last_reply(calls)
     status = words.status(snapshot.status)
+    if snapshot.replaced:
+        return "(replaced before it had answered)"
     cause = facts_of(snapshot).cause
     if cause:
         return f"({status}: {cause})"
     return f"({status})"
+
+
+def _last_reply(calls: Sequence[Call]) -> str:
+    replies = (_outcome(call) for call in reversed(calls) if call.kind == "model" and not call.parent)
+    return next(replies, "(no answer)")
 
 
 def _depth_first(calls: Iterable[Call]) -> Iterator[Call]:
@@ -302,6 +321,8 @@ def _pair(left: Call | None, right: Call | None, shared: set[_Arguments]) -> Pai
     def note(call: Call | None) -> str:
         if call is None:
             return ""
+        if call.origin == "from an earlier try":
+            return f"{visible(call.position)} ({words.source(call)})"
         if call.source:
             return f"{visible(call.position)} (source: {visible(call.source)})"
         return visible(call.position)

@@ -109,7 +109,7 @@ class _NewFork:
             where = {"at": point.position, "place": originals.place_of_call(point), "change": codec.digest(value)}
             fork = fork.model_copy(update=where)
         fork = fork.model_copy(update={"instructions": self._instructions(point)})
-        frozen = originals.original_of(list(histories.values()), point, value, change.outdated)
+        frozen = originals.original_of(list(histories.values()), point, value)
         redacted = redactions_of(self._core.redactor, "the fork's change", changes)
         return fork, frozen.model_dump_json(exclude_defaults=True).encode(), redacted
 

@@ -8,7 +8,7 @@ from typing import cast
 
 from agentbook.base.codec import schemas
 from agentbook.base.errors import OperationRejected, UsageError
-from agentbook.book import Book, Run
+from agentbook.book import Book, Run, tries
 from agentbook.book.commands import operations
 from agentbook.book.commands.options import ResumeFilters
 from agentbook.book.commands.typed_answers import current_user, json_or_text
@@ -66,6 +66,8 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
             change = _text(message, "ruling")
             steps = await _steps(run, subject, since, change)
             await operations.override(book.core, run.id, change, steps, by)
+        case "dismiss":
+            await tries.dismiss(book.core.connection, run.id, _text(message, "source"))
         case "raise":
             await operations.resume(book.core, run.id, {subject: _nonempty(text)}, remote=by is not None)
         case "resume":

@@ -23,6 +23,7 @@ from agentbook.base.errors import AgentbookError, JournalError
 from agentbook.book import Book
 from agentbook.book.live.run_state import POLL_SECONDS, HolderProbe, Idleness, SnapshotCache
 from agentbook.book.live.sub_agents import SubAgents
+from agentbook.book.live.try_reader import TryReader
 from agentbook.book.reading.live_facts import asks_of, facts, inputs_of
 from agentbook.durable.journal.payloads import filled_to_show, references
 from agentbook.durable.journal.records import Record, decode
@@ -35,6 +36,7 @@ from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.streams import JOURNAL
 from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.display import Chat
+from agentbook.views.chat.exchanges import as_try
 from agentbook.views.chat.transcript import Drafts, Transcript, chat_of
 from agentbook.views.chat.types import Ask, Draft, InputStatus
 from agentbook.views.messages import Message as ViewMessage
@@ -90,7 +92,7 @@ class LiveRun:
         self._took = (0.0, 0.0)
         self._snapshot = SnapshotCache(book.core.connection, run)
         self._probe = HolderProbe(book.core.connection, self.records, self._changed.set)
-        book.core.refusals.listen(run, self._refused)
+        book.core.refusals.listen(run, self.wake)
 
     def show(self, view: LiveView) -> None:
         if view not in self._views:
@@ -151,12 +153,13 @@ class LiveRun:
         self._changed.set()
 
     def close(self) -> None:
-        self.book.core.refusals.forget(self.run, self._refused)
+        self.book.core.refusals.forget(self.run, self.wake)
         if self._following is not None:
             self._following.cancel()
 
-    def _refused(self) -> None:
-        """Refresh the views when a fenced holder wakes up, which can happen even after the run has ended."""
+    def wake(self) -> None:
+        """Refresh the views even if the run has ended: a fenced holder has woken up, or its tries have changed."""
+        self._snapshot.forget()
         self._idle.report_again()
         self._changed.set()
         self._follow()
@@ -313,7 +316,8 @@ class LiveRun:
             self._idle.update(
                 run.status, next(reversed(self.records), 0), lost=calm and (known.no_holder or known.silent)
             )
-        return not (run.ended and complete and len(views) == len(self._views))
+        is_final = run.ended and complete and len(views) == len(self._views)
+        return not is_final or self._changed.is_set()
 
     def _build(self, known: RunFacts, views: Sequence[LiveView]) -> tuple[Timeline, float]:
         started = time.thread_time()
@@ -428,10 +432,11 @@ class LiveTimeline(LiveView):
 
 
 class LiveChat(LiveView):
-    """The live chat of a run."""
+    """The live chat of a run. Unless it is `with_tries`, it shows nothing that comes from another try."""
 
-    def __init__(self, live: LiveRun) -> None:
+    def __init__(self, live: LiveRun, *, with_tries: bool = True) -> None:
         super().__init__(live)
+        self._with_tries = with_tries
         self.chat = Chat(Head(live.run, None, "unknown", "unknown", "chat"), ())
         self._prepared = self.chat
         self._transcript = Transcript(live.history)
@@ -446,6 +451,11 @@ class LiveChat(LiveView):
         self._polled = 0.0
         self._seen: RunSnapshot | None = None
         self._pending: tuple[list[InputStatus], list[Ask]] = ([], [])
+        self._tries = TryReader(live.book.core.connection)
+
+    def reread_tries(self) -> None:
+        """Look for other tries again at the next refresh."""
+        self._tries.forget_others()
 
     def troubled(self) -> list[ViewMessage]:
         return self._update(self.chat)
@@ -502,7 +512,8 @@ class LiveChat(LiveView):
 
     def prepare(self, facts: RunFacts, timeline: Timeline) -> None:
         facts = replace(facts, input=self._input or facts.input)
-        self._prepared = chat_of(self._transcript, timeline, facts, *self._pending)
+        chat = chat_of(self._transcript, timeline, facts, *self._pending)
+        self._prepared = as_try(chat, self._tries.facts)
 
     def rebuild(self, timeline: Timeline) -> list[ViewMessage]:
         changed = self._update(self._prepared)
@@ -519,8 +530,10 @@ class LiveChat(LiveView):
             while self._large:
                 self._transcript.fill(await filled_to_show(self.live.book.core.connection, self._large[0]))
                 self._large.popleft()
+            if self._with_tries:
+                await self._tries.read(run)
         except AgentbookError as error:
-            log.debug("run %s: could not read a large value, will retry: %s", self.live.run, error)
+            log.debug("run %s: could not read a large value or another try, will retry: %s", self.live.run, error)
 
     async def _load_pending(self, run: RunSnapshot) -> None:
         now = time.monotonic()

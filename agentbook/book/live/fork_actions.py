@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
@@ -13,6 +13,7 @@ from agentbook.agents.worker.forks import ForkChange, fork_id
 from agentbook.agents.worker.originals import check_point
 from agentbook.base import codec
 from agentbook.base.errors import UsageError
+from agentbook.base.ids import try_number
 from agentbook.book import Run
 from agentbook.book.forks import forking
 from agentbook.book.forks.compare import Comparison, compare_named
@@ -20,8 +21,10 @@ from agentbook.book.live.chat_actions import parse_json
 from agentbook.durable.journal.payloads import unspilled
 from agentbook.durable.runs import storage
 from agentbook.history.calls import Call
+from agentbook.history.exchanges import by_message, counterpart
 from agentbook.models.messages import Image
 from agentbook.models.plain_values import as_json, of_stored, without_images
+from agentbook.views.card import Frame
 from agentbook.views.chat import forms
 from agentbook.views.messages import Message, to_json
 
@@ -75,16 +78,30 @@ async def edit_or_fork(run: Run, message: Mapping[str, object], by: str | None =
     return {**done, "run": change.run_id}
 
 
-async def compare_tries(run: Run, original: str | None, tries: Sequence[str] = ()) -> Comparison:
-    """Compare a fork with its original, and any other try with the one before it (the first with the second)."""
-    if original is not None:
-        named = {"Original": original, "Fork": run.id}
-    elif len(tries) > 1:
-        number = max(tries.index(run.id), 1)
-        named = {f"Try {number}": tries[number - 1], f"Try {number + 1}": tries[number]}
-    else:
+async def compare_with_other(run: Run, frame: Frame, message: str | None = None) -> Comparison:
+    """Compare a fork with its original, or a try with the one before it (the first with the next).
+
+    Of two tries, only the answers to `message` are compared, if both have one.
+    """
+    if frame.original is not None:
+        return await asyncio.to_thread(compare_named, {"Original": Run(run.book, frame.original), "Fork": run})
+    other = frame.tries and (frame.tries.previous or frame.tries.next)
+    if not other:
         raise UsageError(f"Run {run.id} has no other try to compare it with.")
-    return await asyncio.to_thread(compare_named, {label: Run(run.book, name) for label, name in named.items()})
+    other_message = await message_in(Run(run.book, other), run, message)
+    messages: dict[str, str] = {}
+    if message is not None and other_message is not None:
+        messages = {run.id: message, other: other_message}
+    named = {f"Try {try_number(id_)}": Run(run.book, id_) for id_ in sorted([run.id, other], key=try_number)}
+    return await asyncio.to_thread(compare_named, named, messages)
+
+
+async def message_in(other: Run, run: Run, message: str | None) -> str | None:
+    """Return the message of another try that stands for a `message` of `run`; None if it has none."""
+    if message is None:
+        return None
+    own = by_message(await asyncio.to_thread(run.calls))
+    return counterpart(message, own, by_message(await asyncio.to_thread(other.calls)))
 
 
 def _form(editable: _Editable) -> Message:

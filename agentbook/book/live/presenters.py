@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from agentbook.agents.worker.try_ledger import code_of
 from agentbook.base import system
 from agentbook.base.errors import JournalUnavailable
 from agentbook.book import Book, Run
@@ -19,6 +20,7 @@ from agentbook.book.live.book_follower import LiveRuns
 from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline, LiveView
 from agentbook.book.live.graph_presenter import GraphPresenter
 from agentbook.book.live.timeline_presenter import TimelinePresenter
+from agentbook.history.calls import Call
 from agentbook.views import dashboard
 from agentbook.views.card import Frame
 from agentbook.views.chat import display as chat_display
@@ -38,10 +40,10 @@ Send = Callable[[Message], None]
 class RunViews:
     """The live views of one run. A view does no work until it is displayed."""
 
-    def __init__(self, book: Book, run: str) -> None:
+    def __init__(self, book: Book, run: str, *, with_tries: bool = True) -> None:
         self.live = LiveRun(book, run)
         self.timeline = LiveTimeline(self.live)
-        self.chat = LiveChat(self.live)
+        self.chat = LiveChat(self.live, with_tries=with_tries)
 
     def close(self) -> None:
         self.live.close()
@@ -69,11 +71,19 @@ class CardPresenter:
     Args:
         frame: returns the chat's frame as this card shows it.
         message: the request id of the message whose exchange the card shows; None for the whole chat.
+        runs_again: whether the card's owner handles ``run_again``, which needs the agent's code.
     """
 
     def __init__(
-        self, send: Send, views: RunViews, frame: Callable[[], Frame] | None = None, message: str | None = None
+        self,
+        send: Send,
+        views: RunViews,
+        frame: Callable[[], Frame] | None = None,
+        message: str | None = None,
+        *,
+        runs_again: bool = False,
     ) -> None:
+        self._runs_again = runs_again
         self._message = message
         self._exchange = exchange_of(views.chat.chat, message)
         self._send = send
@@ -138,11 +148,21 @@ class CardPresenter:
         live = self._chat.live
         call = live.history.call_at(position)
         if call is not None:
-            return chat_display.panel(Panel(call, live.history.calls), request)
+            return chat_display.panel(Panel(call, live.history.calls), request) | self._again(call)
         for call in Run(live.book, live.run).calls():
             if call.position == position and call.parent:
-                return chat_display.panel(Panel(call, call.parent.children), request)
+                return chat_display.panel(Panel(call, call.parent.children), request) | self._again(call)
         return {"type": "error", "id": request, "message": "This call is not recorded yet."}
+
+    def _again(self, call: Call) -> Message:
+        """Return the field with which a panel offers "Run it again", if the call can be run again here."""
+        tries = self._chat.chat.tries
+        is_reused = call.is_copied and call.kind in ("model", "tool", "step")
+        if not (self._runs_again and is_reused and tries and tries.is_newest):
+            return {}
+        code = code_of(call)
+        only_reads = call.replay != "unsafe" and (call.kind != "tool" or (code is not None and code.read_only))
+        return {"again": "read" if only_reads else "effect"}
 
     def _send_all(self, changes: list[Message]) -> None:
         for change in changes:

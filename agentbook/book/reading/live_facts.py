@@ -17,6 +17,7 @@ from agentbook import views
 from agentbook.agents.worker.forks import FOR_REAL
 from agentbook.agents.worker.interceptors import load_calls
 from agentbook.agents.worker.originals import Original
+from agentbook.agents.worker.tries import EARLIER_TRY
 from agentbook.base import codec
 from agentbook.base.codec import schemas
 from agentbook.base.halt_messages import how_to_resume
@@ -34,7 +35,7 @@ from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.stored_calls import with_positions
 from agentbook.jetstream.client.connection import Connection
 from agentbook.views.untrusted_text import prose, visible
-from agentbook.views.words import LARGE_INPUT, input_status, instant, still_waits
+from agentbook.views.words import HELD_BY_TRY, LARGE_INPUT, input_status, instant, still_waits
 
 if TYPE_CHECKING:
     from agentbook.views.chat.types import Ask, InputStatus
@@ -177,6 +178,8 @@ async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
         pretend=arguments is not None,
     )
     if run.fork is None:
+        if EARLIER_TRY in title:
+            return replace(ask, detail=f"{HELD_BY_TRY} {ask.detail}".strip())
         return ask
     original = (await load_calls(connection, run.run, run.fork.calls, Original)).input_like(
         waiting.subject, waiting.prompt

@@ -12,13 +12,12 @@ The HTML has no scripts and loads nothing. All text from models, tools and users
 | any request that fails | ``{type: "error", id, message}`` |
 
 The commands are those of `book/live/chat_actions.py`. A command for a halt carries its ``subject`` and ``since``, so
-that a duplicate cannot resolve the next halt. A cell's card also accepts ``new_run``, and ``show_try`` and
-``cancel_try`` with the ``run`` of one of the cell's tries. All its views then get a snapshot.
+that a duplicate cannot resolve the next halt. A notebook's card also accepts these, after which all its views get a
+snapshot of another run: ``show_try`` with the ``run`` of a try, ``show_newest``, ``show_original``, ``show_fork``, and
+``run_again`` with the ``position`` of a reused call. Only then does that call's panel have ``again``.
 
-The reply to ``compare_try`` has the ``comparison`` of that run with the card's, as HTML. The reply to ``edit`` has the
-``field`` of an entry's value, and the reply to ``fork`` has the fork's ``run``. The card then shows that fork, until
-``show_original``. If the frame is ``edited``, ``fork_edited`` and ``send_edited`` apply the changed message of the
-card's cell.
+The reply to ``compare`` has the ``comparison`` with the previous try or a fork's original, as HTML. The reply to
+``edit`` has the ``field`` of an entry's value, and the reply to ``fork`` has the fork's ``run``, which the card shows.
 
 Every view also receives an initial snapshot without an id, and idempotent updates:
 
@@ -44,12 +43,12 @@ from agentbook.base.notices import printable
 from agentbook.history.calls import Call
 from agentbook.views import markdown, words
 from agentbook.views.card import Frame
-from agentbook.views.cell_changes import CellFacts
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, InputStatus
 from agentbook.views.html import figure
 from agentbook.views.messages import Message, kept, to_json
 from agentbook.views.run_head import Head
+from agentbook.views.tries import TryFacts
 from agentbook.views.untrusted_text import clipped, visible
 from agentbook.views.words import plural
 
@@ -77,6 +76,7 @@ class Chat:
     asks: tuple[Ask, ...] = ()
     box: Box = field(default_factory=Box)
     frame: Frame = field(default_factory=Frame)
+    tries: TryFacts | None = field(default=None, compare=False)
 
     @property
     def entries(self) -> tuple[Entry, ...]:
@@ -121,15 +121,14 @@ def render_html(chat: Chat, tabs: Mapping[str, str] | None = None) -> str:
 
 
 def _html_top(frame: Frame) -> str:
-    cell = frame.cell or CellFacts()
     top = (
         f'<span class="ab-named"><b><bdi>{escape(frame.title)}</bdi></b> '
         f'<bdi class="ab-dim">{escape(frame.agent)}</bdi></span> '
     )
-    if cell.position:
-        top += f'<span class="ab-tries">{cell.position}</span> '
+    if frame.tries:
+        top += f'<span class="ab-tries">{frame.tries.position}</span> '
     top += f'<span class="ab-state ab-tone-{frame.tone}">● {escape(frame.state)}</span>'
-    return f'<div class="ab-top">{top}</div>{cell.html()}'
+    return f'<div class="ab-top">{top}</div>'
 
 
 def _html_news(frame: Frame, *, is_saved: bool) -> str:
@@ -140,9 +139,12 @@ def _html_news(frame: Frame, *, is_saved: bool) -> str:
         sentences.append(escape(frame.news))
     if is_saved and frame.ended is None and frame.tone != "ok":
         sentences.append(words.SAVED_BEFORE_END)
+    kind = "ab-news" if sentences else "ab-news ab-why"
+    if frame.tries and frame.tries.html:
+        sentences.append(frame.tries.html)
     if not sentences:
         return ""
-    return f'<div class="ab-news">{" ".join(sentences)}</div>'
+    return f'<div class="{kind}">{" ".join(sentences)}</div>'
 
 
 def _html_conversation(chat: Chat) -> str:
@@ -154,7 +156,8 @@ def _html_conversation(chat: Chat) -> str:
     parts += _html_entries(entries, _saved_panels(entries))
     parts += [_html_input(message) for message in chat.queue if message.unread]
     parts += [_html_ask(ask) for ask in chat.asks]
-    return f'<div class="ab-talk">{"".join(parts) or _NOTHING}</div>'
+    effects = chat.frame.tries.effects_html() if chat.frame.tries else ""
+    return f'<div class="ab-talk">{"".join(parts) or _NOTHING}</div>{effects}'
 
 
 def _saved_entries(chat: Chat) -> list[Entry]:
@@ -208,6 +211,8 @@ def _html_entry(entry: Entry, inline: str = "", panel: str = "") -> str:
     if entry.panel:
         summary = f'<summary class="ab-called-row">{_called(entry, entry.panel.call)}</summary>'
         row = f'<details class="ab-opens">{summary}{panel or "".join(_details(entry))}</details>'
+        if entry.remark:
+            row += f'<div class="ab-remark">{escape(entry.remark)}</div>'
         if inline:
             row += f'<div class="ab-inline">{inline}</div>'
         return f'<div class="{kind}">{row}</div>'
@@ -291,7 +296,7 @@ def _html_ask(ask: Ask) -> str:
     choices = " · ".join(label for label, _ in ask.choices)
     more = "".join(_lines(text) for text in (ask.detail, choices) if text)
     title = ask.html or f'<b class="ab-text">{escape(ask.title)}</b>'
-    return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{more}</div>'
+    return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{ask.difference or ""}{more}</div>'
 
 
 def _html_input(message: InputStatus) -> str:
@@ -302,12 +307,13 @@ def _html_input(message: InputStatus) -> str:
 def render_text(chat: Chat) -> str:
     """Render a chat as text: the newest entries, the pending requests, and the unread messages."""
     head = chat.head
-    cell = chat.frame.cell or CellFacts()
-    lines = [words.joined(chat.frame.title, head.agent, cell.position, head.headline, head.check)]
-    lines += cell.lines()
+    tries = chat.frame.tries
+    lines = [words.joined(chat.frame.title, head.agent, tries.position if tries else None, head.headline, head.check)]
     news = f"{chat.frame.lead} {chat.frame.news}".strip()
     if news:
         lines.append(news)
+    if tries:
+        lines += tries.lines()
     hidden = len(chat.entries) - SHOWN
     if hidden > 0:
         lines += ["", f"… {plural(hidden, 'earlier message')} …"]
@@ -317,6 +323,8 @@ def render_text(chat: Chat) -> str:
             lines += ["", *_text_entry(entry)]
     for ask in chat.asks:
         lines += ["", *_text_ask(ask)]
+    if tries:
+        lines += tries.effect_lines()
     waiting = [queued for queued in chat.queue if queued.open or queued.state == "refused"]
     if waiting:
         lines += ["", "not read yet:"]
@@ -340,6 +348,8 @@ def _text_entry(entry: Entry) -> Iterator[str]:
                 yield f"      with {_one_line(entry.arguments or '')}"
             if entry.result is not None:
                 yield f"      → {_one_line(entry.result)}"
+            if entry.remark:
+                yield f"      {entry.remark}"
         case "note" | "handover":
             yield f"── {entry.text}{past}".replace("\n", "\n    │ ")
         case _:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from agentbook.base import ids
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.views import words
 from agentbook.views.chat.display import Chat
-from agentbook.views.chat.types import Box, Entry
+from agentbook.views.chat.types import Ask, Box, Entry
+from agentbook.views.tables import approval
+from agentbook.views.tries import TryFacts
 
 OPENING = ids.OPENING
 """Stands for the request id of a run's input, which has none."""
@@ -27,6 +29,50 @@ def exchange_of(chat: Chat, message: str | None) -> Exchange:
     """Return the exchange of the message with this request id. For None, return the whole chat."""
     if message is None:
         return Exchange(chat, is_current=True)
+    exchange = _exchange_of(chat, message)
+    return replace(exchange, chat=_with_note(exchange.chat, message))
+
+
+def as_try(chat: Chat, facts: TryFacts | None) -> Chat:
+    """Add to the whole chat of a run what is known about its cell's other tries."""
+    if facts is None:
+        return chat
+    # A sub-agent's calls have no rows, so the row of the sub-agent speaks for them.
+    edited = {position.partition("/")[0]: name for position, name in facts.edited.items()} | dict(facts.edited)
+    rows = tuple(_with_reuse(entry, edited, facts.reused_within) for entry in chat.rows)
+    asks = tuple(_with_difference(ask, facts) for ask in chat.asks)
+    box = chat.box if facts.is_newest else Box()
+    return _with_note(replace(chat, rows=rows, asks=asks, box=box, tries=facts), None)
+
+
+def _with_reuse(entry: Entry, edited: Mapping[str, str], reused_within: Mapping[str, int]) -> Entry:
+    if entry.kind != "call" or entry.position is None:
+        return entry
+    if entry.position in edited:
+        entry = replace(entry, remark=words.edited_effect(edited[entry.position]))
+    if entry.position in reused_within:
+        reused = f"↺ {words.plural(reused_within[entry.position], 'call')} reused"
+        entry = replace(entry, note=words.joined(reused, entry.note))
+    return entry
+
+
+def _with_difference(ask: Ask, facts: TryFacts) -> Ask:
+    if ask.kind != "approval" or ask.subject not in facts.held:
+        return ask
+    difference = facts.held[ask.subject]
+    # Between the arguments of a long call, the earlier call would read as one of them.
+    rows = [row for row in ask.title.split("\n") if row.strip() != difference.reason]
+    return replace(ask, html=approval("\n".join(rows)), difference=difference.html())
+
+
+def _with_note(chat: Chat, message: str | None) -> Chat:
+    if chat.tries is None:
+        return chat
+    is_idle = chat.frame.tone != "busy" and not chat.asks
+    return replace(chat, frame=replace(chat.frame, tries=chat.tries.note(message, is_idle=is_idle)))
+
+
+def _exchange_of(chat: Chat, message: str) -> Exchange:
     rows = chat.rows
     start = 0
     if message != OPENING:
@@ -75,7 +121,6 @@ def _inactive(chat: Chat, state: str, tone: words.Tone, summary: str = "") -> Ex
         summary=summary,
         stop=False,
         cancel=False,
-        halted=False,
     )
     head = replace(chat.head, headline=state)
     return Exchange(replace(chat, head=head, frame=frame, asks=(), box=Box()), is_current=False)

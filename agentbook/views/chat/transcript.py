@@ -177,7 +177,7 @@ def _asked_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry,
 
 def _box(facts: RunFacts, asks: Sequence[Ask]) -> Box:
     status = facts.status
-    if status is None or not facts.listens:
+    if status is None or not facts.listens or facts.replaced:
         return Box()
     if status not in TERMINAL and any(ask.kind in ("question", "approval", "halt") for ask in asks):
         return Box("steer", words.BOX_HALTED, second=True, only_if_typed=True)
@@ -610,7 +610,7 @@ def _ending(call: Call, origin: Origin) -> tuple[EntryTone, str]:
     if origin in ("supplied", "skipped"):
         return tone, words.joined(note, words.source(call))
     if origin != "ran":
-        return tone, note
+        return tone, words.origin(call, origin)
     if call.status == "failed":
         return "bad", "✗ failed"
     last = call.events[-1]

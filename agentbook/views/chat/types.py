@@ -41,6 +41,7 @@ class Entry:
         error: a call's error, with the line of user code that raised it.
         asked: whether an `Ask` or a later entry already shows the same text.
         attachments: the HTML of the tables and images in a message or an answer.
+        remark: a sentence below a call's row.
         request: the request id of a steer or follow-up.
         panel: the details of a call or model request, which a live card loads on demand.
     """
@@ -64,6 +65,7 @@ class Entry:
     error: str | None = None
     asked: bool = False
     attachments: str | None = None
+    remark: str | None = None
     request: str | None = None
     panel: Panel | None = field(default=None, compare=False, repr=False)
 
@@ -107,6 +109,7 @@ class Ask:
         fields: the arguments that an approval may change.
         pretend: whether an approval may supply the call's result.
         held: for a call that a fork holds, the text that replaces `title`; empty if `title` is shown.
+        difference: for a call that a try holds, the HTML that compares it with an earlier call.
         html: the `title` of an approval or a mismatch, with one element for each line.
     """
 
@@ -121,10 +124,11 @@ class Ask:
     fields: tuple[FormField, ...] | None = None
     pretend: bool = False
     held: Pieces | None = None
-    html: str | None = field(init=False, default=None)
+    difference: str | None = None
+    html: str | None = None
 
     def __post_init__(self) -> None:
-        if self.kind in ("approval", "mismatch"):
+        if self.html is None and self.kind in ("approval", "mismatch"):
             object.__setattr__(self, "html", approval(self.title))
 
 

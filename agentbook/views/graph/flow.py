@@ -254,7 +254,7 @@ def _call_item(call: Call, *, no_holder: bool = False) -> Item:
     if call.kind == "question" and call.status == "open":
         item.states.append("not answered")
     elif origin != "ran":
-        item.states.append(f"{word.sign} {origin}")
+        item.states.append(words.origin(call, origin))
     if call.status in ("failed", "unanswered") and origin not in ("stopped", "skipped"):
         item.states.append(call.status)
         item.tone = "bad"

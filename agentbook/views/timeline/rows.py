@@ -166,12 +166,12 @@ def _origin(call: Call, origin: Origin) -> Mark:
         return Mark("∅ no answer")
     if origin == "ran" and call.status == "failed":
         return Mark(f"{word.sign} ran, failed", "bad")
-    return Mark(f"{word.sign} {origin}", word.tone)
+    return Mark(words.origin(call, origin), word.tone)
 
 
 def _notes(call: Call) -> Iterator[Mark]:
     source = words.source(call)
-    if source:
+    if source and "from an earlier try" not in call.origins.values():  # that origin names its source
         yield Mark(source)
     for event in call.events:
         record = event.record

@@ -386,7 +386,7 @@ def test_a_saved_copy_keeps_the_newest_pictures_once_and_within_its_limit() -> N
 def test_recorded_result_notice_disappears_once_something_runs() -> None:
     def news(status, cell_ran):
         frame = build(many_turns(1).records, replace(FACTS, status=status)).frame
-        return for_execution(frame, "finished", cell_ran, tab="chat", new_run=True).news
+        return for_execution(frame, "finished", cell_ran, tab="chat").news
 
     assert news("completed", "2027-01-01T00:00:00Z").startswith("This is the recorded result")
     assert news("running", "2027-01-01T00:00:00Z") == news("completed", "2025-01-01T00:00:00Z") == ""

@@ -13,7 +13,6 @@ from support.processes import wait_until
 from agentbook import Agent, AgentbookWarning, Task, sub_agent, tool, workflow
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.models.provider import ProviderModel
-from agentbook.views.cell_changes import changes_between
 
 pytestmark = [pytest.mark.anyio]
 
@@ -214,7 +213,7 @@ def test_a_changed_tool_is_named(library):
         return 2
 
     changed = provenance_of(clerk(count, look)).changes(before)
-    assert [change.part for change in changes_between(changed.split(", "), {}, {})] == ["tool look"]
+    assert changed == "tool look"
     assert provenance_of(clerk(count)).changes(before) == "tools"
 
 

@@ -1,0 +1,29 @@
+"""Groups the calls of a conversation by the notebook cell whose message they answer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from agentbook.base.ids import CELL_REQUEST, OPENING
+from agentbook.history.calls import Call
+
+Exchanges = dict[str, list[Call]]
+"""Calls in order, by the request id of a cell's follow-up, which is the first of them, or by `OPENING`."""
+
+
+def by_message(calls: Iterable[Call]) -> Exchanges:
+    exchanges: Exchanges = {OPENING: []}
+    message = OPENING
+    for call in calls:
+        is_follow_up = call.kind == "input" and call.name == "follow_up" and call.parent is None
+        if is_follow_up and call.key.startswith(CELL_REQUEST):
+            message = call.key
+        exchanges.setdefault(message, []).append(call)
+    return exchanges
+
+
+def counterpart(message: str, own: Exchanges, other: Exchanges) -> str | None:
+    """Return the message of another try that stands for one of `own`: the same one, or else the one in its place."""
+    if message in other:
+        return message
+    return dict(zip(own, other, strict=False)).get(message)

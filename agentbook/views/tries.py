@@ -1,0 +1,274 @@
+"""What a card says about a try: its place among the others, why it ran, and what only other tries have done.
+
+`book/live/try_reader.py` reads the `TryFacts` of a run. Each card shows the `TryNote` of its own exchange.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from html import escape
+from itertools import starmap
+from typing import Literal
+
+from agentbook.base.ids import OPENING, try_number
+from agentbook.durable.runs.snapshots import Why
+from agentbook.views.comparison import Pair, in_html, in_text, marks
+from agentbook.views.untrusted_text import visible
+from agentbook.views.words import plural
+
+_OTHER_EFFECTS = "Only other tries made these calls. Nothing was undone."
+_OUTCOMES = {"returned": "", "failed": " (failed)", "unknown": " (outcome unknown)"}
+
+_MOST_PARTS = 4
+_MOST_EFFECTS = 20
+_UNFOLDED = 240  # characters of a word diff
+
+_CAUSES: dict[Why, str] = {
+    "run again": "you asked to run a call again",
+    "afresh": "you asked to start afresh",
+    "purged": "the previous try was purged",
+    "replaced": "the previous try was ended before it had answered",
+}
+_EARLIER_MESSAGE = "an earlier message"
+_SUBJECTS: dict[Why, str] = {"message": "the message", "agent": "the agent", "options": "the run's options"}
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """A text that differs between two tries, such as the ``instructions``. `pieces` are its `marks`."""
+
+    part: str
+    pieces: tuple[tuple[str, str], ...]
+
+    def text(self) -> str:
+        difference = "".join(starmap(in_text, self.pieces))
+        return f"{self.part}: {' '.join(difference.split())}"
+
+    def html(self) -> str:
+        difference = "".join(starmap(in_html, self.pieces))
+        return f'<div class="ab-change"><bdi>{escape(self.part)}</bdi> <bdi>{difference}</bdi></div>'
+
+
+def changes_between(before: Mapping[str, str], after: Mapping[str, str]) -> tuple[Change, ...]:
+    """Return the word diff of each labelled text that differs."""
+    pairs = (Pair(label, before.get(label), after.get(label)) for label in {**before, **after})
+    return tuple(Change(visible(pair.label, 80), tuple(marks(pair))) for pair in pairs if not pair.same)
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """How the arguments of a held call differ from those of an earlier call of its tool.
+
+    Attributes:
+        maker: the try or fork that has made the earlier call, in words.
+        reason: the sentence of the approval's prompt that names the earlier call, if it names no other.
+    """
+
+    name: str
+    maker: str
+    reason: str
+    changes: tuple[Change, ...]
+
+    def html(self) -> str:
+        arguments = "other arguments:" if self.changes else "the same arguments."
+        caption = f"{self.maker.capitalize()} has already called {visible(self.name, 60)}, with {arguments}"
+        rows = "".join(change.html() for change in self.changes)
+        return f'<div class="ab-difference"><b>{escape(caption)}</b>{rows}</div>'
+
+
+@dataclass(frozen=True, slots=True)
+class Effect:
+    """An effect that only another try has made.
+
+    Attributes:
+        source: its `Call.source`, by which it is dismissed.
+        where: the try or fork that has made it, in words.
+        message: the message of this try in whose place it was made; None if this try has not come that far.
+    """
+
+    source: str
+    call: str
+    where: str
+    message: str | None = field(compare=False)
+
+    @classmethod
+    def of(
+        cls, source: str, label: str, maker: str, outcome: Literal["returned", "failed", "unknown"], message: str | None
+    ) -> Effect:
+        return cls(source, visible(label, 240), f"In {maker}{_OUTCOMES[outcome]}:", message)
+
+
+@dataclass(frozen=True, slots=True)
+class TryNote:
+    """What one card shows about its try.
+
+    Attributes:
+        previous: the id of the nearest earlier try that is not purged. `next` is that of the nearest later one.
+        is_outdated: whether a later try has taken the place of what this card shows.
+        reasons: why the card's exchange was answered again, as in `Try.changes`; empty if it was not.
+        is_recorded: whether the try had ended before the card's cell was executed.
+        html: the sentences and the word diff.
+    """
+
+    number: int
+    count: int
+    previous: str | None = None
+    next: str | None = None
+    newest: str | None = None
+    compare: str | None = None
+    is_outdated: bool = False
+    effects: tuple[Effect, ...] = ()
+    more_effects: int = 0
+    reasons: tuple[str, ...] = field(default=(), compare=False)
+    reused: int = field(default=0, compare=False)
+    changes: tuple[Change, ...] = field(default=(), compare=False)
+    is_recorded: bool = field(default=False, compare=False)
+    html: str = field(init=False, default="")
+
+    def __post_init__(self) -> None:
+        pieces = self._sentences().split("\0")
+        shown = "".join(f"<code>{escape(text)}</code>" if at % 2 else escape(text) for at, text in enumerate(pieces))
+        object.__setattr__(self, "html", shown + self._html_changes())
+
+    @property
+    def position(self) -> str:
+        return f"try {self.number} of {self.count}"
+
+    def _sentences(self) -> str:
+        """Return the note's line. Each name from the code stands between two null characters."""
+        if self.is_outdated:
+            return f"This is an earlier try. The newest is try {self.count}."
+        sentences: list[str] = []
+        if self.reasons:
+            ran = f"Try {self.number} ran" if self.is_recorded else "Ran again"
+            sentences.append(f"{ran} because {_because(self.reasons)}.")
+        if self.reused and not self.is_recorded:
+            verb = "was" if self.reused == 1 else "were"
+            sentences.append(f"{plural(self.reused, 'call')} {verb} reused.")
+        return " ".join(sentences)
+
+    def _html_changes(self) -> str:
+        rows = "".join(change.html() for change in self.changes)
+        if sum(len(change.text()) for change in self.changes) <= _UNFOLDED:
+            return rows
+        return f'<details class="ab-changes"><summary>What changed</summary>{rows}</details>'
+
+    def lines(self) -> Iterator[str]:
+        """Yield the note as text, with changes marked as by ``git diff --word-diff``."""
+        sentences = self._sentences().replace("\0", "`")
+        if sentences:
+            yield sentences
+        yield from (f"    {change.text()}" for change in self.changes)
+
+    def effect_lines(self) -> Iterator[str]:
+        if self.effects:
+            yield from ("", _OTHER_EFFECTS)
+        yield from (f"    {effect.where} {effect.call}" for effect in self.effects)
+        if self.more_effects:
+            yield f"    and {self.more_effects:,} more"
+
+    def effects_html(self) -> str:
+        if not self.effects:
+            return ""
+        rows = [f"{escape(effect.where)} <code><bdi>{escape(effect.call)}</bdi></code>" for effect in self.effects]
+        if self.more_effects:
+            rows.append(f"and {self.more_effects:,} more")
+        listed = "".join(f'<div class="ab-effect"><span>{row}</span></div>' for row in rows)
+        return f'<div class="ab-effects">{_OTHER_EFFECTS}{listed}</div>'
+
+
+def _because(reasons: Sequence[str]) -> str:
+    clauses = [cause for why, cause in _CAUSES.items() if why in reasons]
+    parts = [_subject(reason) for reason in reasons if reason not in _CAUSES]
+    if len(parts) > _MOST_PARTS:
+        parts[_MOST_PARTS - 1 :] = [f"{len(parts) - _MOST_PARTS + 1} other parts"]
+    if len(parts) > 1:
+        parts[-2:] = [f"{parts[-2]} and {parts[-1]}"]
+    if parts:
+        clauses.append(f"{', '.join(parts)} changed")
+    return ", and ".join(clauses)
+
+
+def _subject(reason: str) -> str:
+    if reason in _SUBJECTS:
+        return _SUBJECTS[reason]
+    if reason == _EARLIER_MESSAGE:
+        return reason
+    kind, _, name = visible(reason, 80).partition(" ")
+    if kind in ("tool", "variable") and name:
+        return f"the {kind} \0{name}\0"
+    if "_" in kind:
+        return f"\0{visible(reason, 80)}\0"
+    return f"the {visible(reason, 80)}"
+
+
+@dataclass(frozen=True, slots=True)
+class TryFacts:
+    """A try among the others of its cell. A message is named by its request id, and the run's input by `OPENING`.
+
+    Attributes:
+        previous: the id of the nearest earlier try that is not purged. `next` is that of the nearest later one.
+        kept_later: the messages whose answers all later tries have taken over, because they start after them.
+        reasons: the try's `Try.changes`.
+        start: the message at which the try starts. It has copied the answers to those that are `kept`.
+        known: the messages that the previous try has read too.
+        changes: how the `start` message, and the request that read it, differ from those of the previous try.
+        reused: the number of reused calls, by message.
+        reused_within: the number of reused calls of each sub-agent, by the position of the call that started it.
+        edited: the names of reused effects whose tools have been edited since, by position.
+        held: how a call that waits for approval differs from an earlier one, by its key.
+    """
+
+    run: str
+    newest: str
+    previous: str | None = None
+    next: str | None = None
+    kept_later: frozenset[str] = frozenset()
+    reasons: tuple[str, ...] = ()
+    start: str = OPENING
+    kept: frozenset[str] = frozenset()
+    known: frozenset[str] = frozenset()
+    changes: tuple[Change, ...] = ()
+    reused: Mapping[str, int] = field(default_factory=dict[str, int])
+    reused_within: Mapping[str, int] = field(default_factory=dict[str, int])
+    effects: tuple[Effect, ...] = ()
+    edited: Mapping[str, str] = field(default_factory=dict[str, str])
+    held: Mapping[str, Difference] = field(default_factory=dict[str, Difference])
+
+    @property
+    def is_newest(self) -> bool:
+        return self.run == self.newest
+
+    def note(self, message: str | None, *, is_idle: bool) -> TryNote:
+        """Return the note for the exchange of a message, or for the whole conversation.
+
+        Only the newest try lists effects, and only once the exchange is idle: until then, it may still match them.
+        """
+        is_outdated = not self.is_newest and message not in self.kept_later
+        other = self.previous or self.next
+        effects = [effect for effect in self.effects if message in (None, effect.message)]
+        if not (self.is_newest and is_idle):
+            effects = []
+        has_changes = message in (None, self.start) and not is_outdated
+        return TryNote(
+            number=try_number(self.run),
+            count=try_number(self.newest),
+            previous=self.previous,
+            next=self.next,
+            newest=self.newest,
+            compare=other and f"Compare with try {try_number(other)}",
+            is_outdated=is_outdated,
+            effects=tuple(effects[:_MOST_EFFECTS]),
+            more_effects=len(effects[_MOST_EFFECTS:]),
+            reasons=self._reasons_for(message),
+            reused=sum(count for id_, count in self.reused.items() if message in (None, id_)),
+            changes=self.changes if has_changes else (),
+        )
+
+    def _reasons_for(self, message: str | None) -> tuple[str, ...]:
+        if message in (None, self.start):
+            return self.reasons
+        if message in self.kept or message not in self.known:
+            return ()
+        return tuple(_EARLIER_MESSAGE if reason == "message" else reason for reason in self.reasons)

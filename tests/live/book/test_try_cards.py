@@ -1,0 +1,190 @@
+"""What the card of a try says: why it ran, what it has reused, and what only other tries have done."""
+
+from typing import get_args
+
+import pytest
+from support import planned_agents
+from support.deadlines import DEADLINE
+from support.planned_agents import edited_mail, edited_read, planned_agent
+from support.processes import wait_until
+
+from agentbook.base.ids import CELL_REQUEST, OPENING
+from agentbook.book import tries
+from agentbook.book.live.chat_actions import act
+from agentbook.book.live.fork_actions import compare_with_other
+from agentbook.book.live.presenters import RunViews, read_now
+from agentbook.book.starting import Starter
+from agentbook.durable.runs.snapshots import Why
+from agentbook.views.chat.display import render_html
+from agentbook.views.chat.exchanges import exchange_of
+from agentbook.views.tries import TryNote
+
+
+@pytest.fixture
+def book(new_book):
+    planned_agents.reset()
+    return new_book()
+
+
+def answered(book, agent, text="go", **options):
+    run = book.start(agent, text, cell="ask", **options)
+    run.wait(DEADLINE)
+    return run
+
+
+def follow_up(run, text):
+    run.follow_up(text, request_id=CELL_REQUEST + text)
+    run.wait(DEADLINE)
+
+
+def card(run, message=None):
+    async def read():
+        views = RunViews(run.book, run.id)
+        await read_now(views.timeline, views.chat)
+        views.close()
+        return exchange_of(views.chat.chat, message).chat
+
+    return run.book.core.service.call(read)
+
+
+def compared(run, message=None):
+    return repr(run.book.core.service.call(compare_with_other, run, card(run, message).frame, message))
+
+
+def test_a_try_says_why_it_ran_and_where_each_reused_call_comes_from(book):
+    first = answered(book, planned_agent("mail a", "read"))
+    assert card(first).frame.tries is None
+
+    second = answered(book, planned_agent("mail a", "read", read=edited_read))
+
+    head, why, *_ = str(card(second)).splitlines()
+    assert "try 2 of 2" in head
+    assert why == "Ran again because the tool `read` changed. 3 calls were reused."
+    assert "1.1 mail unsafe · ↺ from try 1" in str(card(second))
+    assert "↺ from try 1" in str(second.timeline)
+    assert "↺ from try 1" in second.graph().to_html()
+    assert second.calls().find("mail").origin == "from an earlier try"
+    assert "2.1 (from try 1)" not in compared(second)
+    assert "{+the fix+}" in compared(second)
+    assert "This is an earlier try. The newest is try 2." in str(card(first))
+
+
+@pytest.mark.parametrize(
+    ("reasons", "because"),
+    [
+        (["message", "instructions"], "the message and the instructions changed"),
+        (["run again", "variable LIMIT"], "you asked to run a call again, and the variable `LIMIT` changed"),
+        (["model", *(f"tool {name}" for name in "abcd")], "the model, the tool `a`, the tool `b` and 2 other parts"),
+    ],
+)
+def test_several_reasons_make_one_sentence(reasons, because):
+    assert because in next(TryNote(2, 2, reasons=tuple(reasons)).lines())
+
+
+def test_every_reason_has_its_own_words():
+    worded = [why for why in get_args(Why) if f"the {why} changed" not in TryNote(2, 2, reasons=(why,)).html]
+    assert set(get_args(Why)) - set(worded) == {"message", "agent"}
+
+
+def test_the_word_diff_and_the_arrows_skip_a_purged_try(book):
+    answered(book, planned_agent("read", style="Be brief."), "at 10:15")
+    answered(book, planned_agent("read", style="Be long."), "at 10:16")
+    third = answered(book, planned_agent("read", style="Be kind."), "at 10:17")
+    book.purge("ask--try2")
+
+    shown = card(third)
+
+    assert (shown.frame.tries.previous, shown.frame.tries.compare) == ("ask", "Compare with try 1")
+    assert "    message: at 10:[-15-]{+17+}\n    instructions: Be [-brief-]{+kind+}." in str(shown)
+
+
+def test_an_edited_effect_says_that_it_keeps_its_result(book):
+    answered(book, planned_agent("mail a"))
+
+    second = answered(book, planned_agent("mail a", mail=edited_mail))
+
+    assert "mail was edited since, but keeps its old result" in str(card(second))
+    assert "read_only=True" in render_html(card(second))
+
+
+def test_a_held_call_is_compared_with_the_earlier_one_which_is_listed_until_it_is_dismissed(book):
+    answered(book, planned_agent("mail to Ada"))
+    second = book.start(planned_agent("mail to Bob"), "go", cell="ask")
+    (held,) = second.pending(DEADLINE)
+
+    waiting = card(second)
+    assert "to <del>Ada</del><ins>Bob</ins>" in waiting.asks[0].difference
+    assert waiting.frame.tries.effects == ()
+
+    second.approve(held.subject)
+    second.wait(DEADLINE)
+    assert 'Nothing was undone.\n    In try 1: mail(text="to Ada")' in str(card(second))
+
+    book.core.service.call(act, second, {"type": "dismiss", "source": "ask#1.1"})
+    assert card(second).frame.tries.effects == ()
+
+
+def test_a_long_held_call_does_not_list_the_earlier_one_among_its_arguments(book):
+    answered(book, planned_agent(f"mail to Ada {'and so on ' * 30}"))
+    second = book.start(planned_agent(f"mail to Bob {'and so on ' * 30}"), "go", cell="ask")
+    second.pending(DEADLINE)
+
+    (ask,) = card(second).asks
+
+    assert ("Ada" in ask.title, "Ada" in ask.html, "Bob" in ask.html) == (True, False, True)
+    assert "Try 1 has already called mail, with other arguments:" in ask.difference
+
+
+def test_the_row_of_a_sub_agent_speaks_for_its_calls(book):
+    answered(book, planned_agent("helper x", helper=planned_agent("mail $")))
+
+    second = answered(book, planned_agent("helper x", helper=planned_agent("mail $", mail=edited_mail)))
+
+    assert "1.1 helper · ↺ 3 calls reused" in str(card(second))
+    assert "mail was edited since" in str(card(second))
+
+
+def test_a_try_that_is_replaced_while_it_waits_is_not_shown_as_cancelled(book):
+    first = book.start(planned_agent("mail a", approve=True), "go", cell="ask")
+    first.pending(DEADLINE)
+    views = RunViews(book, first.id)
+    book.core.service.call(read_now, views.chat)
+
+    answered(book, planned_agent())
+
+    wait_until(lambda: views.chat.chat.frame.state == "replaced")
+    shown = views.chat.chat
+    assert (shown.frame.tone, shown.frame.tries.is_outdated, shown.asks, shown.box.hint) == ("quiet", True, (), "")
+
+
+def test_each_cell_of_a_conversation_gets_the_calls_and_effects_of_its_own_exchange(book):
+    first = answered(book, planned_agent("mail $"), "a", conversation=True)
+    follow_up(first, "b")
+    follow_up(first, "c")
+
+    second = answered(book, planned_agent("mail $", read=edited_read), "a", conversation=True)
+    assert card(second, OPENING).frame.tries.effects == ()
+    assert len(card(second).frame.tries.effects) == 2
+
+    follow_up(second, "b")
+    assert "changed. 3 calls were reused." in str(card(second, f"{CELL_REQUEST}b"))
+    assert "changed. 6 calls were reused." in str(card(second))
+    assert "result: sent a" in compared(second, OPENING)
+    assert "result: sent b" in compared(second, f"{CELL_REQUEST}b")
+
+
+def test_a_try_that_starts_at_an_edited_follow_up_leaves_the_cards_before_it_alone(book):
+    agent = planned_agent("read")
+    first = answered(book, agent, "a", conversation=True)
+    follow_up(first, "b")
+    message = tries.Message("d", f"{CELL_REQUEST}d", replaces=f"{CELL_REQUEST}b")
+    core = book.core
+    run_id, as_try = core.service.call(tries.next_try, core, "ask", tries.CurrentCode.of(agent), ["message"], message)
+    Starter(core).start(agent, "a", run_id, None, None, {"conversation": True, "as_try": as_try}, detached=False)
+    second = book.get(run_id)
+    second.wait(DEADLINE)
+
+    assert "earlier try" not in str(card(first, OPENING))
+    assert "earlier try" in str(card(first, message.replaces))
+    assert "Ran again" not in str(card(second, OPENING))
+    assert "the message changed. 1 call was reused.\n    message: [-b-]{+d+}" in str(card(second, message.request_id))
