@@ -302,6 +302,12 @@ def has_moved_on(run: Run, message: str) -> bool:
     return any(_is_follow_up(call) and call.key.startswith(CELL_REQUEST) for call in _calls_after(run, message))
 
 
+def has_later_message(run: Run, message: str) -> bool:
+    """Return whether another cell has sent a follow-up after this message, even one that is still queued."""
+    follow_ups = _Received.of(run).follow_ups
+    return bool(follow_ups) and follow_ups[-1] != message
+
+
 def answer_to(run: Run, message: str, latest_answer: object = None) -> object:
     """Return the answer to a message. That is `latest_answer`, unless a follow-up has come after the answer."""
     calls = _calls_after(run, message)

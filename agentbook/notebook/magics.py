@@ -2,35 +2,27 @@
 
 from __future__ import annotations
 
-import asyncio
-import functools
 import re
 from argparse import Namespace
-from collections.abc import Callable, Mapping
 from dataclasses import replace
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any
 
 from IPython.core.error import UsageError
 from IPython.core.magic import (
-    Magics,
     cell_magic,
     line_cell_magic,
-    line_magic,
     magics_class,
-    needs_local_scope,
-    no_var_expand,
 )
 
 import agentbook
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.runnables import declared_in
 from agentbook.agents.worker.forks import fork_id
-from agentbook.agents.worker.tries import EARLIER_TRY
 from agentbook.agents.worker.who_executes_a_run import ask_owner
 from agentbook.base import codec
-from agentbook.base.errors import AgentbookError, ConfigError, RunNotFound
+from agentbook.base.errors import RunNotFound
 from agentbook.base.ids import OPENING, first_try, text_token, try_number
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run
@@ -43,7 +35,6 @@ from agentbook.book.forks.compare import compare_named
 from agentbook.book.listings import DEFAULT_LIMIT
 from agentbook.book.recordings.recording import Models
 from agentbook.book.run import execute, snapshot_of
-from agentbook.book.runtime.loop_thread import detached, interrupted
 from agentbook.book.runtime.notebook_origin import here, whose
 from agentbook.book.tries import CurrentCode
 from agentbook.crashlab import Exploration, explore, failpoints, parse_fault
@@ -56,34 +47,28 @@ from agentbook.notebook.cell_messages import (
     CellMessage,
     Rerun,
     agent_of_conversation,
-    answer_to,
     continue_here,
     has_moved_on,
 )
 from agentbook.notebook.cell_requests import (
     CellRequest,
     executing_cell,
-    is_unattended,
-    last_run,
     newest_of,
     repeated_id,
     trail,
     tries_of,
 )
+from agentbook.notebook.cell_waiting import shown_until_it_ends
 from agentbook.notebook.example_agent import EXAMPLE, example_clerk
 from agentbook.notebook.journal_table import shown_in_short
 from agentbook.notebook.laboratory import Plan, laboratory
 from agentbook.notebook.laboratory_widget import LaboratoryWidget, show_experiment
+from agentbook.notebook.magic_base import AgentbookMagics, magic
 from agentbook.notebook.magic_lines import Arguments, split_flags, usage_of
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turn_magic import TurnCell
-from agentbook.notebook.variables import Part, expand, expand_line, user_variables
-from agentbook.notebook.widgets import RunCard, settle
+from agentbook.notebook.widgets import RunCard
 from agentbook.views.chat.types import Mode
-from agentbook.views.untrusted_text import visible
-
-_SHOWN_SECONDS = 5.0
-_TICK_SECONDS = 0.1
 
 _LEFT_ELSEWHERE = "elsewhere"
 """The result of a ``%resume`` whose run stayed with another process. The cell may take it once that has ended."""
@@ -95,172 +80,8 @@ _ACTIONS = ("up", "down", "status", "connect", "record")
 _CRASH_HINT = "For example %crash after_intent:refund. The failpoints: %crash?"
 
 
-T = TypeVar("T")
-Method = Callable[..., object]
-
 _assigned: dict[str, tuple[str, Run]] = {}
 """The variable of each conversation's latest ``%%turn -o NAME``, and its value, by the id of the first try."""
-
-
-def magic(
-    usage: str | None = None, *, hint: str = "", expands: bool = True, kind: Callable[..., Any] = line_magic
-) -> Callable[[Method], Method]:
-    """Register a method as a magic that shows an `AgentbookError` as one line, without a traceback.
-
-    Args:
-        usage: its `Arguments`, which the method receives parsed. None passes the line unparsed.
-        hint: one more sentence for an error in the arguments.
-        expands: whether ``$name`` and ``{name}`` in the line are replaced, as in IPython's magics.
-        kind: IPython's decorator for a line magic, a cell magic, or both.
-    """
-
-    def register(method: Method) -> Method:
-        @functools.wraps(method)
-        def call(self: Magics, line: str, *text: str, local_ns: Mapping[str, object] | None = None) -> object:
-            prefix = "%%" if text else "%"
-            if expands:
-                assert self.shell is not None
-                line = expand_line(self.shell, line, local_ns or {})
-            try:
-                if usage is None:
-                    return method(self, line, *text)
-                args = Arguments(prefix + method.__name__, usage, hint=hint).read(line)
-                return method(self, args, *text)
-            except AgentbookError as error:
-                raise UsageError(str(error)) from None
-
-        del call.__wrapped__  # Colab's IPython 7 would check each call against the method's signature
-        return kind(needs_local_scope(no_var_expand(call)))
-
-    return register
-
-
-class AgentbookMagics(Magics):
-    """The base of the magics: looks up runs and agents by name."""
-
-    @property
-    def user_namespace(self) -> dict[str, Any]:
-        """The notebook's variables."""
-        assert self.shell is not None
-        return cast("dict[str, Any]", self.shell.user_ns)  # pyright: ignore[reportUnknownMemberType] - IPython leaves it untyped
-
-    def expanded(self, text: str) -> str | list[Part]:
-        """Return a message with the user's variables in place of their names."""
-        assert self.shell is not None
-        return expand(text, user_variables(self.shell))
-
-    def handle(self, text: str | None) -> Run:
-        """Return a run by its id or its variable; for None, the notebook's last run."""
-        if text is None:
-            return last_run(agentbook.current())
-        named = self.user_namespace.get(text)
-        if isinstance(named, Run):
-            return named
-        try:
-            return agentbook.current().get(text)
-        except RunNotFound:
-            raise RunNotFound(f"Run {text!r} not found in this book. List the runs with %runs.") from None
-
-    def run_before(self, line: str) -> tuple[Run | None, str]:
-        """Split a magic's line into a run and the remaining text. The first word selects the run, if it names one."""
-        word, _, rest = line.strip().partition(" ")
-        try:
-            return self.handle(word.strip("'\"")), rest.strip()
-        except (RunNotFound, ConfigError):
-            return None, line.strip()
-
-    def addressed(self, magic_name: str, text: str, word: str | None) -> tuple[CellRequest, Run]:
-        """Return the request of a magic that writes, and its run, which `word` may name."""
-        if word is None:
-            request = CellRequest(agentbook.current(), magic_name, text)
-            return request, request.address(None)
-        named = self.handle(word)
-        request = CellRequest(named.book, magic_name, text, word)
-        return request, request.address(named)
-
-    def assign(self, value: T, name: str | None) -> T:
-        """Return a magic's value, after assigning it to the variable of `-o NAME`."""
-        if name is not None:
-            self.user_namespace[name] = value
-        return value
-
-    def agents(self) -> dict[str, BaseAgent]:
-        """Return the notebook's agents by name."""
-        return {
-            value.name: value for value in declared_in(self.user_namespace).values() if isinstance(value, BaseAgent)
-        }
-
-    def agent_of(self, text: str) -> BaseAgent:
-        """Return the newest agent with this name or in this variable."""
-        named = declared_in(self.user_namespace).get(text)
-        if isinstance(named, BaseAgent):
-            return named
-        agents = self.agents()
-        if text in agents:
-            return agents[text]
-        known = ", ".join(sorted(agents)) or "none; run the cell that defines one"
-        raise UsageError(f"Agent {text!r} not found in this notebook. Available agents: {known}")
-
-
-async def _fault_report(run: Run) -> str | None:
-    while laboratory.watches(run):
-        report = await asyncio.to_thread(laboratory.wait_for_fault, run, 0)
-        if report is not None:
-            return report
-        await asyncio.sleep(_TICK_SECONDS)
-    return None
-
-
-async def _fail_if_a_try_asks(run: Run) -> None:
-    """Wait until a try has stopped, and raise if it holds back an effect. Nobody would see its question."""
-    as_try = snapshot_of(run).as_try
-    if as_try is None or as_try.ledger is None:
-        return
-    while run.info.status == "running":  # noqa: ASYNC110 - another process may execute the run
-        await asyncio.sleep(_TICK_SECONDS)
-    for held in await asyncio.to_thread(run.pending, 0):
-        if EARLIER_TRY in held.prompt:
-            raise UsageError(
-                f"Run {run.id} waits for an approval: {visible(held.prompt)}\nAnswer it (`agentbook pending`), and "
-                "execute the notebook again. If this is other work, give it its own run, as in --run order-{order}."
-            )
-
-
-async def shown_until_it_ends(card: RunCard, *, waits: bool = True) -> object:
-    """Show a card until its message is answered, and return the answer. With ``%crash``, return after the crash."""
-    run = card.run
-    shown = card.show()
-    if not waits:
-        return None
-    # What a later cell has done to the run must not block or fail this cell in the next Run All.
-    is_rerun = card.found != "new" and not laboratory.watches(run)
-    if card.message is not None and is_rerun and has_moved_on(run, card.message):
-        return answer_to(run, card.message)
-    if run.status == "cancelled":
-        return None
-    try:
-        report = await _fault_report(run)
-        if report is not None:
-            echo(report)
-            if run.status in ("running", "rolling_back"):
-                await asyncio.wait([asyncio.wrap_future(shown)], timeout=_SHOWN_SECONDS)
-                return None
-        if is_unattended():
-            await _fail_if_a_try_asks(run)
-        latest_answer = await run
-        if card.message is None:
-            return latest_answer
-        return answer_to(run, card.message, latest_answer)
-    except AgentbookError as error:
-        raise UsageError(str(error)) from None
-    except (asyncio.CancelledError, KeyboardInterrupt):
-        # Only the stop button cancels a cell, and it may have been pressed before `await run` started.
-        raise interrupted(detached(run.id)) from None
-    finally:
-        if run.info.status not in ("running", "rolling_back"):
-            # Update the output before the cell ends: tools that execute notebooks drop later updates.
-            await asyncio.wait([asyncio.wrap_future(shown)], timeout=_SHOWN_SECONDS)
-            await asyncio.wait([asyncio.wrap_future(settle(run))], timeout=_SHOWN_SECONDS)
 
 
 class _ShownRun(Run):
@@ -279,6 +100,7 @@ class TurnMagics(AgentbookMagics):
     @magic(
         "AGENT [--run ID] [--conversation] [--timeline] [--again] [--keep] [--raw] [--wait] [-o NAME]",
         hint="The cell's text is the message",
+        expands=False,
         kind=cell_magic,
     )
     def turn(self, args: Namespace, cell: str) -> object:
@@ -314,7 +136,7 @@ class TurnMagics(AgentbookMagics):
         origin = executing_cell().model_copy(update=noted)
         turn = TurnCell(CellAgent(book, code, laboratory.armed), text, content, origin, rerun)
         laboratory.armed = None
-        card = turn.named_run(args.run) if args.run else turn.own_run()
+        card = turn.named_run(self.expanded_id(args.run)) if args.run else turn.own_run()
         self._update_variables(card.run)
         self.assign(card.run, args.o)
         if args.o:
@@ -695,7 +517,7 @@ class ViewMagics(AgentbookMagics):
     @magic("[RUN]")
     def timeline(self, args: Namespace) -> None:
         """Show a run's live timeline: ``%timeline [RUN]``. ``run.timeline`` is a static copy."""
-        RunCard(self.handle(args.run), tab="timeline").show()
+        RunCard(self.viewed(args.run), tab="timeline").show()
 
     @magic("[RUN]")
     def chat(self, args: Namespace) -> None:
@@ -703,7 +525,7 @@ class ViewMagics(AgentbookMagics):
 
         Use it to steer the run, follow up, answer a question or resolve a call.
         """
-        RunCard(self.handle(args.run)).show()
+        RunCard(self.viewed(args.run)).show()
 
     @magic("[RUN] [-o NAME] [--format mermaid|graphviz|dot|svg] [--direction TB|LR|BT|RL] [--folded] [--calls]")
     def graph(self, args: Namespace) -> object:
@@ -733,7 +555,7 @@ class ViewMagics(AgentbookMagics):
         if isinstance(named, BaseAgent):
             return named
         try:
-            return self.handle(text)
+            return self.viewed(text)
         except RunNotFound:
             if text is None:
                 raise
@@ -763,7 +585,7 @@ class ViewMagics(AgentbookMagics):
     @magic("[RUN] [-o NAME]")
     def journal(self, args: Namespace) -> object:
         """Return a run's records as a DataFrame: ``%journal [RUN] [-o NAME]``, ``run.frame()``."""
-        return self.assign(shown_in_short(self.handle(args.run).frame()), args.o)
+        return self.assign(shown_in_short(self.viewed(args.run).frame()), args.o)
 
 
 @magics_class

@@ -17,7 +17,7 @@ from agentbook.durable.runs.retention import made_unsafe_call
 from agentbook.durable.runs.snapshots import Origin, RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 from agentbook.notebook.cell_agent import CellAgent, Opening
-from agentbook.notebook.cell_messages import CellMessage, Rerun, differs, has_moved_on, is_of_turn
+from agentbook.notebook.cell_messages import CellMessage, Rerun, differs, has_later_message, is_of_turn
 from agentbook.notebook.cell_requests import CellRequest, conversations, is_unattended, newest_of, trail
 from agentbook.notebook.laboratory import laboratory
 from agentbook.notebook.widgets import RunCard
@@ -158,7 +158,7 @@ class TurnCell:
                 f"Run {name} belongs to {name_now(origin, self.origin)}. {_omit_run_hint(name)} View it: %chat {name}",
                 "run_conflict",
             )
-        elif origin.nameless and origin.trail not in trail and origin.text != self.origin.text:
+        elif origin.nameless and origin.trail not in trail and conversations.shown_since_opening(name) is None:
             echo(
                 f"Run {name} was started by another notebook in this folder, or by other cells. {_omit_run_hint(name)}"
             )
@@ -239,7 +239,7 @@ class TurnCell:
             self.agent.fault = None
         if run.type != self._agent_name:  # with --keep
             return "finished" if is_over else None
-        if not is_over and run.digest != self.agent.code.agent.code and has_moved_on(handle, message):
+        if not is_over and run.digest != self.agent.code.agent.code and has_later_message(handle, message):
             echo(f"Run {run.run} is at a later cell's message, with another `{run.type}`. Run that cell to resume.")
             return None
         if run.fork is None:

@@ -75,6 +75,16 @@ def expand(text: str, namespace: Mapping[str, object]) -> str | list[Part]:
     return message
 
 
+def expand_id(text: str, namespace: Mapping[str, object]) -> str:
+    """Replace each ``{name}`` in a run's id with that variable. Other braces stay, and make the id invalid."""
+
+    def inserted(match: re.Match[str]) -> str:
+        name = match[1]
+        return str(namespace[name]) if name in namespace and not _is_code(namespace[name]) else match[0]
+
+    return re.sub(r"\{(\w+)\}", inserted, text)
+
+
 def user_variables(shell: InteractiveShell) -> dict[str, object]:
     """Return the notebook's variables without IPython's own, such as ``In``, which holds the text of every cell."""
     namespace = cast("dict[str, object]", cast("Any", shell).user_ns)

@@ -89,22 +89,6 @@ def test_a_cell_that_redefines_the_workflow_of_a_sleeping_run_says_which_one_con
     assert kernel.value("await run") == "9"
 
 
-def test_a_turn_that_shows_the_answer_of_a_changed_agent_says_so_each_time(kernel):
-    define, turn = (
-        "poet = Agent('poet', model=ScriptedModel(['Roses.']), instructions={!r})",
-        "%%turn poet --wait\nWrite.",
-    )
-    kernel.execute(define.format("Rhyme."))
-
-    def saved():
-        return kernel.execute(turn, cellId="p").displays[-1]["data"]["text/plain"]
-
-    assert "has changed" not in saved() + saved()
-    kernel.execute(define.format("Do not rhyme."))
-    for _ in range(2):
-        assert "has changed since this run started.\n    instructions: " in saved()
-
-
 SHOP = """
 from pydantic import BaseModel
 from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow

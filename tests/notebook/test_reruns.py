@@ -113,12 +113,12 @@ def test_queued_cells_each_get_their_own_answer_live(kernel, cell):
 
 
 @pytest.mark.slow
-def test_an_adapters_agent_answers_queued_cells_one_by_one_and_forks_at_an_edit(kernel, cell):
+def test_an_adapters_agent_answers_queued_cells_one_by_one_and_follows_an_edit(kernel, cell):
     cell(0, THEIRS.replace("talker", "adapted"))
     cell(1, "%%turn adapted -o run\none")
     cards = [cell(2, "%followup two").chat, cell(3, "%followup --wait three").chat]
     assert [answers(chat(kernel, card, "completed")) for card in cards] == [["one | two"], ["one | two | three"]]
-    assert ask(kernel, cell(2, "%followup TWO").chat, type="fork_edited")["type"] == "done"
+    cell(2, "%followup TWO")
     assert cell(3, "%followup --wait three").answer == "one | TWO | three"
 
 
@@ -148,12 +148,13 @@ def test_a_rerun_stays_with_its_conversation_and_follows_a_new_try(kernel, cell,
 
 
 @pytest.mark.slow
-def test_the_message_of_a_purged_run_goes_to_no_other(kernel, cell):
+def test_the_message_of_a_purged_run_goes_to_no_other(kernel, cell, request):
     cell(0, "%%turn talker --wait -o run\nada")
     cell(1, "%followup --wait pay")
     cell(2, "book.purge(run.id)")
     cell(3, "%%turn talker --wait -o run\nben")
-    assert "purged" in cell(1, "%followup pay").card
+    assert "purged" in cell(1, "%followup --keep pay").card
+    assert "Run the first cell" in kernel.execute("%followup pay", cellId=f"{request.node.name}-1").text
     assert heard(kernel) == "ben"
 
 
@@ -170,35 +171,89 @@ def test_a_row_of_a_batch_is_never_the_default_run(cell):
     ("opening", "later"), [("%%turn talker", "%%followup"), ("%%turn talker --run edited",) * 2], ids=["own", "named"]
 )
 @pytest.mark.slow
-def test_an_edited_earlier_message_offers_a_fork_in_which_the_page_continues(kernel, cell, ledger, opening, later):
-    def run_all(second):
-        texts = [f"{opening} --wait -o run\none", f"{later} --wait\n{second}", f"{later} --wait\nthree"]
-        return [cell(number, text) for number, text in enumerate(texts)]
+def test_an_edited_message_starts_a_try_in_which_the_page_continues(kernel, cell, ledger, opening, later):
+    def run_all(second, third="three"):
+        texts = [f"{opening} --wait -o run\none", f"{later} --wait\n{second}", f"{later} --wait\n{third}"]
+        before = ledger.count("echo")
+        answered = [cell(number, text).answer for number, text in enumerate(texts)]
+        assert answered == ["one", f"one+{second}", heard(kernel)]
+        return answered[-1], ledger.count("echo") - before
 
     run_all("two")
-    card = run_all("TWO")[1].chat
-    assert chat(kernel, card, "completed")["frame"]["edited"]
-    assert ask(kernel, card, type="fork_edited")["type"] == "done"
-    assert run_all("TWO")[2].answer == "one+TWO+three"
-    requests = ledger.count("echo")
-    assert [executed.answer for executed in run_all("TWO")] == ["one", "one+TWO", "one+TWO+three"]
-    assert (ledger.count("echo"), heard(kernel)) == (requests, "one+two+three")
+    assert run_all("TWO") == ("one+TWO+three", 2)
+    assert run_all("TWO", "3") == ("one+TWO+3", 1)
+    assert run_all("two") == run_all("two") == ("one+two+three", 0)
+    assert kernel.value("run.id[-4:]") == "'try4'"
 
 
 @pytest.mark.slow
-def test_a_changed_variable_only_offers_a_new_try(kernel, cell):
-    for order in (1, 2):
-        cell(0, f"order = {order}")
-        turn = cell(1, "%%turn talker --wait -o run\nfind {order}")
-        followup = cell(2, "%followup --wait pay {order}")
-        raw = cell(3, "%followup --wait --raw {order}")
-    assert heard(kernel) == "find 1+pay 1+{order}"
-    assert ["has changed" in executed.card for executed in (turn, followup, raw)] == [True, True, False]
-    for _ in range(2):
-        ask(kernel, followup.chat, type="send_edited")
-    assert cell(2, "%followup --wait pay {order}").answer == heard(kernel) == "find 1+pay 1+{order}+pay 2"
-    ask(kernel, turn.chat, type="new_run")
-    assert cell(2, "%followup --wait pay {order}").answer == "find 2+pay 2"
+def test_a_changed_variable_or_agent_is_an_edit_unless_the_cell_keeps_its_result(kernel, cell):
+    cell(0, "order = 1\nloud = Agent('loud', model=echo)")
+    cell(1, "%%turn loud --wait -o run\nfind")
+    cell(2, "%followup --wait pay {order}")
+    cell(0, "order = 2")
+    assert cell(2, "%followup --wait --keep pay {order}").answer == "find+pay 1"
+    assert cell(2, "%followup --wait pay {order}").answer == "find+pay 2"
+    cell(0, "loud = Agent('loud', model=ScriptedModel(['FIND', 'PAY']))")
+    assert cell(2, "%followup --wait pay {order}").answer == "PAY"
+    assert cell(1, "%%turn loud --wait --keep\nfind").answer == "find"
+    assert cell(1, "%%turn loud --wait\nfind").answer == "FIND"
+
+
+def test_an_edited_message_that_is_still_queued_keeps_its_place(kernel, cell):
+    cell(0, "%%turn talker -o run\ngate-queue")
+    for second in ("two", "TWO", "two", "2"):
+        cell(1, f"%followup {second}")
+        cell(2, "%followup three")
+    kernel.open_gate("gate-queue")
+    assert heard(kernel) == "gate-queue+2+three"
+    assert kernel.value("'--try' in run.id") == "False"
+
+
+@pytest.mark.slow
+def test_the_next_cell_recovers_a_try_that_has_crashed_before_its_edited_message(kernel, cell):
+    for number, text in enumerate(("one", "two", "three")):
+        cell(number, f"%%turn talker --run early --wait\n{text}")
+    cell(4, "%crash after_claim")
+    assert "was killed" in cell(2, "%%turn talker --run early --wait\nTHREE").text
+    assert cell(3, "%followup early --wait four").answer == "one+two+THREE+four"
+
+
+def test_run_all_puts_a_skipped_cells_message_in_its_place(kernel, cell):
+    cells = ["%%turn talker --wait -o run\none", "%followup --wait two", "%followup --wait three"]
+    for first, numbers in (("one", (0, 1, 2)), ("ONE", (0, 2)), ("ONE", (0, 1, 2))):
+        for number in numbers:
+            cell(number, cells[number].replace("one", first))
+    assert heard(kernel) == "ONE+two+three"
+
+
+@pytest.mark.slow
+def test_under_nbclient_an_edited_cell_is_known_by_its_place(kernel, setup_cell):
+    for first, second in (("one", "two"), ("one", "TWO"), ("ONE", "TWO")):
+        kernel.stop()
+        kernel.start().execute(setup_cell + AGENTS)
+        for code in (f"%%turn talker --run job -o run\n{first}", f"%followup {second}", "%followup --wait three"):
+            kernel.execute(code, allow_stdin=False)
+        assert heard(kernel) == f"{first}+{second}+three"
+
+
+def test_a_steer_or_a_cancellation_is_not_applied_to_the_next_try(kernel, cell):
+    for text in ("one", "two"):
+        cell(0, f"%%turn talker --conversation --wait -o run\n{text}")
+        steered = cell(1, "%steer briefly")
+        answer = heard(kernel)
+        cancelled = cell(2, "%cancel")
+    assert (answer, kernel.value("run.status")) == ("two", "'waiting'")
+    assert "add --again" in steered.text
+    assert "add --again" in cancelled.text
+
+
+def test_an_edited_message_to_a_fork_is_sent_only_with_again(kernel, cell):
+    cell(0, "%%turn talker --wait\nhi")
+    cell(1, "%fork --wait --input ho -o run")
+    cell(2, "%followup --wait two")
+    assert "add --again" in cell(2, "%followup --wait TWO").text
+    assert cell(2, "%followup --wait --again TWO").answer == "ho+two+TWO"
 
 
 def test_ipythons_own_names_are_not_expanded(kernel, cell):

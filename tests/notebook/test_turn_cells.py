@@ -54,25 +54,27 @@ def second(kernel, setup_cell):
 
 
 @pytest.mark.parametrize("sent", [lambda cell: {"cellId": cell}, lambda cell: {"colab": {"cell_id": cell * 2}}])
-def test_cell_and_text_identify_one_run_until_again(kernel, sent):
-    first = turn(kernel, "one", **sent("a"))
-    assert len({first, turn(kernel, "two", **sent("a")), turn(kernel, "one", **sent("b"))}) == 3
-    assert turn(kernel, "one", **sent("a")) == first
-    anew = turn(kernel, "one", "--again", **sent("a"))
-    assert turn(kernel, "one", **sent("a")) == anew != first
+def test_the_runs_of_a_cell_are_one_line_of_tries(kernel, sent):
+    first = turn(kernel, "one", **sent("line"))
+    assert turn(kernel, "one", **sent("line")) == first != turn(kernel, "one", **sent("beside"))
+    later = [("two", ""), ("three", "--keep"), ("one", ""), ("one", "--again"), ("one", "")]
+    ids = [turn(kernel, text, options, **sent("line")) for text, options in later]
+    assert ids == [f"{first}--try{number}" for number in (2, 2, 3, 4, 4)]
 
 
 def test_in_vs_code_a_cell_keeps_its_run_when_it_gets_another_number(kernel):
     assert len({turn(kernel, "code", cellId=f"vscode-notebook-cell:/n.ipynb#W{n}sZmlsZQ==") for n in (1, 2)}) == 1
+    first = kernel.value("run.id").strip("'")
+    assert turn(kernel, "edited", cellId="vscode-notebook-cell:/n.ipynb#W2sZmlsZQ==") == f"{first}--try2"
 
 
 @pytest.mark.slow
-def test_without_cells_the_texts_so_far_name_the_run(second, setup_cell):
-    before = [turn(second, "same") for _ in range(2)]
+def test_under_nbclient_equal_cells_are_counted(second, setup_cell):
+    before = [turn(second, "same", allow_stdin=False) for _ in range(2)]
     turn(second, "mine", "--run batch")
     second.stop()
-    ran(second.start(), setup_cell + ECHO)
-    assert [turn(second, "same") for _ in range(2)] == before != before[::-1]
+    ran(second.start(), f"{setup_cell}{ECHO}# an edit above")
+    assert [turn(second, "same", allow_stdin=False) for _ in range(2)] == before != before[::-1]
     assert "Run batch was started by another notebook" in ran(second, "%%turn talker --run batch\nyours").text
 
 
@@ -135,14 +137,19 @@ def test_answered_turn_counts_as_finished_until_a_follow_up(kernel):
     assert kernel.value(f"book.purge({name!r}) or run.status") == "'purged'"
 
 
-def test_a_cell_whose_run_was_purged_offers_a_new_run_and_starts_none(kernel):
-    name = turn(kernel, "refund", cellId="a")
-    ran(kernel, "book.purge(run.id)")
-    cell = ran(kernel, "%%turn talker -o run\nrefund", cellId="a")
-    assert kernel.value("run.id, run.status") == repr((name, "purged"))
-    assert "run was purged, so nothing was executed" in cell.outputs[-1].content["data"]["text/plain"]
-    assert "was purged" in kernel.execute("%%turn talker --wait\nrefund", cellId="a").text
-    assert turn(kernel, "refund", "--again", cellId="a") == f"{name}-2" == turn(kernel, "refund", cellId="a")
+@pytest.mark.rule("ids-are-not-reused")
+@pytest.mark.parametrize("name", ["", "--run purged"])
+def test_after_a_purge_a_cell_starts_a_try_whose_effects_ask(kernel, ledger, name):
+    before = ledger.count("pay")
+    kernel.open_gate("purged")
+    cell = {"cellId": f"purged{name}"}
+    ran(kernel, f"%%turn holder --wait -o first {name}\npurged", **cell)
+    ran(kernel, "book.purge(first.id)")
+    assert "purged" in ran(kernel, f"%%turn holder --keep {name}\npurged", **cell).card
+    refusal = kernel.execute(f"%%turn holder --wait -o run {name}\npurged", allow_stdin=False, **cell).text
+    assert 'May pay(what="purged") run? (An earlier try was purged' in refusal
+    assert kernel.value("run.id.removeprefix(first.id)") == "'--try2'"
+    assert ledger.count("pay") - before == 1
 
 
 def test_no_clock_runs_while_a_turn_is_finished(kernel_with_clock):
@@ -159,15 +166,16 @@ def test_no_clock_runs_while_a_turn_is_finished(kernel_with_clock):
 
 @pytest.mark.slow
 def test_crashed_cell_resumes_but_leaves_a_later_cells_message_alone(kernel, ledger):
+    before = ledger.count("pay")
     kernel.open_gate("cut")
     cell = "%%turn holder --wait -o run\ncut"
     ran(kernel, "%crash inside_tool:pay")
-    assert "was killed" in ran(kernel, cell, cellId="a").text
-    assert ran(kernel, cell, cellId="a").answer == "done"
+    assert "was killed" in ran(kernel, cell, cellId="cut").text
+    assert ran(kernel, cell, cellId="cut").answer == "done"
     assert "pay" in kernel.value("run.info.warning")
     ran(kernel, "%crash inside_tool:pay")
-    assert "This run has finished" in ran(kernel, cell, cellId="a").text
-    assert ledger.count("pay") == 1
+    assert "This run has finished" in ran(kernel, cell, cellId="cut").text
+    assert ledger.count("pay") - before == 1
 
     turn(kernel, "early", "--run both", cellId="a")
     later = "talker = Agent('talker', model=echo, tools=[pay])"
@@ -179,74 +187,66 @@ def test_crashed_cell_resumes_but_leaves_a_later_cells_message_alone(kernel, led
     assert ran(kernel, "%resume --wait").answer == "early | late"
 
 
-def test_a_cell_whose_agent_was_renamed_pays_again_only_if_asked(kernel, ledger):
+@pytest.mark.rule("recorded-work-is-not-repeated")
+@pytest.mark.parametrize("cell_id", [{"cellId": "renamed"}, {}], ids=["JupyterLab", "no id"])
+def test_a_cell_whose_agent_was_renamed_pays_again_only_if_asked(kernel, ledger, cell_id):
     def cell(name, options=""):
         ran(kernel, f"payer = Agent({name!r}, model=holder.model, tools=holder.tools)")
-        kernel.execute(f"%%turn payer --wait {options}\nrenamed", cellId="a")
+        assert ran(kernel, f"%%turn payer --wait {options}\nrenamed", **cell_id).answer == "done"
         return ledger.count("pay") - before
 
     before = ledger.count("pay")
     kernel.open_gate("renamed")
-    assert [cell("old"), cell("new"), cell("new", "--again"), cell("new")] == [1, 1, 2, 2]
+    assert [cell("old"), cell("new"), cell("old"), cell("new", "--again"), cell("new")] == [1, 1, 1, 2, 2]
 
 
-@pytest.mark.rule("recorded-work-is-not-repeated")
-def test_a_cell_whose_run_was_purged_does_not_pay_again_with_a_renamed_agent(kernel, ledger):
+def test_a_loop_pays_once_for_each_item_wherever_it_moves(kernel, ledger):
+    def paid_for(items):
+        before = len(ledger.entries())
+        loop = "[get_ipython().run_cell_magic('turn', 'holder', item) for item in {!r}]"
+        ran(kernel, f"runs = {loop.format(list(items))}\nheld = [run.pending(DEADLINE) for run in runs]", cellId="loop")
+        ran(kernel, "for run, items in zip(runs, held):\n    for item in items: run.approve(item.subject)")
+        assert kernel.value("{run.wait() for run in runs}") == "{'done'}"
+        return sorted(entry.key for entry in ledger.entries()[before:] if entry.name == "pay")
+
+    for item in "xyz":
+        kernel.open_gate(item)
+    assert [paid_for(items) for items in ("xy", "y", "zxy", "yxz")] == [["x", "y"], [], ["z"], []]
+
+
+def test_a_try_can_be_crashed_and_its_cell_resumes_it(kernel, ledger):
     before = ledger.count("pay")
-    kernel.open_gate("purged")
-    ran(kernel, "%%turn holder --wait -o run\npurged", cellId="a")
-    ran(kernel, "run.book.purge(run.id)\npayer = Agent('new', model=holder.model, tools=holder.tools)")
-    kernel.execute("%%turn payer --wait\npurged", cellId="a")
-    assert ledger.count("pay") - before == 1
+    kernel.open_gate("tried")
+    cell = "%%turn payer --wait -o run\ntried"
+    define = "payer = Agent('payer', model=holder.model, tools=holder.tools, instructions={!r})".format
+    ran(kernel, define("one"))
+    ran(kernel, cell, cellId="tried")
+    ran(kernel, f"{define('two')}\n%crash after_model")
+    assert "was killed" in ran(kernel, cell, cellId="tried").text
+    assert ran(kernel, cell, cellId="tried").answer == "done"
+    assert (kernel.value("run.id[-6:]"), ledger.count("pay") - before) == ("'--try2'", 1)
 
 
-@pytest.mark.rule("recorded-work-is-not-repeated")
-def test_a_renamed_agent_does_not_start_beside_its_cells_running_run(kernel):
-    ran(kernel, "import asyncio\nasync def think(request): await asyncio.Event().wait()")
-    ran(kernel, "thinker = Agent('old', model=think, tools=holder.tools)")
-    ran(kernel, "%%turn thinker -o run\nthinking", cellId="a")
-    ran(kernel, "thinker = Agent('new', model=think, tools=holder.tools)")
-    refusal = kernel.execute("%%turn thinker\nthinking", cellId="a").text
-    ran(kernel, "run.cancel()")
-    assert "may make unsafe calls" in refusal
-
-
-@pytest.mark.rule("recorded-work-is-not-repeated")
-def test_a_cell_does_not_resume_its_first_agent_after_another_has_paid(kernel, ledger):
-    before = ledger.count("pay")
-    kernel.open_gate("there and back")
-    ran(kernel, "async def down(request): raise ValueError('down')")
-    ran(kernel, "big = Agent('big', model=down, tools=holder.tools)")
-    kernel.execute("%%turn big --wait\nthere and back", cellId="a")
-    ran(kernel, "%%turn holder --wait\nthere and back", cellId="a")
-    ran(kernel, "big = Agent('big', model=holder.model, tools=holder.tools)")
-    kernel.execute("%%turn big --wait\nthere and back", cellId="a")
-    assert ledger.count("pay") - before == 1
-
-
-@pytest.mark.rule("recorded-work-is-not-repeated")
-def test_a_cell_without_an_id_pays_again_only_if_asked(kernel, ledger):
-    def cell(options=""):
-        kernel.execute(f"%%turn holder --wait -o run {options}\nunidentified")
-        return ledger.count("pay") - before
-
-    before = ledger.count("pay")
-    kernel.open_gate("unidentified")
-    assert [cell(), cell()] == [1, 1]
-    first = kernel.value("run.id").strip("'")
-    assert f"--run {first}" in kernel.execute("%%turn holder\nunidentified").text
-    assert [cell(f"--run {first}"), cell("--again")] == [1, 2]
+def test_the_name_of_a_run_may_have_a_variable_and_means_its_newest_try(kernel):
+    ran(kernel, "order = 42")
+    ids = [turn(kernel, text, "--run order-{order}", cellId="order") for text in ("Refnd", "Refund")]
+    assert ids == ["order-42", "order-42--try2"]
+    assert ran(kernel, "%chat order-42").answer == "Refund"
+    assert "book.get('order-42--try2')" in ran(kernel, "old = book.get('order-42')").text
+    shown = ran(kernel, "%chat old")
+    assert (shown.answer, shown.text) == ("Refnd", "`old` is try 1 of its cell. The newest one is order-42--try2.\n")
+    assert ran(kernel, "%followup old --wait more", cellId="order-more").answer == "Refund | more"
 
 
 def test_a_cell_whose_agent_has_lost_a_called_tool_halts_its_run(kernel):
     ran(kernel, "mailer = Agent('mailer', model=ScriptedModel([ToolCall('hold', {'gate': '.'}), 'ok']), tools=[hold])")
     cell = "%%turn mailer --wait\nmail"
     ran(kernel, "%crash after_intent")
-    ran(kernel, cell, cellId="a")
+    ran(kernel, cell, cellId="lost")
     ran(kernel, "whole, mailer = [mailer], Agent('mailer', model=mailer.model)")
-    assert "was removed from agent" in ran(kernel, cell, cellId="a").text
+    assert "was removed from agent" in ran(kernel, cell, cellId="lost").text
     ran(kernel, "(mailer,) = whole")
-    assert ran(kernel, cell, cellId="a").answer == "ok"
+    assert ran(kernel, cell, cellId="lost").answer == "ok"
 
 
 def test_child_that_cannot_start_reports_the_reason(kernel):

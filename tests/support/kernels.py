@@ -122,7 +122,7 @@ class Kernel:
         assert self._process is not None
         return self._process.pid
 
-    def begin(self, code: str, *, allow_stdin: bool = False, **metadata: object) -> Cell:
+    def begin(self, code: str, *, allow_stdin: bool | None = None, **metadata: object) -> Cell:
         """Hand a cell to the kernel, and do not wait for it."""
         request = {
             "code": code,
@@ -131,8 +131,8 @@ class Kernel:
             "user_expressions": {},
             "stop_on_error": False,
         }
-        if allow_stdin:  # an explicit False would identify a program such as nbclient
-            request["allow_stdin"] = True
+        if allow_stdin is not None:  # False identifies a program such as nbclient
+            request["allow_stdin"] = allow_stdin
         sent = self._session.send(self._shell, "execute_request", request, metadata=metadata)
         return Cell(self, sent["header"]["msg_id"])
 

@@ -19,11 +19,9 @@ from agentbook.cli.app import app
 from agentbook.durable.calls.positional.claiming import Limits
 from agentbook.durable.journal.records import Purged
 from agentbook.durable.runs.retention import purge_journal
-from agentbook.durable.runs.snapshots import Origin
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.refusals import WrongLastSequence
 from agentbook.jetstream.client.streams import HISTORY, INPUTS, JOURNAL, MEMO, PAYLOADS, RUNS, TASKS
-from agentbook.notebook.turn_magic import TurnCell
 
 
 @pytest.fixture
@@ -135,17 +133,6 @@ def test_the_id_of_a_purged_run_that_made_an_unsafe_call_is_refused_permanently(
     )
     with pytest.raises(RunEnded, match="made unsafe calls, so its id cannot be used again"):
         book.start(what, "q", run_id="r")
-
-
-@pytest.mark.rule("ids-are-not-reused")
-def test_cell_does_not_restart_its_purged_run(book, large, tmp_path):
-    cell = TurnCell(book, large, "q", "q", Origin(notebook=str(tmp_path), cell="a", turn="unnamed", finishes=True))
-    first = cell.own_run().run
-    first.wait()
-    book.purge(first.id)
-    card = cell.own_run()
-    assert (card.run.id, card.found) == (first.id, "purged")
-    assert cell.new_run().wait() == "secret answer"
 
 
 def test_journal_tombstone_alone_reserves_the_id(book, large):
