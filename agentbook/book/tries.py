@@ -20,6 +20,7 @@ from agentbook.base.errors import NotFound, OperationRejected, UsageError
 from agentbook.base.ids import OPENING, first_try, try_id, try_number
 from agentbook.book.runtime.core import Core
 from agentbook.durable.calls.provenance import Provenance, code_and_data, edits_between, provenance_of
+from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.records import InputPlaced, Replaced
 from agentbook.durable.journal.redaction import LocalRedactor
 from agentbook.durable.runs import inputs, storage
@@ -279,12 +280,18 @@ async def _newest_stored(connection: Connection, run: RunSnapshot) -> tuple[RunS
 
 
 async def _has_intervened(connection: Connection, run: RunSnapshot) -> bool:
-    """Return True if the user has cancelled a try, or sent a message, perhaps one that it has not read."""
+    """Return True if the user has cancelled a try, or sent a message or a denial, perhaps one that it has not read."""
     if run.cancelled and not run.replaced and run.fork is None:  # an evaluation cancels its own rows
         return True
     sent = await inputs.listed(connection, run.run, run.step_name, rare=True)
-    messages = (item for item in sent if item.mode in MODES and item.state != "withdrawn")
-    return any(is_typed(item.mode, item.request_id) for item in messages)
+    return any(_is_intervention(item) for item in sent if item.state != "withdrawn")
+
+
+def _is_intervention(item: inputs.StoredInput) -> bool:
+    if item.mode in MODES:
+        return is_typed(item.mode, item.request_id)
+    is_about_approval = key_of_approval(item.request_id.removeprefix(inputs.ANSWER)) is not None
+    return is_about_approval and item.content is False
 
 
 def _point_of(run: str, calls: Sequence[Call], message: Message) -> Call:
@@ -387,7 +394,8 @@ async def reuse_of(connection: Connection, run: RunSnapshot, calls: Sequence[Cal
     for made in progress.read(calls):
         earlier = ledger.by_source.get(made.call.source or "")
         code = code_of(made.call)
-        if earlier and earlier.guards and code and edits_between(earlier.made_by or "", code.made_by):
+        has_changed_world = earlier is not None and (earlier.guards or earlier.kind == "write")
+        if earlier and has_changed_world and code and edits_between(earlier.made_by or "", code.made_by):
             edited.add(earlier.source)
     others: list[OtherEffect] = []
     for effect in progress.unmatched():

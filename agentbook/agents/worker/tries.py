@@ -66,7 +66,10 @@ class TryInterceptor(Copier):
             return None
         if call.kind == "model":
             self._progress.last_reply[self._prefix] = ""
-        if self._has_effect(call):
+        has_effect = self._has_effect(call)
+        if call.kind == "tool":
+            self._progress.declare(call.name, has_effect=has_effect)
+        if has_effect:
             return self._effect(place, call)
         return self._repeatable(place, call)
 
@@ -100,8 +103,6 @@ class TryInterceptor(Copier):
         if call.kind == "step":
             return None
         progress = self._progress
-        if call.kind == "tool":
-            progress.harmless.add(call.name)
         equal = progress.unused(self.signature(call), self._prefix)
         found = next((earlier for earlier in equal if self._is_current(call, earlier)), None)
         if found is not None and found.source != self._ledger.again and not call.approved:
@@ -157,12 +158,13 @@ class TryInterceptor(Copier):
         return None
 
     def _may_answer(self, call: NewCall, earlier: EarlierCall) -> bool:
-        """Return False if the outcome of an equal effect is missing, or is an error that an edit may have fixed."""
+        """Return False if the outcome of an equal effect is missing, or is an error or a read of since edited code."""
         if earlier.source == self._ledger.again:
             return True
         if earlier.state == "open":
             return False
-        return not (earlier.has_failed and self._is_edited(call, earlier))
+        needs_same_code = earlier.has_failed or earlier.kind == "read"
+        return not (needs_same_code and self._is_edited(call, earlier))
 
     def _question(self, repeats: Sequence[EarlierCall]) -> AskApproval | None:
         guarding = (earlier for earlier in repeats if earlier.guards and earlier.source not in self._dismissed)

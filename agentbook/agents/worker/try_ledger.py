@@ -88,12 +88,14 @@ class Ledger(Original):
         again: the source of the call that the user wants this try to execute again.
         veto: why every new effect needs an approval: the user has steered, stopped or refused a try, perhaps to
             prevent that effect; or a try was purged before its calls reached a ledger.
+        harmless: the `Progress.harmless` of the previous try.
     """
 
     earlier: list[EarlierCall] = Field(default_factory=list[EarlierCall])
     messages: list[TypedMessage] = Field(default_factory=list[TypedMessage])
     again: str | None = None
     veto: Veto | None = None
+    harmless: list[str] = Field(default_factory=list[str])
 
     @cached_property
     def has_inputs(self) -> bool:
@@ -147,7 +149,7 @@ class Progress:
     Attributes:
         world: a digest of the calls other than reads that the try has made or reused, in any order.
         has_new_effect: True if the run has executed such a call itself. No earlier read has seen its world.
-        harmless: the tools that the try has called as reads or writes, whatever an earlier try has declared.
+        harmless: the tools that were last called as reads or writes, whatever an earlier try has declared.
         last_reply: the source of each journal's latest model reply; empty if it is not known.
         is_read: True once the calls that earlier holders have made are included.
     """
@@ -155,13 +157,22 @@ class Progress:
     def __init__(self, ledger: Ledger) -> None:
         self.world = 0
         self.has_new_effect = False
-        self.harmless: set[str] = set()
+        self.harmless = set(ledger.harmless)
         self.last_reply: dict[str, str] = {}
         self.is_read = False
         self._ledger = ledger
         self._matches: dict[str, Sequence[str]] = {}
         self._used = Counter[str]()
         self._changes: dict[str, int] = {}
+        self._with_effect = set(ledger.compound_tools)
+
+    def declare(self, tool: str, *, has_effect: bool) -> None:
+        """Note how a called tool is declared now. If two agents have a tool of that name, an effect prevails."""
+        if has_effect:
+            self._with_effect.add(tool)
+            self.harmless.discard(tool)
+        elif tool not in self._with_effect:
+            self.harmless.add(tool)
 
     def match(self, place: str, sources: Sequence[str]) -> None:
         """Note that the call at a place stands for these earlier calls."""
@@ -205,6 +216,8 @@ class Progress:
         key, signature = originals.identity_of(call)
         place = originals.place_of(call.run, call.kind, key)
         self.forget(place)
+        if call.kind == "tool" and kind != "decision":
+            self.declare(call.name, has_effect=kind in EFFECTS)
         copied = self._ledger.by_source.get(call.source or "")
         after = self.world
         replaced = None
@@ -225,8 +238,6 @@ class Progress:
             self.has_new_effect |= kind in (*EFFECTS, "write") and not call.source
         if call.kind == "model":
             self.last_reply[journal_of(call.run)] = source_of(call)
-        if kind in ("read", "write"):
-            self.harmless.add(call.name)
         if kind in (*EFFECTS, "write"):
             self.change_world(place, source_of(call))
         return MadeCall(call, kind, after, replaced)
@@ -308,15 +319,15 @@ class LedgerBuilder:
         self._entries = dict(previous.by_source)  # by the source that first had the entry's position
         self._messages = {str(typed.message["request_id"]): typed for typed in previous.messages}
         self._recent: set[str] = set()
+        self._harmless = previous.harmless
 
     def add_try(self, histories: Sequence[History], calls: Sequence[Call]) -> None:
         progress = Progress(self._previous)
         made = progress.read(calls)
         self._add(made, calls)
         self._add_messages(made, calls)
-        for position, entry in list(self._entries.items()):
-            if entry.guards and entry.kind != "compound" and entry.signature[1] in progress.harmless:
-                del self._entries[position]  # the user has since declared that it had no effect
+        # Their effects stay in the ledger: the tool may be a stub for a dry run, which the user will undo.
+        self._harmless = sorted(progress.harmless)
         is_stopped = any(isinstance(event.record, Stopped) for history in histories for event in history.events)
         if is_stopped or self._messages or any(map(_is_denied, calls)):
             self.veto = self.veto or "intervened"
@@ -367,6 +378,7 @@ class LedgerBuilder:
             messages=list(self._messages.values()),
             again=again,
             veto=self.veto,
+            harmless=self._harmless,
         )
         data = ledger.model_dump_json(exclude_defaults=True).encode()
         if len(data) > _MOST_BYTES:

@@ -182,6 +182,31 @@ def test_a_lookup_that_is_declared_read_only_later_runs_again_and_holds_nothing(
     assert answer(book, agent_with(declared, "mail a", "mail b")) == "sent a; sent b"
 
 
+def dry_run(text: str) -> str:
+    """Send a mail."""
+    return f"would send {text}"
+
+
+def test_a_stub_for_a_dry_run_neither_replaces_an_effect_nor_makes_it_forgotten(book):
+    stubbed = planned_agent("mail a", mail=dry_run, replay="safe", read_only=True)
+    answer(book, stubbed)
+
+    assert answer(book, planned_agent("mail a")) == "sent a"
+    assert answer(book, stubbed) == "would send a"
+    assert "already called mail" in held(book.start(planned_agent("mail b"), "go", cell="ask")).prompt
+    assert answer(book, planned_agent("mail a")) == "sent a"
+    assert logged("mail") == ["mail a"]
+
+
+def test_a_sub_agents_read_does_not_hide_an_effect_of_the_same_name(book):
+    helper = planned_agent("mail x", mail=dry_run, replay="safe", read_only=True)
+
+    for style in "123":
+        answer(book, planned_agent("mail a", "helper x", helper=helper, style=style))
+
+    assert logged("mail") == ["mail a"]
+
+
 @pytest.mark.rule("a-try-repeats-no-effect")
 def test_a_safe_tool_that_takes_its_key_is_an_effect(book):
     def charge(text: str, call: ToolCall) -> str:
@@ -204,6 +229,16 @@ def test_a_denial_is_reused_and_makes_later_effects_ask(book, agent):
     assert "not now" in answer(book, agent("mail a", style="other"))
     assert "was steered, stopped or refused" in held(book.start(agent("mail b"), "go", cell="ask")).prompt
     assert logged("mail") == []
+
+
+def test_a_denial_that_no_worker_has_read_makes_later_effects_ask(book, new_book):
+    with new_book() as closed:
+        waiting = held(closed.start(planned_agent("mail a", approve=True), "go", cell="ask"))
+    book.get("ask").deny(waiting.subject)
+
+    second = book.start(planned_agent("mail a"), "other text", cell="ask")
+
+    assert "was steered, stopped or refused" in held(second).prompt
 
 
 def test_arguments_that_a_reviewer_changed_are_not_asked_for_again(book, agent):
