@@ -53,6 +53,10 @@ worker-kills: setup ## Kill one of two workers every second, under 200 paying ru
 two-notebooks: setup ## Kill two kernels with equal cells at random. No run may execute the other kernel's code.
 	$(MODULE) crash.two_notebooks $(ARGS)
 
+NOTEBOOKS ?= 100
+edited-notebooks: setup ## Edit, run, steer, kill and purge at random in NOTEBOOKS notebooks. SEED repeats one.
+	EDITED_NOTEBOOKS=$(NOTEBOOKS) SEED=$(SEED) $(PYTEST) --dist load --timeout 600 $(ARGS) tests/crash/test_edited_notebooks.py
+
 pydantic-ai-kills: setup ## Kill a Pydantic AI agent 200 times at random, in scripts and on workers.
 	$(MODULE) crash.pydantic_ai_kills $(ARGS)
 

@@ -122,6 +122,10 @@ class Kernel:
         assert self._process is not None
         return self._process.pid
 
+    @property
+    def is_alive(self) -> bool:
+        return self._process is not None and self._process.poll() is None
+
     def begin(self, code: str, *, allow_stdin: bool | None = None, **metadata: object) -> Cell:
         """Hand a cell to the kernel, and do not wait for it."""
         request = {
@@ -246,16 +250,16 @@ class Cell:
     def wait(self, seconds: float = DEADLINE) -> Cell:
         """Wait for its end."""
         self.kernel.reply(self.message, seconds)
-        self.kernel.until(lambda: self._idle, seconds)
+        self.kernel.until(lambda: self.has_ended, seconds)
         return self
 
     def is_running_after(self, seconds: float) -> bool:
         """Give a blocked cell the chance to end, and return True if it has not."""
         time.sleep(seconds)
-        return not self._idle
+        return not self.has_ended
 
     @property
-    def _idle(self) -> bool:
+    def has_ended(self) -> bool:
         mine = [each for each in list(self.kernel.heard) if each.parent == self.message and each.kind == "status"]
         return any(each.content["execution_state"] == "idle" for each in mine)
 

@@ -1,0 +1,63 @@
+"""Whatever a user edits, runs, steers, approves, kills or purges, cells show the current code and repeat no effect.
+
+`support/edited_notebooks.py` has the actions and the invariants. A failure lists the actions. Repeat it with ``SEED=…``.
+"""
+
+import os
+from dataclasses import replace
+
+import pytest
+from support import tiers
+from support.edited_notebooks import ONLY_READS, Source, User
+from support.kernels import Kernel
+
+STEPS = 10
+COUNT = int(os.environ.get("EDITED_NOTEBOOKS") or tiers.times(15))
+SEEDS = [int(os.environ["SEED"])] if os.environ.get("SEED") else range(COUNT)
+
+
+@pytest.fixture
+def open_notebook(reader, tmp_path):
+    """Return a function that opens a notebook on the test's book, and returns its user."""
+    settings = reader.settings
+    kernel = Kernel(
+        tmp_path,
+        AGENTBOOK_DIR=str(settings.dir),
+        AGENTBOOK_NAMESPACE=settings.namespace,
+        JPY_SESSION_NAME=str(tmp_path / "shop.ipynb"),
+    )
+    (tmp_path / "shop.ipynb").touch()
+
+    def opened(source, seed=0):
+        user = User(reader, kernel, source, seed)
+        user.open()
+        return user
+
+    yield opened
+    kernel.stop()
+
+
+def test_a_fresh_book_gives_the_answers_that_are_expected_after_edits(open_notebook):
+    source = replace(Source(), rate=3, tax=1, item="milk", plan="helper price goods", helper_plan="fee price")
+
+    assert open_notebook(source).run_all("--wait") == source.answers()
+
+
+@pytest.mark.rule("a-cell-shows-current-code", "a-try-repeats-no-effect")
+def test_an_edit_and_a_kill_between_two_tries_keep_the_invariants(open_notebook):
+    user = open_notebook(Source(plan="price goods"))
+    user.run_cell("turn")
+
+    user.kill("between tries")
+
+    user.check_journals()
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_random_actions_keep_the_invariants(open_notebook, seed):
+    user = open_notebook(ONLY_READS if seed % 3 == 2 else Source(), seed)
+    user.run_all()
+
+    user.act_at_random(STEPS)
+
+    user.check_journals()

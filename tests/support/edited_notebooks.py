@@ -1,0 +1,474 @@
+"""A user who edits and runs a notebook at random, in a real kernel, and the invariants of tries (internals/tries.md).
+
+The notebook has a conversation over three cells and a batch of two rows. Each of these five messages names an order,
+and each order has two bills, which the agent or its sub-agent may pay. An edit may change the amount, never the bill.
+
+**A bill is paid only with a permission, which the payment uses up.** Each bill starts with one. A steer or a denial
+takes it away. An approval and Run it again give one for exactly their amount, and ``--again`` for any amount.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from itertools import count
+
+from agents.paying_clerk import CALLS, SPRUNG, TRAP
+
+from agentbook import Book, Run
+from agentbook.base.ids import first_try, root_of, try_number
+from agentbook.durable.runs import storage
+from support.kernels import Cell, Kernel
+from support.widget_requests import ask
+
+DEFINITIONS = ("variables", "tools", "agents")
+CONVERSATION = {"turn": "A", "second": "B", "third": "C"}
+"""The order of each cell."""
+
+ROWS = ("R", "S")
+ANY_AMOUNT = None
+KILL_PLACES = ("effect", "read", "request", "between tries", "after_intent", "after_commit", "after_append")
+
+_SETUP = """
+%load_ext agentbook
+from agentbook import Agent, sub_agent, tool
+from agents.paying_clerk import happen, think, trap_failpoints
+
+book = %agentbook up
+trap_failpoints()
+"""
+
+_TOOLS = """
+@tool(read_only=True)
+def price(item: str) -> int:
+    amount = len(item) * rate + {tax}
+    happen("read", item)
+    return amount
+
+
+@tool(replay="unsafe", approve={approve})
+def pay(bill: str, amount: int) -> str:
+    happen("effect", bill, amount, {bank!r})
+    return f"paid {{amount}}"
+"""
+
+_AGENTS = """
+helper = Agent("helper", model=think, tools=[price, pay], instructions="{helper_style}: {helper_plan}")
+tools = [price, pay, sub_agent("helper", "Delegate.", helper)]
+clerk = Agent("clerk", model=think, tools=tools, instructions="{style}: {plan}")
+"""
+
+
+@dataclass(frozen=True)
+class Source:
+    """All that can be edited. In a plan, ``goods`` and ``fee`` pay the bill of that name."""
+
+    rate: int = 2
+    item: str = "tea"
+    tax: int = 0
+    approve: bool = False
+    bank: str = "north"
+    style: str = "Dear"
+    plan: str = "price goods helper"
+    helper_style: str = "Hi"
+    helper_plan: str = "price fee"
+    turn: str = "{item}"
+    second: str = "rice"
+    third: str = "{item}"
+
+    def cell(self, name: str, options: str = "") -> str:
+        if name == "variables":
+            return f"rate = {self.rate}\nitem = {self.item!r}"
+        if name in DEFINITIONS:
+            return (_TOOLS if name == "tools" else _AGENTS).format(**vars(self))
+        if name == "batch":
+            return f"print(*book.map(clerk, {[f'{row} jam' for row in ROWS]}, name='rows')['output'], sep='\\n')"
+        message = f"{CONVERSATION[name]} {getattr(self, name)}"
+        if name == "turn":
+            return f"%%turn clerk {options}\n{message}"
+        return f"%followup {options} {message}"
+
+    def answers(self) -> list[str]:
+        """Compute what a fresh book answers in each cell and row, without any part of agentbook."""
+        texts = [getattr(self, name).format(item=self.item) for name in CONVERSATION]
+        own = [self._answer(self.style, self.plan, *message) for message in zip("ABC", texts, strict=True)]
+        rows = [self._answer(self.style, self.plan, row, "jam") for row in ROWS]
+        return [own[0], f"{own[1]} after {own[0]}", f"{own[2]} after {own[1]}", *rows]
+
+    def _answer(self, style: str, plan: str, order: str, item: str) -> str:
+        results = []
+        amount = 1
+        for step in plan.split():
+            if step == "price":
+                amount = len(item) * self.rate + self.tax
+                results.append(str(amount))
+            elif step == "helper":
+                results.append(self._answer(self.helper_style, self.helper_plan, order, item))
+            else:
+                results.append(f"paid {amount}")
+        return f"{style} {order} ({', '.join(results)})"
+
+
+ONLY_READS = Source(plan="price helper", helper_plan="price")
+
+_EDITS = {
+    "rate": ("variables", [2, 3, 5]),
+    "item": ("variables", ["tea", "milk", "oil"]),
+    "tax": ("tools", [0, 1]),
+    "approve": ("tools", [False, True]),
+    "bank": ("tools", ["north", "south"]),
+    "style": ("agents", ["Dear", "Hello", "Yo"]),
+    "helper_style": ("agents", ["Hi", "Hey"]),
+    "plan": ("agents", ["price goods helper", "helper price goods", "price", "goods price", "price fee goods"]),
+    "helper_plan": ("agents", ["price fee", "price", "fee price"]),
+    "turn": ("turn", ["{item}", "coffee"]),
+    "second": ("second", ["rice", "salt", "pepper"]),
+    "third": ("third", ["{item}", "flour"]),
+}
+_READING_PLANS = {"plan": ["price helper", "helper price price", "price"], "helper_plan": ["price", "price price"]}
+
+
+class _Killed(Exception):
+    """The kernel has died in a trap."""
+
+
+class User:
+    """Acts on one notebook, prints each action, and checks the invariants after it.
+
+    Attributes:
+        book: the kernel's book, opened in this process. It executes nothing.
+        is_comparable: False once the user has changed an answer in a way that a fresh book would not repeat.
+    """
+
+    def __init__(self, book: Book, kernel: Kernel, source: Source, seed: int = 0) -> None:
+        self.book = book
+        self.kernel = kernel
+        self.source = source
+        self.is_comparable = True
+        self._seed = seed
+        self._random = random.Random(seed)
+        self._only_reads = source == ONLY_READS
+        self._earlier_sources: list[Source] = []
+        self._cells: dict[str, Cell] = {}
+        self._permitted: dict[str, int | None] = {}
+        self._checked = 0
+        self._new_rates = count(10)
+        self._answered: set[str] = set()
+        self._ended: set[str] = set()
+        self._purged: set[str] = set()
+        self._permit(*CONVERSATION.values(), *ROWS)
+
+    def open(self) -> None:
+        self.kernel.start()
+        assert not self.kernel.execute(_SETUP, cellId="setup").errors
+        for name in DEFINITIONS:
+            self._execute(name)
+
+    def act_at_random(self, steps: int) -> None:
+        actions = [self.edit] * 4 + [self.run_cell, self.run_all, self.kill] * 2
+        actions += [self.undo, self.overtake, self.purge, self.again, self.run_it_again]
+        if not self._only_reads:
+            actions += [self.approve, self.approve, self.deny, self.steer]
+        for step in range(steps):
+            # A race may change how many numbers an action draws, which must not change the later actions.
+            self._random = random.Random(f"{self._seed} {step}")
+            action = self._random.choice(actions)
+            print(f"{step + 1}. {action.__name__}")
+            action()
+            self._settle()
+        self.run_all()
+
+    def edit(self, **values: object) -> None:
+        """Edit a cell and run it. The cells below it may stay as they were executed."""
+        if not values:
+            name = self._random.choice(list(_EDITS))
+            choices = _READING_PLANS.get(name) if self._only_reads else None
+            others = [value for value in choices or _EDITS[name][1] if value != getattr(self.source, name)]
+            values = {name: self._random.choice(others)}
+        self._earlier_sources.append(self.source)
+        self._change_to(replace(self.source, **values))
+
+    def undo(self) -> None:
+        if self._earlier_sources:
+            self._change_to(self._earlier_sources.pop())
+
+    def run_cell(self, name: str = "") -> None:
+        name = name or self._random.choice([*CONVERSATION, "batch"])
+        self._execute("agents")
+        self._execute(name, self._random.choice(["", "--wait"]))
+        self._settle()
+
+    def run_all(self, options: str | None = None) -> list[str]:
+        """Run all cells twice. Return the answers, unless the user is asked for something."""
+        if options is None:
+            options = self._random.choice(["", "--wait"])
+        self._execute_all(options)
+        self._settle()
+        before = self.calls()
+        self._execute_all(options)
+        self._settle()
+        assert self.calls()[len(before) :] == [], "the second Run All has made calls"
+        if self._approvals():
+            return []
+        answers = [self._cells[name].answer for name in CONVERSATION] + self._cells["batch"].text.splitlines()
+        if self.is_comparable:
+            assert answers == self.source.answers(), "a fresh book has other answers"
+        return answers
+
+    def approve(self) -> None:
+        self._decide_any(approves=True)
+
+    def deny(self) -> None:
+        self._decide_any(approves=False)
+
+    def steer(self) -> None:
+        """Tell the agent to stop, while it is reading or waits for an approval."""
+        with self._trap("read", kills=False):
+            self._edit_rate()
+            self._execute("turn")
+            self._until(lambda: self._is_sprung or self._is_idle())
+            if not self._is_sprung and self._newest().status != "waiting":
+                return
+            self._note(f"steer {self._newest().id}")
+            self._newest().steer("Do not pay.")
+        self.is_comparable = False
+        self._settle()
+        for bill in _bills("A"):
+            self._permitted.pop(bill, None)
+
+    def overtake(self) -> None:
+        """Run an edited cell while its previous try is inside a call."""
+        place = self._random.choice(["read", "effect", "effect"])
+        with self._trap(place, kills=False):
+            self._edit_rate()
+            self._execute("turn")
+            self._until(lambda: self._is_sprung or (self._is_idle() and not self._decide_for_turn(approves=True)))
+            self.edit(style=f"Sir{len(self._earlier_sources)}")
+            cell = self._begin("turn")
+            cell.is_running_after(0.3 if self._is_sprung and place == "effect" else 0)
+        self._finish("turn", cell)
+
+    def kill(self, place: str = "") -> None:
+        """Kill the kernel during Run All after an edit. Restart it, perhaps edit again, and run all cells."""
+        place = place or self._random.choice(KILL_PLACES)
+        nth = {"between tries": 1, "effect": self._random.randint(1, 2), "after_append": self._random.randint(1, 40)}
+        with self._trap(place, kills=True, nth=nth.get(place, self._random.randint(1, 5))), suppress(_Killed):
+            self._edit_rate()
+            self._execute_all("--wait", approves=True)
+            self._settle()
+        self._note("restart")
+        self.kernel.stop()
+        self._check_payments()
+        if not self._only_reads and place not in ("read", "between tries"):
+            self.is_comparable = False  # a payment may have an unknown outcome
+        self._cells.clear()
+        self.open()
+        crashed = self.source
+        edits = [replace(crashed, tax=crashed.tax + 1), replace(crashed, style="Madam"), replace(crashed, bank="east")]
+        self.source = self._random.choice([crashed, self._earlier_sources[-1], *edits])
+        self._note(f"edit {_difference(crashed, self.source)}")
+        self.run_all()
+
+    def purge(self) -> None:
+        """Purge an old try of a cell or a row, or the newest one of the conversation."""
+        runs = self._runs()
+        old = [run for run in runs if any(_follows(other.id, run.id) for other in runs)]
+        newest = self._newest()
+        is_newest = newest is not None and newest.status == "completed" and (not old or self._random.random() < 0.4)
+        if is_newest or old:
+            run = newest if is_newest else self._random.choice(old)
+            self._note(f"purge {run.id}")
+            self.book.purge(run.id)
+            self._purged.add(run.id)
+
+    def again(self) -> None:
+        name = "turn" if self._only_reads else self._random.choice(list(CONVERSATION))
+        if self._approvals():
+            return  # the option would be refused, or its message queued
+        self._permit(*(CONVERSATION.values() if name == "turn" else CONVERSATION[name]))
+        self._execute(name, "--again")
+        self.is_comparable &= name == "turn"
+
+    def run_it_again(self) -> None:
+        self.run_all("")
+        reused = [call for call in self._newest().calls() if call.kind == "tool" and call.is_copied]
+        if not reused:
+            return
+        call = self._random.choice(reused)
+        self._note(f"run {call.position} again: {call.name} {call.input}")
+        if call.name == "pay":
+            self._permitted.setdefault(call.input["bill"], call.input["amount"])
+        reply = ask(self.kernel, self._cells["turn"].chat, type="run_again", position=call.position)
+        assert reply["type"] == "done", reply
+
+    def calls(self) -> list[list]:
+        path = self.kernel.folder / CALLS
+        lines = path.read_text().splitlines() if path.exists() else []
+        return [json.loads(line) for line in lines]
+
+    def check_journals(self) -> None:
+        for run in self._runs():
+            assert not run.check().violations, run.id
+
+    def _note(self, text: str) -> None:
+        print(f"     {text}")
+
+    def _edit_rate(self) -> None:
+        """Make an edit that changes every read, and so the later requests and the amounts."""
+        self.edit(rate=next(self._new_rates))
+
+    def _change_to(self, source: Source) -> None:
+        changed = _difference(self.source, source)
+        self._note(f"edit {changed}")
+        self.source = source
+        for name in changed:
+            self._execute(_EDITS[name][0])
+
+    def _execute_all(self, options: str, *, approves: bool | None = None) -> None:
+        self._note(f"Run All {options}")
+        for name in (*DEFINITIONS, *CONVERSATION, "batch"):
+            cell = self.kernel.begin(self.source.cell(name, options), cellId=name)
+            self._finish(name, cell, decides=bool(options), approves=approves)
+
+    def _begin(self, name: str, options: str = "") -> Cell:
+        self._note(f"run {name} {options}")
+        return self.kernel.begin(self.source.cell(name, options), cellId=name)
+
+    def _execute(self, name: str, options: str = "") -> None:
+        needs_turn = name in ("second", "third") and ("turn" not in self._cells or self._newest() is None)
+        if needs_turn:
+            self._execute("turn")
+            self._settle()
+        self._finish(name, self._begin(name, options), decides=options == "--wait")
+
+    def _finish(self, name: str, cell: Cell, *, decides: bool = False, approves: bool | None = None) -> None:
+        """Wait for a cell. With ``--wait``, it ends only once the user has decided about the calls that ask."""
+
+        def has_ended() -> bool:
+            # Until the cell shows its card, the try that asks may be one that the cell is replacing.
+            if decides and name in CONVERSATION and cell.displays and not cell.has_ended:
+                self._decide_for_turn(approves=approves or self._random.random() < 0.85)
+            return cell.has_ended
+
+        self._until(has_ended)
+        assert not cell.wait().errors, cell.errors[0]
+        self._cells[name] = cell
+
+    def _until(self, condition) -> None:
+        def is_met() -> bool:
+            if not self.kernel.is_alive:
+                assert self._is_sprung, "the kernel has died by itself"
+                raise _Killed
+            return condition()
+
+        self.kernel.until(is_met)
+
+    def _settle(self) -> None:
+        self._until(self._is_idle)
+        self._check_payments()
+
+    def _is_idle(self) -> bool:
+        for run in self._runs():
+            if run.id in self._ended:
+                continue
+            status = run.status
+            assert status not in ("halted", "failed"), run.info
+            if status == "running":
+                return False
+            if self.book.core.snapshot_of(run.id).ended:
+                self._ended.add(run.id)
+        return True
+
+    def _ids(self) -> list[str]:
+        core = self.book.core
+        return sorted(name for name in core.service.call(storage.ids, core.connection) if root_of(name) == name)
+
+    def _runs(self) -> list[Run]:
+        return [Run(self.book, name) for name in self._ids() if name not in self._purged]
+
+    def _newest(self) -> Run | None:
+        """Return the newest try of the conversation, unless it is purged."""
+        newest = max(filter(_is_of_turn, self._ids()), key=try_number, default=None)
+        return None if newest is None or newest in self._purged else Run(self.book, newest)
+
+    def _approvals(self, *runs: Run) -> list:
+        candidates = [run for run in runs or self._runs() if run.id not in self._ended and run.status == "waiting"]
+        waiting = [item for run in candidates for item in run.pending(0) if item.subject not in self._answered]
+        assert all(item.kind == "approval" for item in waiting), waiting
+        return sorted(waiting, key=lambda item: item.input["bill"])
+
+    def _decide_any(self, *, approves: bool) -> None:
+        if not self._approvals():
+            self._edit_rate()
+            self.run_all("")
+        waiting = self._approvals()
+        if waiting:
+            self._decide(self._random.choice(waiting), approves=approves)
+
+    def _decide_for_turn(self, *, approves: bool) -> bool:
+        waiting = self._approvals(self._newest())
+        if waiting:
+            self._decide(waiting[0], approves=approves)
+        return bool(waiting)
+
+    def _decide(self, item, *, approves: bool) -> None:
+        self._check_payments()
+        self._note(f"{'approve' if approves else 'deny'} in {item.run}: {item.prompt}")
+        self._answered.add(item.subject)
+        run = self.book.get(item.run)
+        bill = item.input["bill"]
+        if approves:
+            if self._permitted.get(bill, 0) is not ANY_AMOUNT:
+                self._permitted[bill] = item.input["amount"]
+            run.approve(item.subject)
+        else:
+            self._permitted.pop(bill, None)
+            self.is_comparable = False
+            run.deny(item.subject)
+
+    def _permit(self, *orders: str) -> None:
+        self._permitted.update(dict.fromkeys(_bills(*orders), ANY_AMOUNT))
+
+    def _check_payments(self) -> None:
+        payments = [call for call in self.calls() if call[0] == "effect"]
+        for _, bill, amount, _ in payments[self._checked :]:
+            self._note(f"  -> {bill} is paid: {amount}")
+            assert bill in self._permitted, f"{bill} was paid without a permission"
+            assert self._permitted.pop(bill) in (amount, ANY_AMOUNT), f"{bill} was permitted with another amount"
+        self._checked = len(payments)
+
+    @property
+    def _is_sprung(self) -> bool:
+        return (self.kernel.folder / SPRUNG).exists()
+
+    @contextmanager
+    def _trap(self, place: str, *, kills: bool, nth: int = 1) -> Iterator[None]:
+        folder = self.kernel.folder
+        draft = folder / "draft"
+        draft.write_text(json.dumps({"place": place, "kills": kills, "nth": nth}))
+        draft.rename(folder / TRAP)
+        try:
+            yield
+        finally:
+            self._note(f"the trap at {place} {nth} has {'' if self._is_sprung else 'not '}sprung")
+            for name in (TRAP, SPRUNG, "arrivals"):
+                (folder / name).unlink(missing_ok=True)
+
+
+def _bills(*orders: str) -> list[str]:
+    return [f"{order}-{bill}" for order in orders for bill in ("goods", "fee")]
+
+
+def _is_of_turn(run: str) -> bool:
+    return run.startswith("clerk-")
+
+
+def _follows(run: str, earlier: str) -> bool:
+    return first_try(run) == first_try(earlier) and try_number(run) > try_number(earlier)
+
+
+def _difference(before: Source, after: Source) -> dict[str, object]:
+    return {name: value for name, value in vars(after).items() if value != getattr(before, name)}
