@@ -1,6 +1,6 @@
 """Whatever a user edits, runs, steers, approves, kills or purges, cells show the current code and repeat no effect.
 
-`support/edited_notebooks.py` has the actions and the invariants. A failure lists the actions. Repeat it with ``SEED=…``.
+`support/edited_notebooks.py` has the actions and the invariants. A failure lists the actions. ``SEED=…`` repeats it.
 """
 
 import os

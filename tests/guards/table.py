@@ -1,4 +1,4 @@
-"""The mutations of `make guards`: the fence, claims, event acceptance, the restart limit, replay and the gate.
+"""The mutations of `make guards`: the fence, claims, event acceptance, the restart limit, replay, the gate and tries.
 
 Each entry quotes source text, and must follow when that text changes. So other rules have only `pytest.mark.rule`.
 """
@@ -398,5 +398,40 @@ GUARDS = (
         "return self.known.is_current(code, run)",
         "return True",
         "live/agents/worker/test_continuing.py::test_the_next_turn_uses_the_agent_that_has_replaced_the_first",
+    ),
+    Guard(
+        "tries: another effect asks while one is unmatched",
+        "agents/worker/tries.py",
+        "        if labels:\n",
+        "        if False:\n",
+        "live/book/test_tries.py::test_another_effect_asks_while_an_earlier_one_is_unmatched_even_after_a_try_without_effects[Agent]",
+    ),
+    Guard(
+        "tries: a ledger inherits the previous one",
+        "agents/worker/try_ledger.py",
+        "self._entries = dict(previous.by_source)",
+        "self._entries = {}",
+        "live/book/test_tries.py::test_an_undo_is_free_although_the_first_try_is_purged[Agent]",
+    ),
+    Guard(
+        "tries: an edited read runs again",
+        "agents/worker/tries.py",
+        "return bool(code.edits(earlier.made_by))",
+        "return False",
+        "live/book/test_tries.py::test_a_fixed_read_runs_again_and_only_the_request_after_it_is_paid_for[Agent]",
+    ),
+    Guard(
+        "tries: a veto outlives its try",
+        "agents/worker/try_ledger.py",
+        "self.veto = previous.veto",
+        "self.veto = None",
+        "live/book/test_tries.py::test_a_denial_is_reused_and_makes_later_effects_ask[Agent]",
+    ),
+    Guard(
+        "tries: a try is replaced after its unsafe call",
+        "durable/runs/replacing.py",
+        "if not is_in_flight or ",
+        "if True or ",
+        "live/book/test_tries.py::test_a_running_try_is_replaced_after_its_unsafe_call_and_starts_no_other",
     ),
 )

@@ -47,8 +47,9 @@ def answer(book, what, text="go", **options):
 
 
 def held(run):
-    (item,) = run.pending(DEADLINE)
-    return item
+    items = run.pending(DEADLINE)
+    assert len(items) == 1
+    return items[0]
 
 
 def snapshot(run):
@@ -87,6 +88,7 @@ def test_an_edit_of_the_data_of_a_scripted_model_is_not_answered_with_its_old_re
     assert answer(book, clerk) == "new"
 
 
+@pytest.mark.rule("a-cell-shows-current-code")
 def test_an_undo_is_free_although_the_first_try_is_purged(book, agent):
     first = answer(book, agent("mail a", "read"))
     answer(book, agent("read", style="other"))
@@ -221,12 +223,14 @@ def test_a_safe_tool_that_takes_its_key_is_an_effect(book):
     assert logged("charge") == ["charge 9"]
 
 
+@pytest.mark.rule("a-try-repeats-no-effect")
 def test_a_denial_is_reused_and_makes_later_effects_ask(book, agent):
     first = book.start(agent("mail a", approve=True), "go", cell="ask")
     first.deny(held(first).subject, reason="not now")
     first.wait(DEADLINE)
 
     assert "not now" in answer(book, agent("mail a", style="other"))
+    answer(book, agent())
     assert "was steered, stopped or refused" in held(book.start(agent("mail b"), "go", cell="ask")).prompt
     assert logged("mail") == []
 
