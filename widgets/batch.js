@@ -14,6 +14,10 @@ class BatchCard {
   constructor(model, el) {
     this.channel = new Channel(model, (message) => this.receive(message));
     this.head = make("div", { class: "ab-batch-head" }, "Loading the batch…");
+    this.previous = this.step("Previous try", "‹", -1);
+    this.next = this.step("Next try", "›", 1);
+    this.position = make("span", { "aria-live": "polite" });
+    this.tries = make("span", { class: "ab-batch-tries", hidden: true }, this.previous, this.position, this.next);
     this.progress = make("progress", { "aria-label": "Progress" });
     this.summary = make("div");
     /** @type {RunTable<ab.Batch["lines"][number]>} */
@@ -24,13 +28,22 @@ class BatchCard {
     const tabs = new Tabs("Views of the batch", (name) => this.showTab(name));
     tabs.show([["table", "Table"], ["graph", "Graph"]]);
     tabs.select("table");
-    const top = make("div", { class: "ab-top" }, this.head, tabs.root);
+    const top = make("div", { class: "ab-top" }, this.head, this.tries, tabs.root);
     this.root = make("div", { class: "agentbook-run ab-batch", role: "group" });
     this.root.append(top, this.progress, this.tablePane, this.graphPane);
     el.append(this.root);
 
     keptFor(model).forEach((message) => this.receive(message));
     if (!this.shown.head) this.channel.send({ type: "snapshot" });
+  }
+
+  /** @param {string} label @param {string} sign @param {number} offset */
+  step(label, sign, offset) {
+    const onclick = () => {
+      if (button.ariaDisabled !== "true") this.channel.send({ type: "try", number: this.shown.number + offset });
+    };
+    const button = make("button", { type: "button", "aria-label": label, title: label, onclick }, sign);
+    return button;
   }
 
   /** @param {ab.Batch | ab.Failure} message */
@@ -42,17 +55,26 @@ class BatchCard {
   /** @param {ab.Batch} card */
   show(card) {
     const hasEnded = card.fraction === null && !this.progress.hidden;
+    const isOtherTry = card.number !== this.shown.number;
     this.shown = card;
+    this.tries.hidden = card.tries < 2;
+    this.position.textContent = `try ${card.number} of ${card.tries}`;
+    // Not `disabled`, which would take the keyboard's focus away at the first and the last try.
+    this.previous.ariaDisabled = String(card.number === 1 || card.fraction !== null);
+    this.next.ariaDisabled = String(card.number === card.tries);
     this.root.setAttribute("aria-label", `Batch: ${card.title}`);
     this.head.replaceChildren(...inert(card.head));
     this.summary.replaceChildren(...inert(card.summary));
     this.progress.hidden = card.fraction === null;
     this.progress.value = card.fraction;
     if (!this.table.filter.matches(":focus")) this.table.filter.value = card.text;
-    if (card.more > 0 || card.text) this.table.tools.hidden = false;
+    const isLong = card.fold ? card.lines.length >= 10 : card.lines.length + card.more > 10;
+    this.table.tools.hidden = !(isLong || card.text || this.table.filter.matches(":focus"));
     this.table.setColumns(card.columns);
     this.table.show(card.lines, card.more);
-    if (hasEnded && this.graph) this.requestGraph();
+    this.table.foot.classList.toggle("ab-folded", Boolean(card.fold));
+    if (card.fold) this.table.more.textContent = card.fold;
+    if ((hasEnded || isOtherTry) && this.graph) this.requestGraph();
   }
 
   /** @param {string} name */

@@ -300,6 +300,9 @@ declare namespace ab {
       columns: string[];
       lines: (Line & { cells: string[] })[];
       more: number;
+      fold: string;
+      number: number;
+      tries: number;
       text: string;
     }
   >;

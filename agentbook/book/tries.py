@@ -60,9 +60,9 @@ class CurrentCode:
     provenance: Provenance = field(repr=False)
 
     @classmethod
-    def of(cls, agent: BaseAgent, **parts: object) -> CurrentCode:
-        """Read an agent's code and data. `parts` are options that count as parts of the agent, by name."""
-        return cls(agent, code_and_data(agent, **parts))
+    def of(cls, agent: BaseAgent) -> CurrentCode:
+        """Read an agent's code and data."""
+        return cls(agent, code_and_data(agent))
 
     def first_try(self) -> Try:
         """Return the `RunSnapshot.as_try` of a cell's first run."""
@@ -244,7 +244,8 @@ async def next_try(
         _point_of(run, (await read_histories(connection, previous))[1], message)
     previous = await replace_try(connection, run)
     run_id = run_id or try_id(run, try_number(run) + 1)
-    as_try = code.first_try().model_copy(update={"changes": list(changes)})
+    of_batch = previous.as_try.of_batch if previous.as_try else 1
+    as_try = code.first_try().model_copy(update={"changes": list(changes), "of_batch": of_batch})
     if "afresh" in changes:
         return NextTry(run_id, as_try)
 
@@ -345,6 +346,11 @@ async def note_fork(connection: Connection, original: RunSnapshot, fork: str) ->
     if original.as_try is not None:
         newest = await newest_try(connection, original.run)
         await change_try(connection, newest, _adding("forks", fork))
+
+
+async def supersede(connection: Connection, run: str) -> None:
+    """Note that a batch's row has a newer run than this one."""
+    await change_try(connection, run, lambda noted: noted.model_copy(update={"superseded": True}))
 
 
 def _adding(name: Literal["forks", "dismissed"], item: str) -> Callable[[Try], Try]:

@@ -2,7 +2,8 @@
 """The live card of a batch or an evaluation (`widgets/batch.js`).
 
 Each change sends the whole card (`BatchCard.to_message`), unasked: a request would wait behind the cell that calls
-`Book.map`. A view sends ``snapshot``, ``more``, ``find`` with a ``text``, ``open`` with a ``run``, and ``graph``.
+`Book.map`. A view sends ``snapshot``, ``more``, ``find`` with a ``text``, ``open`` with a ``run``, ``try`` with a
+``number``, and ``graph``. The saved copy always shows the newest try.
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ import threading
 from collections.abc import Callable
 
 from agentbook.book import Book
-from agentbook.book.batches.batch import Batch
+from agentbook.book.batches.batch import Batch, Results
 from agentbook.book.batches.card import BatchCard
+from agentbook.book.batches.rows import read_earlier_try
 from agentbook.book.run import timelines_of
 from agentbook.notebook.widgets import RunTableWidget
 from agentbook.views.graph.run_graph import of_batch
@@ -28,6 +30,7 @@ class BatchWidget(RunTableWidget):
         super().__init__(book, "batch", ["chat", "graph"], ["run_table.css"])
         self._batch = batch
         self._card = BatchCard(batch)
+        self._shown: Results = batch
         self._limit = _FIRST_ROWS
         self._text = ""
         self._graph = ""
@@ -47,7 +50,8 @@ class BatchWidget(RunTableWidget):
 
     def refresh(self) -> None:
         with self._refreshing:
-            message = self._card.to_message(self._limit, self._text, self._opened)
+            card = self._card if self._shown is self._batch else BatchCard(self._shown, self._batch.number)
+            message = card.to_message(self._limit, self._text, self._opened, is_folded=self._limit == _FIRST_ROWS)
             bundle = self._card.to_bundle(self._graph)
             if bundle != self._bundle:
                 self._bundle = bundle
@@ -65,6 +69,8 @@ class BatchWidget(RunTableWidget):
                 self.send({**drawn, "id": message.get("id")})
             case "more":
                 self._limit += _MORE_ROWS
+            case "try":
+                await self._show_try(message.get("number"))
             case "find":
                 self._text = str(message.get("text", ""))
         self._requests += 1
@@ -73,15 +79,25 @@ class BatchWidget(RunTableWidget):
             if request == self._requests:  # a user types faster than thousands of rows are filtered
                 await asyncio.to_thread(self.refresh)
 
+    async def _show_try(self, number: object) -> None:
+        batch = self._batch
+        if type(number) is int and 1 <= number < batch.number and batch.tally.is_over:
+            self._shown = await read_earlier_try(self._book.core.connection, batch, number)
+        else:
+            self._shown = batch
+        self._limit = _FIRST_ROWS
+
     def _draw(self) -> dict[str, object]:
-        runs = [row.run for row in self._batch.rows if row.status not in (None, "purged", "unreadable")]
+        shown = self._shown
+        runs = [row.run for row in shown.rows if row.status not in (None, "purged", "unreadable")]
         note = ""
         if len(runs) > _GRAPHED_RUNS:
             note = f"The graph shows a random sample of {_GRAPHED_RUNS} of the {len(runs):,} runs."
             runs = sorted(runs)[:_GRAPHED_RUNS]  # their ids are digests
         timelines = timelines_of(self._book, runs)
         graph = of_batch(timelines)
-        self._graph = graph.to_html()
-        if note:
-            self._graph += f'<div class="ab-bar">{note}</div>'
+        if shown is self._batch:
+            self._graph = graph.to_html()
+            if note:
+                self._graph += f'<div class="ab-bar">{note}</div>'
         return {**graph.to_message(), "note": note}

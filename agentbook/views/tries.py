@@ -142,7 +142,7 @@ class TryNote:
         sentences: list[str] = []
         if self.reasons:
             ran = f"Try {self.number} ran" if self.is_recorded else "Ran again"
-            sentences.append(f"{ran} because {_because(self.reasons)}.")
+            sentences.append(f"{ran} because {because(self.reasons)}.")
         if self.reused and not self.is_recorded:
             verb = "was" if self.reused == 1 else "were"
             sentences.append(f"{plural(self.reused, 'call')} {verb} reused.")
@@ -178,7 +178,8 @@ class TryNote:
         return f'<div class="ab-effects">{_OTHER_EFFECTS}{listed}</div>'
 
 
-def _because(reasons: Sequence[str]) -> str:
+def because(reasons: Sequence[str]) -> str:
+    """Put `Try.changes` into words. Each name from the code stands between two null characters."""
     clauses = [cause for why, cause in _CAUSES.items() if why in reasons]
     parts = [_subject(reason) for reason in reasons if reason not in _CAUSES]
     if len(parts) > _MOST_PARTS:

@@ -257,3 +257,23 @@ def test_a_full_book_is_searched_and_shows_all_pending_requests_on_demand(open_c
     board.get_by_role("searchbox").fill("order 129")
     board.locator(".ab-line", has_text="fork of").wait_for()
     shoot(board, "dashboard-fork")
+
+
+def test_a_batch_after_an_edit_folds_its_unchanged_rows_and_steps_to_its_earlier_try(open_cells):
+    page = open_cells(
+        "for word in ('old', 'new'):\n"
+        "    model = ScriptedModel([lambda r, word=word: word if said(r) == 'a' else 'same'])\n"
+        "    book.map(Agent('words', model=model), ['b', 'a'], name='words', progress=word == 'new')"
+    )
+    page.run_all()
+    page.await_all()
+    card = page.page.get_by_role("group", name="Batch: words")
+    expect(card.locator("del")).to_have_text("old")
+    expect(card.locator(".ab-run")).to_have_text(["a"])
+    assert page.violations(card) == []
+    card.get_by_role("button", name="1 unchanged").click()
+    expect(card.locator(".ab-run")).to_have_text(["a", "b"])
+    card.get_by_role("button", name="Previous try").press("Enter")
+    expect(card).to_contain_text("try 1 of 2")
+    expect(card.locator(".ab-line").last).to_contain_text("old")
+    expect(card.locator("del")).to_have_count(0)

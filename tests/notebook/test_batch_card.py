@@ -85,6 +85,35 @@ def test_the_dashboard_and_its_copy_have_one_row_for_an_evaluation_and_none_for_
     assert len(told(kernel, cell.dashboard, batch="halves-v1")["order"]) == 4
 
 
+TRIES = """
+from agentbook import Agent, ScriptedModel
+
+def guesses(wrong, inputs="abcd"):
+    model = ScriptedModel([lambda request: "no" if request.messages[0].content in wrong else "yes"])
+    cases = [Case(name=name, inputs=name, expected_output="yes") for name in inputs]
+    dataset = Dataset(name="guesses", cases=cases, evaluators=[EqualsExpected()])
+    return book.evaluate(Agent("guesser", model=model), dataset, name="guesses")
+"""
+
+
+@pytest.mark.usefixtures("evaluated")
+def test_after_an_edit_the_card_puts_the_changed_cases_first_also_when_nothing_runs(kernel):
+    kernel.execute(TRIES + "guesses('ab', 'abc')")
+    for why in ("Ran again because", "Try 2 ran because"):
+        kernel.execute("report = guesses('c')")
+        cell = kernel.execute("report")
+        lines = cell.displays[-1]["data"]["text/plain"].splitlines()
+        assert lines[0] == "guesses · 4 cases · try 2 of 2 · 3 passed (was 1) · 1 failed"
+        assert lines[1] == f"{why} the model changed."
+        assert [line.split()[0] for line in lines[-4:]] == ["c", "a", "b", "d"]
+        assert "[-yes-] {+no+}" in lines[-4]
+        assert ("now fails" in lines[-4], "now passes" in lines[-3], "new" in lines[-1]) == (True, True, True)
+    kernel.send(cell.batch, {"type": "try", "number": 1})
+    earlier = told(kernel, cell.batch, number=1, tries=2)
+    assert ("3 cases" in earlier["head"], "1 passed" in earlier["head"]) == (True, True)
+    assert "guesses · 4 runs" in kernel.execute("%agentbook").displays[-1]["data"]["text/plain"]
+
+
 @pytest.mark.slow
 def test_without_the_extension_the_card_is_static_and_lists_an_adapters_tools(kernel):
     cell = kernel.execute(

@@ -131,6 +131,12 @@ VIEWS = [
     ("Book DashboardWidget RunTableWidget show_book", "book", [SNAPSHOT]),
     ("WaitingList show_pending", "book.pending()", [SNAPSHOT]),
     ("BatchWidget BatchCard", "_ = book.map(greeter, [EVIL], name=f'map-{NAME}')", []),
+    (
+        "BatchComparison",
+        "edits = [Agent('a', model=ScriptedModel([EVIL * n])) for n in (1, 2)]\n"
+        "agentbook.compare(*[book.map(agent, [EVIL], name=f'tries-{NAME}') for agent in edits])",
+        [],
+    ),
     ("Report", "book.evaluate(greeter, dataset, name=f'evaluation-{NAME}', progress=False)", []),
     (
         "ExperimentWidget _with_bar",

@@ -16,19 +16,21 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from pydantic import JsonValue
+from pydantic_core import to_jsonable_python
 
 from agentbook.agents.authoring import BaseAgent, Runnable
 from agentbook.agents.authoring.agents import RemoteAgent
 from agentbook.base import codec
 from agentbook.base.codec.changed_classes import classes_in
-from agentbook.base.errors import ConfigError, MissingExtra, OperationRejected
+from agentbook.base.errors import ConfigError, MissingExtra, OperationRejected, ValueNotJournalable
 from agentbook.base.ids import row_of, text_token
 from agentbook.book.tries import CurrentCode
 from agentbook.durable.calls.provenance import provenance_of
-from agentbook.durable.runs.snapshots import BATCH_LABEL, CODE_LABEL, Fork, RunSnapshot
+from agentbook.durable.runs.snapshots import BATCH_LABEL, CODE_LABEL, Fork, RunSnapshot, Try
 
 if TYPE_CHECKING:
     import pandas as pd
+    from pydantic_evals.reporting import ReportCase
 
 _ROW_DIGITS = 20
 _FAILURES_TO_STOP = 5
@@ -42,6 +44,18 @@ class Score(NamedTuple):
     reason: str | None
 
 
+def scores_of(case: ReportCase) -> list[Score]:
+    results = {**case.assertions, **case.scores, **case.labels}
+    scores = [Score(name, result.value, result.reason) for name, result in results.items()]
+    return scores + [Score(failure.name, None, failure.error_message) for failure in case.evaluator_failures]
+
+
+class Saved(NamedTuple):
+    tokens: float
+    cost: float
+    seconds: float
+
+
 @dataclass(slots=True)
 class BatchRow:
     """One run of a batch. It has the columns that `Book.map` documents; `status` is None until it is known.
@@ -50,7 +64,12 @@ class BatchRow:
         is_new: False if an earlier call has started the row, or the try of it that this call shows.
         earlier: The row's runs before `run`, oldest first.
         outdated: Why the row needs its next try, until that has started.
-        tools: The number of calls of each tool or step. It is read only in a notebook.
+        number: The number of the batch's try in which `run` started.
+        as_try: What the snapshot of `run` says about its try.
+        before: The row with which this one is compared. Set it with `compare_with`.
+        tools: The number of calls of each tool or step. It is read only in a notebook, like `reused`.
+        reused: The number of calls that came from earlier tries.
+        saved: For a case, what its reused calls took when they were made.
         case: The name of an evaluation's case, whose expected output is `expected`.
     """
 
@@ -72,6 +91,45 @@ class BatchRow:
     case: str | None = None
     expected: object = None
     scores: Sequence[Score] = ()
+    number: int = 1
+    as_try: Try | None = None
+    reused: int = 0
+    saved: Saved | None = None
+    before: BatchRow | None = None
+    has_other_result: bool = False
+
+    def compare_with(self, before: BatchRow) -> None:
+        """Set `before`, once both rows have their results."""
+        errors = [(row.error or "").replace(row.run, "") for row in (self, before)]
+        is_same = self.status == before.status and errors[0] == errors[1] and _is_same(self.output, before.output)
+        self.has_other_result = not is_same
+        self.before = before
+
+    @property
+    def other_scores(self) -> dict[str, bool | float | str | None]:
+        """The earlier value of each score that differs. A score that only one of the rows has does not count."""
+        if self.before is None or not self.before.scores:
+            return {}
+        earlier = {score.name: score.value for score in self.before.scores}
+        return {name: earlier[name] for name, value, _ in self.scores if earlier.get(name, value) != value}
+
+    @property
+    def differs(self) -> bool:
+        return self.has_other_result or bool(self.other_scores)
+
+
+def _is_same(left: object, right: object) -> bool:
+    if type(left) is str and type(right) is str:
+        return left == right
+    return digest_of(left) == digest_of(right)
+
+
+def digest_of(value: object) -> str:
+    """Return a digest that is equal in every process, unless the value has no serialized form and no stable `repr`."""
+    try:
+        return codec.digest(codec.encode(value))
+    except ValueNotJournalable:
+        return codec.digest(to_jsonable_python(value, fallback=repr))
 
 
 class Tally:
@@ -129,13 +187,39 @@ class Tally:
             self.causes[cause] = number + 1, example
 
 
-class Batch:
+class Results:
+    """What a card shows: the rows of a batch in one of its tries, or those of two batches that are compared.
+
+    Attributes:
+        about: The agent's name, or what the rows are compared with.
+        number: The number of the batch's try: 1, and one more for each edit that has made rows run again.
+        limit: The number of rows in flight.
+    """
+
+    limit = 1
+
+    def __init__(self, name: str, about: str, rows: list[BatchRow], *, is_evaluation: bool, number: int = 1) -> None:
+        self.name = name
+        self.about = about
+        self.rows = rows
+        self.is_evaluation = is_evaluation
+        self.number = number
+        self.tally = Tally()
+
+    def finish(self) -> None:
+        """Count rows that all have their results."""
+        for row in self.rows:
+            self.tally.count(row, earlier=True)
+        self.tally.is_over = True
+
+
+class Batch(Results):
     """The rows of one call, and the code and options that they must share.
 
     Attributes:
         fork: For an evaluation, the settings that make each row a fork of nothing. None if the rows are real.
         code: The agent, if its rows can have tries.
-        number: The number of the batch's try: 1, and one more for each edit that has made rows run again.
+        is_compared: Whether each row is compared with its previous try, which only a card shows.
         replayed: In the replay of a calling run, the later runs that it has seen, by `row_of`. Otherwise None.
     """
 
@@ -153,7 +237,7 @@ class Batch:
         parts: Mapping[str, object] | None = None,
         fork: Fork | None = None,
     ) -> None:
-        """Derive the run ids. `parts` are options that count as part of the agent, by their names for users."""
+        """Derive the run ids. `parts` are options that count as part of a workflow, by their names for users."""
         if not isinstance(name, str) or not name:  # pyright: ignore[reportUnnecessaryIsInstance] - user code
             raise ConfigError(f"Invalid name={name!r:.80}: expected a non-empty string that identifies the batch.")
         for option, value in (("times", times), ("limit", limit)):
@@ -161,7 +245,6 @@ class Batch:
                 raise ConfigError(f"Invalid {option}={value!r}: expected a whole number of at least 1.")
         if per_minute is not None and not 0 < per_minute < math.inf:
             raise ConfigError(f"Invalid per_minute={per_minute!r}: expected a positive number, or None for no limit.")
-        self.name = name
         self.what = what
         self.times = times
         self.keep_old = keep_old
@@ -171,18 +254,17 @@ class Batch:
         self.fork = fork
         self.code: CurrentCode | None = None
         if isinstance(what, BaseAgent) and not isinstance(what, RemoteAgent):
-            self.code = CurrentCode.of(what, **(parts or {}))
+            self.code = CurrentCode.of(what)
             self.provenance = self.code.provenance
         else:
             self.provenance = provenance_of(what, entries=True, **(parts or {}))
         # A try holds its own provenance.
         self.labels = {BATCH_LABEL: name, CODE_LABEL: "try" if self.code else self.provenance.stored}
-        self.number = 1
+        self.is_compared = False
         self.replayed: Mapping[str, str] | None = None
         self._own = provenance_of(what)
         self._prefix = _id_prefix(name)
-        self.rows = list(self._rows(inputs))
-        self.tally = Tally()
+        super().__init__(name, what.name, list(self._rows(inputs)), is_evaluation=fork is not None)
 
     def _rows(self, inputs: Iterable[object]) -> Iterable[BatchRow]:
         seen = Counter[str]()

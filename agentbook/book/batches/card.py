@@ -1,24 +1,30 @@
 """The card of a batch or an evaluation: its progress, its scores, and its rows with the failures first.
 
+After an edit, and in a comparison, the rows that have changed come first, and the others are folded.
+
 The static card and the live one (`widgets/batch.js`) show the same HTML, in which all text is escaped.
 """
 
 from __future__ import annotations
 
 import math
+import re
 import reprlib
 import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from html import escape
-from typing import NamedTuple
+from itertools import starmap
+from typing import Literal, NamedTuple, get_args
 
 from agentbook.base.notices import redacted
-from agentbook.book.batches.batch import Batch, BatchRow, Score
+from agentbook.book.batches.batch import BatchRow, Results, Score
 from agentbook.views import tables, words
+from agentbook.views.comparison import in_html, in_text, word_diff
 from agentbook.views.html import figure
-from agentbook.views.untrusted_text import gist, sentence, visible
+from agentbook.views.tries import because
+from agentbook.views.untrusted_text import clipped, gist, sentence, visible
 from agentbook.views.widget_sources import module
 from agentbook.views.words import joined, plural
 
@@ -26,6 +32,9 @@ _STATIC_ROWS = 20
 _CAUSES = 3
 _LONGEST = 120
 _LONGEST_REASON = 400
+_COMPARED = 2_000  # characters of two outputs that are searched for their difference
+_CONTEXT = 30
+_MOST_PIECES = 13
 
 _brief = reprlib.Repr()
 _brief.maxdict = _brief.maxlist = 20
@@ -41,29 +50,76 @@ class _Verdict(NamedTuple):
     tone: str
 
 
+_PASSED = _Verdict(3, "passed", "✓", "ok")
+_FINISHED = _Verdict(3, words.FINISHED, "✓", "ok")
+
+_Change = Literal["worse", "better", "changed", "unfinished", "new", "unchanged"]
+_CHANGES = get_args(_Change)  # in the order in which the rows are shown
+
+
 class _Cell(NamedTuple):
     text: str
     style: str = "value"
     note: str = ""
+    was: str | None = None
 
     def to_html(self) -> str:
         html = ""
-        if self.text:
+        if self.was is not None:
+            html += f'<bdi class="ab-{self.style}">{"".join(starmap(in_html, _edits(self.was, self.text)))}</bdi>'
+        elif self.text:
             html += f'<bdi class="ab-{self.style}">{escape(self.text)}</bdi>'
         if self.note:
             html += f" <small><bdi>{escape(self.note)}</bdi></small>"
         return html
 
     def __str__(self) -> str:
-        return joined(self.text, self.note)
+        if self.was is None:
+            return joined(self.text, self.note)
+        return joined("".join(starmap(in_text, _edits(self.was, self.text))), self.note)
+
+
+def _edits(old: str, new: str) -> list[tuple[str, str]]:
+    """Return the pieces of a word diff if most of a text has stayed, and otherwise both texts."""
+    diff = word_diff(old, new)
+    kept = sum(len(left) for left, right in diff if left == right)
+    if 2 * kept < max(len(old), len(new)) or len(diff) > _MOST_PIECES:
+        diff = [(old, new)]
+    pieces: list[tuple[str, str]] = []
+    for left, right in diff:
+        if left == right:
+            pieces.append((_without_middle(left), ""))
+            continue
+        if left:
+            pieces.append((clipped(left, _LONGEST), "del"))
+        if left and right:
+            pieces.append((" ", ""))
+        if right:
+            pieces.append((clipped(right, _LONGEST), "ins"))
+    return pieces
+
+
+def _without_middle(text: str) -> str:
+    if len(text) <= 3 * _CONTEXT:
+        return text
+    start = text[:_CONTEXT].rsplit(" ", 1)[0]
+    end = text[-_CONTEXT:].split(" ", 1)[-1]
+    return f"{start} … {end}"
 
 
 class BatchCard:
-    """Renders the current state of a batch. Any thread may use it while the batch runs."""
+    """Renders the current state of a batch. Any thread may use it while the batch runs.
 
-    def __init__(self, batch: Batch) -> None:
+    Args:
+        tries: the number of the batch's tries, if `batch` is an earlier one.
+        is_comparison: True if the rows are compared with those of another batch.
+    """
+
+    def __init__(self, batch: Results, tries: int = 1, *, is_comparison: bool = False) -> None:
         self._batch = batch
-        self._is_evaluation = batch.fork is not None
+        self._tries = tries
+        self._is_comparison = is_comparison
+        self._is_evaluation = batch.is_evaluation
         self._noun = "case" if self._is_evaluation else "row"
         self.title = visible(redacted(batch.name))
 
@@ -77,7 +133,7 @@ class BatchCard:
         if done != total:
             size = f"{done:,} of {size}"
         parts = [size]
-        if tally.counts["earlier"]:
+        if tally.counts["earlier"] and not self._is_compared and self._tries == 1:
             parts.append(f"{tally.counts['earlier']:,} from before")
         if tally.counts["skipped"]:
             parts.append(f"{tally.counts['skipped']:,} skipped")
@@ -90,7 +146,65 @@ class BatchCard:
         return joined(*parts)
 
     def headline(self) -> str:
-        return joined(self.progress(), *map(str, self._counts()))
+        return joined(self.progress(), self._position(), *map(str, self._counts()))
+
+    @property
+    def _is_compared(self) -> bool:
+        # A script reads no earlier try, and those may have been purged.
+        return self._is_comparison or (self._batch.number > 1 and any(row.before for row in self._batch.rows))
+
+    def _position(self) -> str:
+        number = self._batch.number
+        count = max(number, self._tries)
+        return f"try {number} of {count}" if count > 1 else ""
+
+    def _why(self) -> str:
+        """Return the line about the batch's try. Each name from the code stands between two null characters."""
+        batch = self._batch
+        lead = f"This is an earlier try. The newest is try {self._tries}." if batch.number < self._tries else ""
+        rows = [row for row in batch.rows if row.number == batch.number]
+        reasons = list(dict.fromkeys(reason for row in rows if row.as_try for reason in row.as_try.changes))
+        if not reasons:
+            return lead
+        ran = "Ran again" if any(row.is_started and row.is_new for row in rows) else f"Try {batch.number} ran"
+        line = f"{lead} {ran} because {because(reasons)}.".lstrip()
+        reused = sum(row.reused for row in rows)
+        if reused:
+            line += f" {plural(reused, 'call')} {'was' if reused == 1 else 'were'} reused."
+        return line
+
+    def _change(self, row: BatchRow) -> _Change:
+        """Return how a row of compared results differs."""
+        if row.status in (None, "waiting", "halted") and not row.differs:
+            return "unfinished"
+        if row.number != self._batch.number:
+            return "unchanged"
+        if row.before is None:
+            return "new"
+        if not row.differs:
+            return "unchanged"
+        now = self._verdict(row)
+        before = self._verdict(row.before)
+        if before.tone == "ok" and now.rank < before.rank:
+            return "worse"
+        if now.tone == "ok" and before.rank < now.rank:
+            return "better"
+        return "changed"
+
+    def folded(self, rows: Sequence[BatchRow], *, is_rest: bool = False) -> str:
+        """Count compared rows: ``2 more changed · 26 unchanged``. `is_rest` means that other rows are shown."""
+        counts = Counter(map(self._change, rows))
+        counts["changed"] += counts["worse"] + counts["better"]
+        more = "more " if is_rest else ""
+        labels: dict[_Change, str] = {"changed": f"{more}changed", "unfinished": f"{more}unfinished", "new": "new"}
+        labels["unchanged"] = "unchanged"
+        return joined(*(f"{counts[change]:,} {label}" for change, label in labels.items() if counts[change]))
+
+    def _unfolded(self, rows: Sequence[BatchRow], limit: int) -> int:
+        """Return how many of the sorted rows are shown at first."""
+        if not self._is_compared:
+            return limit
+        return sum(self._change(row) != "unchanged" for row in rows[:limit])
 
     def causes(self) -> list[str]:
         """Return one line for each of the most frequent reasons for which rows have not completed."""
@@ -104,13 +218,17 @@ class BatchCard:
             lines.append(f"{others:,} more for other reasons")
         return lines
 
-    def to_message(self, limit: int, text: str, opened: Collection[str]) -> dict[str, object]:
+    def to_message(self, limit: int, text: str, opened: Collection[str], *, is_folded: bool) -> dict[str, object]:
         """Return the live card, with the first `limit` rows that contain the words of `text`.
 
         The rows of the `opened` runs stay, so that new failures do not displace a run that the user is reading.
+        If `is_folded`, unchanged rows are left out.
         """
         found = self._rows(text)
+        if is_folded and not text:
+            limit = self._unfolded(found, limit)
         shown = found[:limit] + [row for row in found[limit:] if row.run in opened]
+        hidden = [row for row in found[limit:] if row.run not in opened]
         lines: list[object] = []
         for row in shown:
             cells = [cell.to_html() for cell in self._cells(row)]
@@ -118,38 +236,50 @@ class BatchCard:
         return {
             "type": "snapshot",
             "title": self.title,
-            "head": self._head(),
+            "head": self._head(""),
             "summary": self._summary(),
             "fraction": self._fraction(),
             "columns": self._columns(),
             "lines": lines,
-            "more": len(found) - len(shown),
+            "more": len(hidden),
+            "fold": self.folded(hidden, is_rest=True) if self._is_compared else "",
+            "number": self._batch.number,
+            "tries": max(self._batch.number, self._tries),
             "text": text,
         }
 
     def to_bundle(self, graph: str = "") -> dict[str, str]:
         """Return the static card as HTML and text. `graph` is the HTML of the batch's graph, if it has been drawn."""
         found = self._rows()
-        rows = found[:_STATIC_ROWS]
-        omitted = ""
-        if len(found) > len(rows):
-            omitted = "… and " + plural(len(found) - len(rows), f"more {self._noun}")
-        parts = [f'<div class="ab-top">{self._head()}</div>']
+        rows = found[: self._unfolded(found, _STATIC_ROWS)]
+        hidden = found[len(rows) :]
+        parts = [f'<div class="ab-top">{self._head(self._position())}</div>']
         if not self._batch.tally.is_over:
             parts.append(f'<progress value="{self._fraction()}" aria-label="Progress"></progress>')
         parts += [self._summary(), self._table(rows)]
-        if omitted:
-            parts.append(f'<div class="ab-bar">{omitted}</div>')
+        omitted = ""
+        if hidden and self._is_compared:
+            omitted = self.folded(hidden, is_rest=True)
+            inside = self._table(hidden[:_STATIC_ROWS]) + _bar(self._omitted(len(hidden) - _STATIC_ROWS))
+            parts.append(f'<details class="ab-fold"><summary>{omitted}</summary>{inside}</details>')
+        else:
+            omitted = self._omitted(len(hidden))
+            parts.append(_bar(omitted))
         html = figure(self.title, "".join(parts) + graph, "chat", "graph")
 
         cells = [[_name(row), *map(str, self._cells(row))] for row in rows]
         table = tables.text(self._columns(), cells) if rows else ""
-        averages = [joined(f"{name} {value}", omits) for name, value, omits in self._averages()]
-        lines = [joined(self.title, self.headline()), *averages, *self._notes(), table, omitted]
+        averages = [joined(f"{name} {value}", remark) for name, value, remark in self._averages()]
+        named = joined(self.title, _text(self._batch.about)) if self._is_comparison else self.title
+        why = self._why().replace("\0", "`")
+        lines = [joined(named, self.headline()), why, *averages, *self._notes(), table, omitted]
         return {
             "text/html": f"<style>{' '.join(module('run_table.css').split())}</style>{html}",
             "text/plain": "\n".join(filter(None, lines)),
         }
+
+    def _omitted(self, number: int) -> str:
+        return "… and " + plural(number, f"more {self._noun}") if number > 0 else ""
 
     def _fraction(self) -> float | None:
         """Return the share of the work that is done, or None once the call has ended. Judging counts for half."""
@@ -161,25 +291,53 @@ class BatchCard:
             total *= 2
         return round((batch.tally.counts.total() + batch.tally.judged) / max(total, 1), 3)
 
-    def _head(self) -> str:
-        about = escape(joined(visible(self._batch.what.name), self.progress()))
+    def _head(self, position: str) -> str:
+        about = escape(joined(_text(self._batch.about), self.progress()))
         named = f'<b><bdi>{escape(self.title)}</bdi></b> <span class="ab-quiet">{about}</span>'
         counts = " ".join(count.to_html() for count in self._counts())
+        if position:
+            counts = f'<span class="ab-quiet">{position}</span> {counts}'
         return f'<div class="ab-about">{named}</div> <div class="ab-counts">{counts}</div>'
 
     def _counts(self) -> list[_Cell]:
         counts = Counter(map(self._verdict, self._started()))
+        good = _PASSED if self._is_evaluation else _FINISHED
+        was = self._good_before(good)
+        if was:
+            counts[good] += 0  # "0 passed (was 26)" must not go missing
         cells: list[_Cell] = []
         for verdict in sorted(counts, key=lambda verdict: (verdict.tone != "ok", verdict)):
             number = counts[verdict]
             text = plural(number, "error") if verdict.word == "error" else f"{number:,} {verdict.word}"
-            cells.append(_Cell(text, verdict.tone))
+            if verdict == good and was is not None and (self._is_evaluation or was != number):
+                text += f" (was {was:,})"
+            cells.append(_Cell(text, verdict.tone if number else "quiet"))
         return cells
+
+    def _good_before(self, good: _Verdict) -> int | None:
+        """Return how many of the rows had this verdict before, or None if that is unknown."""
+        rows = self._before()
+        is_unjudged = self._is_evaluation and any(row.status == "completed" and not row.scores for row in rows)
+        if not rows or is_unjudged:
+            return None
+        return sum(self._verdict(row) == good for row in rows)
+
+    def _before(self) -> list[BatchRow]:
+        """Return the rows that the results are compared with, once they are complete."""
+        batch = self._batch
+        if not (batch.tally.is_over and self._is_compared) or any(row.status is None for row in batch.rows):
+            return []
+        rows = (row.before if row.number == batch.number else row for row in batch.rows)
+        return [row for row in rows if row is not None]
 
     def _summary(self) -> str:
         parts: list[str] = []
-        for name, value, omits in self._averages():
-            remark = f"({omits})" if omits else ""
+        why = escape(self._why())
+        if why:
+            named = re.sub("\0(.*?)\0", r"<code><bdi>\1</bdi></code>", why)
+            parts.append(f"<div>{named}</div>")
+        for name, value, about in self._averages():
+            remark = f"(<bdi>{escape(about)}</bdi>)" if about else ""
             parts.append(f"<span><bdi>{escape(name)}</bdi> <b><bdi>{escape(value)}</bdi></b> {remark}</span>")
         parts += [f"<div><bdi>{escape(note)}</bdi></div>" for note in self._notes()]
         if not parts:
@@ -193,23 +351,26 @@ class BatchCard:
         return [*causes, *map(_text, self._batch.tally.notes)]
 
     def _averages(self) -> list[tuple[str, str, str]]:
-        """Return the name and the value of each average, and how many rows it omits."""
+        """Return the name and the value of each average, with its earlier value and how many rows it omits."""
         rows = self._batch.rows
-        scores = defaultdict[str, list[float | str]](list)
-        for row in rows:
-            for score in row.scores:
-                if score.value is not None:
-                    scores[score.name].append(score.value)
-        averages = [(_text(name), _average(values), len(values)) for name, values in scores.items()]
+        earlier = {name: _average(values) for name, values in _scores_by_name(self._before()).items()}
+        averages: list[tuple[str, str, str]] = []
+        for name, values in _scores_by_name(rows).items():
+            value = _average(values)
+            was = "" if earlier.get(name, value) == value else f"was {earlier[name]}"
+            averages.append((_text(name), value, joined(was, self._omits(len(rows) - len(values)))))
 
         completed = [row for row in rows if row.status == "completed"]
+        if any(row.reused for row in completed):
+            return averages  # the means would make the edit seem faster and cheaper
         tokens = [row.tokens for row in completed if row.tokens is not None]
         if tokens:
-            averages.append(("mean tokens", f"{sum(tokens) / len(tokens):,.0f}", len(tokens)))
+            averages.append(("mean tokens", f"{sum(tokens) / len(tokens):,.0f}", self._omits(len(rows) - len(tokens))))
         times = [row.seconds * 1000 for row in completed if row.seconds is not None]
         if times:
-            averages.append(("mean time", words.duration(sum(times) / len(times)), len(times)))
-        return [(name, value, self._omits(len(rows) - counted)) for name, value, counted in averages]
+            mean = words.duration(sum(times) / len(times))
+            averages.append(("mean time", mean, self._omits(len(rows) - len(times))))
+        return averages
 
     def _omits(self, number: int) -> str:
         return f"omits {plural(number, self._noun)}" if number else ""
@@ -222,10 +383,14 @@ class BatchCard:
         wanted = text.casefold().split()
         if wanted:
             rows = [row for row in rows if self._contains(row, wanted)]
-        return sorted(rows, key=lambda row: self._verdict(row).rank)
+        rows.sort(key=lambda row: self._verdict(row).rank)
+        if self._is_compared:
+            rows.sort(key=lambda row: _CHANGES.index(self._change(row)))
+        return rows
 
     def _contains(self, row: BatchRow, wanted: Sequence[str]) -> bool:
-        shown = " ".join([_name(row), *map(str, self._cells(row))]).casefold()
+        texts = [f"{cell.was or ''} {cell.text} {cell.note}" for cell in self._cells(row)]
+        shown = " ".join([_name(row), *texts]).casefold()
         return all(word in shown or word == row.run.casefold() for word in wanted)
 
     def _verdict(self, row: BatchRow) -> _Verdict:
@@ -240,28 +405,50 @@ class BatchCard:
             return _Verdict(0, words.status(row.status), "✕", "bad")
         if row.error:
             return _Verdict(2, "with a warning", "!", "again")
-        return _Verdict(3, words.FINISHED, "✓", "ok")
+        return _FINISHED
 
     def _columns(self) -> list[str]:
-        if self._is_evaluation:
-            return ["case", "output", "expected", "score", "tools"]
-        return ["input", "output", "status", "tools"]
+        columns = ["case", "output", "expected", "score"] if self._is_evaluation else ["input", "output", "status"]
+        return columns if self._is_comparison else [*columns, "tools"]
 
     def _cells(self, row: BatchRow) -> list[_Cell]:
         """Return the cells that follow a row's name."""
         verdict = self._verdict(row)
+        is_current = row.number == self._batch.number
+        before = row.before if is_current else None
         output = _Cell(_text(row.output))
+        if before is not None and row.has_other_result:
+            output = _compared(before, row)
         if row.error:
             output = output._replace(note=gist(row.error, 200))
-        notes = [_describe(score) for score in row.scores if score.value is not True]
+        earlier = row.other_scores if before else {}
+        described = [score for score in row.scores if score.value is not True]
+        notes = [_describe(score, earlier.get(score.name)) for score in described]
         if row.changed:
             notes.append(f"changed since: {_text(row.changed)}")
-        score = _Cell(f"{verdict.sign} {verdict.word}", verdict.tone, joined(*notes))
-        calls = [_with_count(name, count) for name, count in row.tools.items()]
-        tools = _Cell(_text(", ".join(calls)), "position")
+        word = verdict.word
+        if before is not None and row.differs:
+            word = self._word_of_change(verdict, self._verdict(before))
+        elif is_current and before is None and row.status and self._has_earlier_rows:
+            notes.append("new")
+        cells = [output, _Cell(f"{verdict.sign} {word}", verdict.tone, joined(*notes))]
         if self._is_evaluation:
-            return [output, _expected(row), score, tools]
-        return [output, score, tools]
+            cells.insert(1, _expected(row))
+        if not self._is_comparison:
+            calls = [_with_count(name, count) for name, count in row.tools.items()]
+            cells.append(_Cell(_text(", ".join(calls)), "position"))
+        return cells
+
+    @property
+    def _has_earlier_rows(self) -> bool:
+        return self._is_comparison or self._batch.number > 1
+
+    def _word_of_change(self, now: _Verdict, before: _Verdict) -> str:
+        if now == before or "not judged" in (now.word, before.word):
+            return now.word
+        if self._is_evaluation and now.word in ("passed", "failed"):
+            return "now passes" if now == _PASSED else "now fails"
+        return f"{now.word} (was {before.word})"
 
     def _table(self, rows: Sequence[BatchRow]) -> str:
         if not rows:
@@ -277,6 +464,31 @@ class BatchCard:
         return f'<div class="ab-runs"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
 
 
+def _bar(text: str) -> str:
+    return f'<div class="ab-bar">{text}</div>' if text else ""
+
+
+def _compared(before: BatchRow, row: BatchRow) -> _Cell:
+    """Return the output of a row whose result has changed."""
+    old = _text(before.output, _COMPARED)
+    new = _text(row.output, _COMPARED)
+    note = f"before: {gist(before.error, 200)}" if before.error else ""
+    if old != new:
+        return _Cell(new, note=note, was=old)
+    if before.status == row.status == "completed" and before.error == row.error:
+        note = "differs in its type, its spaces or a part that is not shown"
+    return _Cell(_text(row.output), note=note)
+
+
+def _scores_by_name(rows: Sequence[BatchRow]) -> dict[str, list[float | str]]:
+    scores = defaultdict[str, list[float | str]](list)
+    for row in rows:
+        for score in row.scores:
+            if score.value is not None:
+                scores[score.name].append(score.value)
+    return scores
+
+
 def _verdict_of_case(row: BatchRow) -> _Verdict:
     values = [score.value for score in row.scores]
     assertions = [value for value in values if isinstance(value, bool)]
@@ -285,7 +497,7 @@ def _verdict_of_case(row: BatchRow) -> _Verdict:
     if row.status != "completed" or None in values:
         return _Verdict(1, "error", "!", "again")
     if assertions:
-        return _Verdict(3, "passed", "✓", "ok")
+        return _PASSED
     if values:
         return _Verdict(3, "scored", "○", "quiet")
     return _Verdict(3, "not judged", "○", "quiet")
@@ -328,12 +540,17 @@ def _text(value: object, limit: int = _LONGEST) -> str:
     return sentence(line, limit)
 
 
-def _describe(score: Score) -> str:
-    text = score.name
-    if isinstance(score.value, str):
-        text += f" {score.value}"
-    elif score.value is not None and not isinstance(score.value, bool):
-        text += f" {score.value:.4g}"
+def _score_text(value: bool | float | str | None) -> str:
+    """Return a number or a label. The verdict stands for the value of an assertion."""
+    if value is None or isinstance(value, bool):
+        return ""
+    return value if isinstance(value, str) else f"{value:.4g}"
+
+
+def _describe(score: Score, earlier: bool | float | str | None) -> str:
+    text = f"{score.name} {_score_text(score.value)}".rstrip()
+    if _score_text(earlier):
+        text += f" (was {_score_text(earlier)})"
     if score.reason:
         text += f": {score.reason}"
     return _text(text, _LONGEST_REASON)

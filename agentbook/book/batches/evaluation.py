@@ -15,16 +15,14 @@ from functools import cached_property, partial
 from types import FunctionType
 from typing import Any
 
-from pydantic_core import to_jsonable_python
 from pydantic_evals import CaseLifecycle, Dataset
 from pydantic_evals.evaluators import Evaluator, EvaluatorContext, EvaluatorOutput, EvaluatorSpec
 from pydantic_evals.otel import SpanTreeRecordingError
 from pydantic_evals.reporting import EvaluationReport, ReportCase, ReportCaseFailure
 
-from agentbook.base import codec
-from agentbook.base.errors import AgentbookError, ConfigError, ValueNotJournalable
+from agentbook.base.errors import AgentbookError, ConfigError
 from agentbook.base.ids import row_of, text_token
-from agentbook.book.batches.batch import Batch, BatchRow, Score
+from agentbook.book.batches.batch import Batch, BatchRow, Saved, Score, digest_of, scores_of
 from agentbook.durable.calls.named.step_functions import in_thread
 from agentbook.durable.calls.provenance import code_and_data
 from agentbook.durable.journal.error_locations import warn
@@ -125,16 +123,18 @@ async def report_on(batch: Batch, dataset: Dataset[Any, Any, Any], once: Once) -
 
 def _context_of_row(ctx: EvaluatorContext[Any, Any, Any], row: BatchRow) -> EvaluatorContext[Any, Any, Any]:
     metrics: dict[str, float] = {}
-    if row.tokens is not None:
-        metrics["tokens"] = row.tokens
-    if row.cost is not None:
-        metrics["cost"] = row.cost
+    saved = row.saved or Saved(0, 0, 0)
+    if row.tokens is not None or saved.tokens:
+        metrics["tokens"] = (row.tokens or 0) + saved.tokens
+    if row.cost is not None or saved.cost:
+        metrics["cost"] = (row.cost or 0) + saved.cost
+    seconds = (row.seconds or 0) + saved.seconds
     attributes = {"run": row.run}
     if row.changed:
         attributes["changed"] = row.changed
     # Without the error, an evaluator of spans would score the empty tree of `_output`.
     spans = SpanTreeRecordingError(_NO_SPANS)
-    return replace(ctx, duration=row.seconds or 0, metrics=metrics, attributes=attributes, _span_tree=spans)
+    return replace(ctx, duration=seconds, metrics=metrics, attributes=attributes, _span_tree=spans)
 
 
 def _warn_of_failures(batch: Batch, report: EvaluationReport[Any, Any, Any]) -> None:
@@ -158,9 +158,7 @@ def _scores_of(case: ReportCase | ReportCaseFailure) -> list[Score]:
         if _row.get().status != "completed":
             return []  # the row has its own error
         return [Score("judging", None, case.error_message)]
-    results = {**case.assertions, **case.scores, **case.labels}
-    scores = [Score(name, result.value, result.reason) for name, result in results.items()]
-    return scores + [Score(failure.name, None, failure.error_message) for failure in case.evaluator_failures]
+    return scores_of(case)
 
 
 async def _output(_: object) -> object:
@@ -192,7 +190,7 @@ class _JournaledEvaluator(Evaluator[Any, Any, Any]):
     async def evaluate(self, ctx: EvaluatorContext[Any, Any, Any]) -> EvaluatorOutput:
         """Judge an output once for all tries of its case, or once for each run if the evaluator looks at the run."""
         facts = self.as_spec(), self.get_evaluator_version(), ctx.name, ctx.output, ctx.expected_output, ctx.metadata
-        digest = text_token(" ".join([self.code, *map(_digest, facts)]))[:16]
+        digest = text_token(" ".join([self.code, *map(digest_of, facts)]))[:16]
         run: str = ctx.attributes["run"]
         title = f"{JUDGE_TITLE}{self.get_default_evaluation_name()} of"
 
@@ -234,11 +232,3 @@ class _WatchedContext(EvaluatorContext[Any, Any, Any]):
         if name in ("attributes", "metrics", "duration", "__dict__"):
             self.has_read_run = True
         return super().__getattribute__(name)
-
-
-def _digest(value: object) -> str:
-    """Return a digest that is equal in every process, unless the value has no serialized form and no stable `repr`."""
-    try:
-        return codec.digest(codec.encode(value))
-    except ValueNotJournalable:
-        return codec.digest(to_jsonable_python(value, fallback=repr))

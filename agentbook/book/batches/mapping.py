@@ -21,8 +21,8 @@ from agentbook.base.ids import next_run_of_row, row_of, try_number
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.base.wrappers import ForeignAgent
 from agentbook.book.batches.batch import Batch, BatchRow, read_table
-from agentbook.book.batches.row_tries import number_of, prepare_run, supersede, why_row_is_outdated
-from agentbook.book.batches.rows import for_each, read_existing, read_result
+from agentbook.book.batches.row_tries import note_scores, number_of, prepare_run, why_row_is_outdated
+from agentbook.book.batches.rows import for_each, read_existing, read_row
 from agentbook.book.reading.export import live_views
 from agentbook.book.reading.outcome import settled, until
 from agentbook.book.runtime.loop_thread import (
@@ -33,6 +33,7 @@ from agentbook.book.runtime.loop_thread import (
     waited,
 )
 from agentbook.book.starting import Starter, check_startable, is_read_only
+from agentbook.book.tries import supersede
 from agentbook.book.waiting.enclosing_runs import wait_for_run
 from agentbook.durable.calls.named.other_runs import admit_run, leave_calling_code
 from agentbook.durable.journal.approval_requests import call_in
@@ -55,6 +56,8 @@ if TYPE_CHECKING:
     from agentbook.book.batches.evaluation import Report
 
 T = TypeVar("T")
+
+_WRITERS = 32
 
 _LONGEST_WAIT = 60.0
 """A row keeps its place while it waits for a timer that is due within this many seconds, such as a retry's."""
@@ -91,6 +94,7 @@ class BatchRunner:
         self._batch = batch
         self._budget = budget
         self._is_shown = progress
+        batch.is_compared = process_kind() == "kernel" and (progress or batch.is_evaluation)
 
     def run(self) -> None:
         with self._showing():
@@ -121,7 +125,10 @@ class BatchRunner:
     async def _judge(self, dataset: Dataset[Any, Any, Any]) -> Report:
         from agentbook.book.batches.evaluation import report_on  # lazy: it needs an extra
 
-        return await report_on(self._batch, dataset, self._book.once)
+        report = await report_on(self._batch, dataset, self._book.once)
+        if self._batch.code is not None:
+            await self._core.service.acall(for_each(self._batch.rows, _WRITERS, partial(note_scores, self._core)))
+        return report
 
     def _with_card(self, report: Report) -> Report:
         if process_kind() == "kernel":
@@ -222,7 +229,7 @@ class BatchRunner:
                     batch.note_outdated(row, changes, number_of(run))
                 if row.outdated:
                     run = await self._run_row(row, started, has_failed=False)
-                await read_result(self._core.connection, row, run)
+                await read_row(self._core.connection, batch, row, run)
                 batch.tally.count(row, earlier=False)
 
             # Failures are often quicker than answers, so a row that was still in flight may lift the stop.

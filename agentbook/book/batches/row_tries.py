@@ -8,6 +8,7 @@ from contextvars import Context
 from typing import TYPE_CHECKING
 
 from agentbook.agents.authoring.agents import WrappedAgent
+from agentbook.base import codec
 from agentbook.base.ids import next_run_of_row
 from agentbook.book.batches.batch import Batch, BatchRow
 from agentbook.book.cells.run_blocks import replaying_ended
@@ -16,7 +17,7 @@ from agentbook.book.tries import CurrentCode, Message, change_try, next_try, why
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.payloads import fetch_value, store_value
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.snapshots import RunSnapshot, Try
+from agentbook.durable.runs.snapshots import Fork, RunSnapshot, Try
 from agentbook.jetstream.client.connection import Connection
 
 if TYPE_CHECKING:
@@ -32,12 +33,23 @@ async def why_row_is_outdated(core: Core, batch: Batch, row: BatchRow, run: RunS
     if code is None or run.status == "purged" or batch.replayed is not None:
         return []
     edits = code.edits_since(run)
-    if run.fork != batch.fork:  # it cannot resume with these settings
-        return edits or ["options"]
+    options = _changed_options(run.fork, batch.fork)
+    if options:  # it cannot resume with others
+        return [*edits, *options]
     is_fixed = run.as_try is not None and bool(run.as_try.fixed)
     if run.ended and not (edits or is_fixed or run.replaced):
         return []
     return await why_outdated(core, run, code, Message(row.input))
+
+
+def _changed_options(recorded: Fork | None, current: Fork | None) -> list[str]:
+    changed: list[str] = []
+    if recorded is not None and current is not None:
+        if recorded.live != current.live:
+            changed.append("live tools")
+        if not codec.same(recorded.pretend, current.pretend):
+            changed.append("pretended values")
+    return changed
 
 
 def number_of(run: RunSnapshot) -> int:
@@ -70,9 +82,12 @@ async def _restarted(connection: Connection, failed: str, restart: str, fresh: T
     return noted.model_copy(update={"code": fresh.code, "fixed": {}, "scores": {}, "superseded": False})
 
 
-async def supersede(connection: Connection, run: str) -> None:
-    """Note that a row has a newer run than this one."""
-    await change_try(connection, run, lambda noted: noted.model_copy(update={"superseded": True}))
+async def note_scores(core: Core, row: BatchRow) -> None:
+    """Store a case's scores with its try. Judging an earlier try again to compare it could cost money."""
+    redact = core.redactor.text
+    scores = {redact(name): redact(value) if isinstance(value, str) else value for name, value, _ in row.scores}
+    if row.as_try is not None and row.as_try.scores != scores:
+        await change_try(core.connection, row.run, lambda noted: noted.model_copy(update={"scores": scores}))
 
 
 async def with_other_calls(book: Book, agent: WrappedAgent, finished: Sequence[RunSnapshot]) -> list[str]:

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.agents import WrappedAgent
 from agentbook.base import codec
-from agentbook.base.errors import JournalError, OperationRejected
+from agentbook.base.errors import JournalError, OperationRejected, ValueNotJournalable
 from agentbook.base.ids import row_of, try_number
 from agentbook.base.usage import Usage, read_usage
-from agentbook.book.batches.batch import Batch, BatchRow, fields_of
+from agentbook.book.batches.batch import Batch, BatchRow, Results, Saved, Score, fields_of
 from agentbook.book.batches.row_tries import OTHER_CALLS, number_of, why_row_is_outdated, with_other_calls
 from agentbook.book.reading.outcome import info_of, summary
 from agentbook.book.runtime.loop_thread import process_kind
@@ -28,7 +28,9 @@ from agentbook.durable.runs.liveness import living_holder
 from agentbook.durable.runs.pending import waiting_in
 from agentbook.durable.runs.retention import made_unsafe_call
 from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
+from agentbook.history.calls import Call
 from agentbook.history.run_history import History
+from agentbook.history.stored_calls import read_histories
 from agentbook.jetstream.client.connection import Connection
 
 if TYPE_CHECKING:
@@ -94,7 +96,7 @@ async def read_existing(book: Book, batch: Batch) -> Remaining:
         if row.status is not None:  # the calling run has recorded it
             return
         if runs[row.run].ended and not row.outdated and row.run not in failed:
-            await read_result(connection, row, runs[row.run])
+            await read_row(connection, batch, row, runs[row.run])
             batch.tally.count(row, earlier=True)
 
     await for_each(found, _READERS, read)
@@ -257,7 +259,69 @@ async def _refuse_edited_rows(connection: Connection, batch: Batch, omitted: Seq
         )
 
 
-async def read_result(connection: Connection, row: BatchRow, run: RunSnapshot) -> None:
+async def read_row(connection: Connection, batch: Batch, row: BatchRow, run: RunSnapshot) -> None:
+    """Read a row's result, and compare it with the previous try's if a card will show that."""
+    await _read_result(connection, row, run)
+    if batch.is_compared and row.number == batch.number:
+        await _read_before(connection, row)
+
+
+async def read_earlier_try(connection: Connection, batch: Batch, number: int) -> Results:
+    """Return a batch's present rows as they were after one of its tries. Rows that were added later are left out."""
+    rows: dict[str, BatchRow] = {}
+
+    async def read(newest: BatchRow) -> None:
+        found = await _as_of(connection, newest, [*newest.earlier, newest.run], number)
+        if found is not None:
+            row, run = found
+            await _read_result(connection, row, run)
+            if row.number == number:
+                await _read_before(connection, row)
+            rows[newest.run] = row
+
+    await for_each([row for row in batch.rows if row.earlier or row.number <= number], _READERS, read)
+    ordered = [rows[row.run] for row in batch.rows if row.run in rows]
+    results = Results(batch.name, batch.about, ordered, is_evaluation=batch.is_evaluation, number=number)
+    results.finish()
+    return results
+
+
+async def _as_of(
+    connection: Connection, row: BatchRow, runs: Sequence[str], number: int
+) -> tuple[BatchRow, RunSnapshot] | None:
+    """Find the newest of a row's `runs` that started in the batch's try `number` or before. Read only its scores."""
+    for position in reversed(range(len(runs))):
+        current = await storage.load(connection, runs[position])
+        if current is None or current.snapshot.status == "purged":
+            continue
+        run = current.snapshot
+        if number_of(run) <= number:
+            found = BatchRow(run.run, row.input, row.repetition, case=row.case, expected=row.expected)
+            found.earlier = runs[:position]
+            found.scores = [Score(*score, None) for score in run.as_try.scores.items()] if run.as_try else ()
+            return found, run
+    return None
+
+
+async def _read_before(connection: Connection, row: BatchRow) -> None:
+    found = await _as_of(connection, row, row.earlier, row.number - 1) if row.number > 1 else None
+    if found is None:
+        return
+    before, run = found
+    info = info_of(run)
+    before.status = "unfinished" if run.replaced else info.status
+    before.error = None if run.replaced else info.cause or info.warning
+    if info.status == "completed":
+        try:
+            before.output = await storage.output_of(connection, run)
+        except (JournalError, ValueNotJournalable):  # for example, the edit has changed the output's class
+            before.status = "unreadable"
+    row.compare_with(before)
+
+
+async def _read_result(connection: Connection, row: BatchRow, run: RunSnapshot) -> None:
+    row.number = number_of(run)
+    row.as_try = run.as_try
     info = info_of(run)
     row.status = info.status
     row.error = info.cause or info.waiting_for or info.warning
@@ -276,7 +340,11 @@ async def read_result(connection: Connection, row: BatchRow, run: RunSnapshot) -
         head = run.step.head or 1  # spares the server a search among the earlier rows
         records = await read_journal(connection, run.run, run.step_name, start=head, matching=matching)
         if matching is None:
-            row.tools = Counter(call.name for call in History(records).calls if call.kind in ("tool", "step"))
+            calls = History(records).calls
+            row.tools = Counter(call.name for call in calls if call.kind in ("tool", "step"))
+            row.reused = sum(call.is_copied for call in calls if call.kind in ("model", "tool"))
+        if run.fork is not None and run.as_try is not None and run.as_try.ledger is not None:
+            row.saved = await _saved_by_reuse(connection, run)
         usages = await _usages(connection, records)
         tokens = [usage.tokens for usage in usages if usage.tokens is not None]
         costs = [usage.cost for usage in usages if usage.cost is not None]
@@ -287,6 +355,22 @@ async def read_result(connection: Connection, row: BatchRow, run: RunSnapshot) -
     if unreadable:
         row.status = "unreadable"
         row.error = str(unreadable[run.run])
+
+
+async def _saved_by_reuse(connection: Connection, run: RunSnapshot) -> Saved:
+    """Add up what a try's reused calls took in the tries that made them, so that no evaluator takes them for free."""
+    _, calls = await read_histories(connection, run)
+    sources = {call.source for call in calls if call.source and call.is_copied}
+    originals: list[Call] = []
+    for maker in {source.partition("#")[0] for source in sources}:
+        current = await storage.load(connection, maker)
+        if current is not None and current.snapshot.status != "purged":
+            _, made = await read_histories(connection, current.snapshot)
+            originals += [call for call in made if f"{maker}#{call.position}" in sources]
+    usages = [read_usage(dict(call.usage)) for call in originals]
+    tokens = sum(usage.tokens or 0 for usage in usages)
+    cost = sum(usage.cost or 0 for usage in usages)
+    return Saved(tokens, cost, sum(call.ms or 0 for call in originals) / 1000)
 
 
 async def _usages(connection: Connection, records: Sequence[Record]) -> list[Usage]:

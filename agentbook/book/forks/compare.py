@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast, overload
 
 from pydantic import JsonValue
 
@@ -15,6 +15,7 @@ from agentbook.base import codec
 from agentbook.base.errors import MissingExtra, UsageError
 from agentbook.base.ids import root_of
 from agentbook.base.usage import read_usage
+from agentbook.book.batches.comparison import BatchComparison, compare_batches, kind_of
 from agentbook.book.reading.export import LoadedRun
 from agentbook.book.run import Run, as_loaded
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -28,6 +29,9 @@ from agentbook.views.untrusted_text import sentence, visible
 
 if TYPE_CHECKING:
     import pandas as pd
+    from pydantic_evals.reporting import EvaluationReport
+
+    _Report = EvaluationReport[Any, Any, Any]
 
 _QUOTED = 70
 """Characters of each call that the summary quotes."""
@@ -130,17 +134,27 @@ class Comparison:
         return ("run", "result", "totals", "difference"), rows
 
 
-def compare(*runs: Comparable) -> Comparison:
-    """Compare runs call by call, and name the first difference. Each run is compared with the first.
+@overload
+def compare(*runs: Comparable) -> Comparison: ...
+@overload
+def compare(before: pd.DataFrame, after: pd.DataFrame, /) -> BatchComparison: ...
+@overload
+def compare(before: _Report, after: _Report, /) -> BatchComparison: ...
+def compare(*runs: object) -> Comparison | BatchComparison:
+    """Compare runs call by call, or two batches row by row. Each run is compared with the first.
 
     Two runs display side by side, with identical calls collapsed and a word diff of the instructions, the calls and
     the results. Durations, token counts and the ids of tool calls never count as differences. Nothing is executed.
 
+    The rows of two batches are matched by their inputs, whatever their names and agents. Those whose output, status or
+    scores differ come first, and ``to_frame()`` returns them.
+
     Args:
-        runs: Two or more `Run` handles, or runs from `agentbook.load`. They need not have ended.
+        runs: Two or more `Run` handles, or runs from `agentbook.load`. They need not have ended. Or two DataFrames
+            from `Book.map`, or two reports from `Book.evaluate`.
 
     Raises:
-        UsageError: There are fewer than two runs, or an argument is not a run.
+        UsageError: There are fewer than two runs, the arguments are not of one kind, or two batches share no input.
 
     Example:
         >>> fork = run.fork(code=stricter)
@@ -149,15 +163,17 @@ def compare(*runs: Comparable) -> Comparison:
         >>> print(agentbook.compare(run, fork).summary)
         The runs diverge at call ...
     """
-    wrong = [run for run in cast("tuple[object, ...]", runs) if not isinstance(run, Comparable)]
+    wrong = [run for run in runs if not isinstance(run, Comparable)]
+    if any(map(kind_of, wrong)):
+        return compare_batches(runs)
     if wrong:
         raise UsageError(
-            f"Cannot compare {sentence(repr(wrong[0]), 60)}: expected a run. Get one with book.get(ID) or "
-            "agentbook.load(FILE), and pass several as compare(*runs)."
+            f"Cannot compare {sentence(repr(wrong[0]), 60)}: expected a run, or the result of a batch. Get a run with "
+            "book.get(ID) or agentbook.load(FILE), and pass several as compare(*runs)."
         )
     if len(runs) < 2:
         raise UsageError(f"compare() needs at least two runs, but got {len(runs)}.")
-    return Comparison([_outline(run) for run in runs])
+    return Comparison([_outline(run) for run in cast("Sequence[Comparable]", runs)])
 
 
 def compare_named(runs: Mapping[str, Run], messages: Mapping[str, str] | None = None) -> Comparison:

@@ -2,11 +2,13 @@
 
 import pytest
 from pydantic_evals import Case, Dataset
+from pydantic_evals.evaluators import EqualsExpected
 from support import planned_agents
 from support.planned_agents import edited_read, log, logged, planned_agent, planned_pydantic_agent
 from support.processes import wait_until
 
-from agentbook import Agent, Failure, OperationRejected, workflow
+from agentbook import Agent, Failure, ModelReply, OperationRejected, ScriptedModel, UsageError, compare, workflow
+from agentbook.book.starting import Starter
 
 both_agents = pytest.mark.parametrize("make", [planned_agent, planned_pydantic_agent])
 
@@ -44,6 +46,15 @@ def test_rows_pay_only_for_changed_calls_and_ask_before_another_effect(book, mak
     approved.wait()
     assert table("mail dear $")["status"].tolist() == ["completed", "waiting"]
     assert logged("mail") == ["mail dear a"]
+
+
+def test_a_call_that_is_run_again_from_a_rows_card_gives_that_row_its_newest_run(book):
+    book.map(planned_agent("mail $"), ["a"], name="rows")
+    agent = planned_agent("mail $", style="kind")
+    (run,) = book.map(agent, ["a"], name="rows")["run"]
+    again = Starter(book.core).start_again(run, agent, "1.1")
+    assert book.map(agent, ["a"], name="rows")["run"].tolist() == [again]
+    assert ([info.id for info in book.runs(batch="rows")], logged("mail")) == ([again], ["mail a"] * 2)
 
 
 def test_an_effect_of_any_try_keeps_an_omitted_row_from_being_replaced(book):
@@ -173,3 +184,51 @@ def test_an_unchanged_output_is_judged_again_only_by_an_evaluator_that_looks_at_
     assert scores("kind") == ([True, False], ["judge run"])
     assert scores("kind") == ([True, False], [])
     assert scores("kind", "lost") == ([False, False], ["judge output", "judge run"])
+
+
+def test_reused_requests_are_counted_once_in_the_costs_and_still_in_a_cases_metrics(book):
+    def priced(style):
+        reply = ModelReply(text="ok", usage={"input_tokens": 10, "cost": 0.25})
+        return Agent("clerk", model=ScriptedModel([reply]), instructions=style)
+
+    dataset = Dataset(name="cases", cases=[Case(inputs="a")])
+    reports = [book.evaluate(priced(style), dataset, name="cases") for style in ("brief", "kind", "brief")]
+    assert [report.cases[0].metrics for report in reports] == [{"tokens": 10, "cost": 0.25}] * 3
+    assert book.calls(batch="cases")["cost"].sum() == 0.5
+
+
+def _answering(**answers):
+    return Agent("clerk", model=ScriptedModel([lambda request: answers[request.messages[0].content]]))
+
+
+def test_two_tables_are_compared_by_input(book):
+    old = book.map(_answering(a="1", b="2", c="3"), ["a", "b", "c"], name="old")
+    new = book.map(_answering(a="1", b="20", d="4"), {"x": "d", "y": "b", "z": "a"}, name="new")
+    comparison = compare(old, new)
+    assert comparison.summary == "1 changed · 1 new · 1 unchanged · 1 only in the first"
+    changed = comparison.to_frame()
+    assert changed[["output_before", "output"]].to_dict("index") == {"y": {"output_before": "2", "output": "20"}}
+    assert "[-2-] {+20+}" in str(comparison)
+    assert list(compare(old, old).to_frame()) == list(changed)
+    for arguments, problem in [
+        ((old, book.get(old["run"][0])), "got: table, Run"),
+        ((old, new, new), "two tables"),
+        ((old, new[["output"]]), "without the columns input"),
+        ((old, new[:1]), "no input in common"),
+    ]:
+        with pytest.raises(UsageError, match=problem):
+            compare(*arguments)
+
+
+@pytest.mark.filterwarnings("ignore:The averages omit")
+def test_two_reports_are_compared_by_their_scores(book):
+    cases = [Case(name=name, inputs=name, expected_output="yes") for name in "abcd"]
+    dataset = Dataset(name="cases", cases=cases, evaluators=[EqualsExpected()])
+    old = book.evaluate(_answering(a="no", b="yes", c="yes"), dataset, name="old")
+    new = book.evaluate(_answering(a="yes", b="no", c="yes", d="yes"), dataset, name="new")
+    text = str(compare(old, new))
+    assert text.startswith("new · compared with old · 4 cases · 3 passed (was 2) · 1 failed")
+    assert text.index("now fails") < text.index("now passes")
+    changed = compare(old, new).to_frame()
+    assert changed["EqualsExpected"].to_dict() == {"a": True, "b": False, "d": True}
+    assert changed["status_before"]["d"] == "halted"
