@@ -46,12 +46,13 @@ def as_try(chat: Chat, facts: TryFacts | None) -> Chat:
 
 
 def _with_reuse(entry: Entry, edited: Mapping[str, str], reused_within: Mapping[str, int]) -> Entry:
-    if entry.kind != "call" or entry.position is None:
+    position = entry.position
+    if entry.kind != "call" or position is None:
         return entry
-    if entry.position in edited:
-        entry = replace(entry, remark=words.edited_effect(edited[entry.position]))
-    if entry.position in reused_within:
-        reused = f"↺ {words.plural(reused_within[entry.position], 'call')} reused"
+    if position in edited:
+        entry = replace(entry, remark=words.edited_effect(edited[position]))
+    if position in reused_within:
+        reused = f"↺ {words.plural(reused_within[position], 'call')} reused"
         entry = replace(entry, note=words.joined(reused, entry.note))
     return entry
 
