@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from fastapi import FastAPI
 from playwright.sync_api import expect
+from support import planned_agents
 from support.deadlines import DEADLINE
 from support.gateways import serve_command, serving
 from support.jupyter_lab import choose
@@ -382,6 +383,20 @@ def test_stop_ends_the_answer_and_the_conversation_continues(served, visit, shoo
     enter(page, "message to the run", "Only the ending.")
     shows(page, "They lived happily.", ".ab-log")
     shows(page, "Once upon a time", ".ab-log")
+
+
+def test_the_page_switches_between_tries_and_dismisses_an_effect(served, visit):
+    planned_agents.reset()
+    for plan in (["mail a"], []):
+        served.book.start(planned_agents.planned_agent(*plan), "go", cell="letter").wait(DEADLINE)
+    page = visit(f"{served.page}#/runs/letter?token={served.token}")
+
+    button(page, "Show the newest").click()
+    expect(page.locator(".ab-effect")).to_contain_text(['In try 1: mail(text="a")'])
+    button(page, "Dismiss").click()
+    expect(page.locator(".ab-effects")).to_be_hidden()
+    button(page, "Previous try").click()
+    expect(page.locator(".ab-tries")).to_contain_text("try 1 of 2")
 
 
 def test_a_call_is_approved_with_other_arguments_and_then_edited_and_forked(served, visit, shoot):
