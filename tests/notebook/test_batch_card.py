@@ -114,6 +114,18 @@ def test_after_an_edit_the_card_puts_the_changed_cases_first_also_when_nothing_r
     assert "guesses · 4 runs" in kernel.execute("%agentbook").displays[-1]["data"]["text/plain"]
 
 
+def test_an_output_whose_class_was_edited_is_still_compared(kernel):
+    for field in ("cents", "euros"):
+        kernel.execute(
+            "from pydantic import BaseModel\nfrom agentbook import Agent, ScriptedModel, ToolCall\n"
+            f"class Due(BaseModel):\n    {field}: int\n"
+            f"model = ScriptedModel([ToolCall('final_answer', dict({field}=590))])\n"
+            "due = book.map(Agent('due', model=model, output=Due), ['a'], name='due')"
+        )
+    updates = [heard.content["data"] for heard in kernel.heard if heard.kind == "update_display_data"]
+    assert "[-{'cents': 590}-] {+Due(euros=590)+}" in updates[-1]["text/plain"]
+
+
 @pytest.mark.slow
 def test_without_the_extension_the_card_is_static_and_lists_an_adapters_tools(kernel):
     cell = kernel.execute(

@@ -9,10 +9,12 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from pydantic import JsonValue
+
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.agents import WrappedAgent
 from agentbook.base import codec
-from agentbook.base.errors import JournalError, OperationRejected, ValueNotJournalable
+from agentbook.base.errors import JournalError, OperationRejected
 from agentbook.base.ids import row_of, try_number
 from agentbook.base.usage import Usage, read_usage
 from agentbook.book.batches.batch import Batch, BatchRow, Results, Saved, Score, fields_of
@@ -274,7 +276,7 @@ async def read_earlier_try(connection: Connection, batch: Batch, number: int) ->
         found = await _as_of(connection, newest, [*newest.earlier, newest.run], number)
         if found is not None:
             row, run = found
-            await _read_result(connection, row, run)
+            await _read_result(connection, row, run, _decode_earlier)
             if row.number == number:
                 await _read_before(connection, row)
             rows[newest.run] = row
@@ -313,13 +315,22 @@ async def _read_before(connection: Connection, row: BatchRow) -> None:
     before.error = None if run.replaced else info.cause or info.warning
     if info.status == "completed":
         try:
-            before.output = await storage.output_of(connection, run)
-        except (JournalError, ValueNotJournalable):  # for example, the edit has changed the output's class
+            before.output = await storage.output_of(connection, run, _decode_earlier)
+        except JournalError:
             before.status = "unreadable"
     row.compare_with(before)
 
 
-async def _read_result(connection: Connection, row: BatchRow, run: RunSnapshot) -> None:
+def _decode_earlier(stored: JsonValue) -> object:
+    try:
+        return codec.decode(stored)
+    except JournalError:
+        return codec.plain(stored)  # the edit has changed or removed the output's class
+
+
+async def _read_result(
+    connection: Connection, row: BatchRow, run: RunSnapshot, decode: Callable[[JsonValue], object] = codec.decode
+) -> None:
     row.number = number_of(run)
     row.as_try = run.as_try
     info = info_of(run)
@@ -351,7 +362,7 @@ async def _read_result(connection: Connection, row: BatchRow, run: RunSnapshot) 
         row.tokens = int(sum(tokens)) if tokens else None
         row.cost = sum(costs) if costs else None
         if info.status == "completed":
-            row.output = await storage.output_of(connection, run)
+            row.output = await storage.output_of(connection, run, decode)
     if unreadable:
         row.status = "unreadable"
         row.error = str(unreadable[run.run])

@@ -124,16 +124,17 @@ def test_the_replay_of_a_calling_run_sees_the_tries_that_it_has_seen(book):
     @workflow()
     async def report(run, _):
         table = await book.amap(agents[-1], ["a"], name="rows")
-        await run.ask("go", "Go on?", bool)
+        if len(agents) == 1:
+            raise KeyError("bug")
         return tries_of(table)
 
     book.map(planned_agent(style="first"), ["a"], name="rows")
     run = book.start(report)
-    wait_until(lambda: run.status == "waiting")
+    wait_until(lambda: run.status == "halted")
     agents.append(planned_agent("read"))
     assert tries_of(book.map(planned_agent(style="third"), ["a"], name="rows")) == ["try3"]
     log.clear()
-    run.answer("go", True)
+    run.resume()
     assert (run.wait(), log) == (["try2"], [])
 
 
