@@ -15,6 +15,15 @@ STEPS = 10
 COUNT = int(os.environ.get("EDITED_NOTEBOOKS") or tiers.times(15))
 SEEDS = [int(os.environ["SEED"])] if os.environ.get("SEED") else range(COUNT)
 
+OPENINGS = [
+    (Source(), User.run_all),
+    (ONLY_READS, User.run_all),
+    (Source(), User.steer),
+    (Source(approve=True), User.deny),
+    (Source(), User.kill),
+]
+"""A steer, a denial or a kill must sometimes come first. Once all bills are paid, any other payment asks anyway."""
+
 
 @pytest.fixture
 def open_notebook(reader, tmp_path):
@@ -44,9 +53,10 @@ def test_a_fresh_book_gives_the_answers_that_are_expected_after_edits(open_noteb
 
 
 @pytest.mark.rule("a-cell-shows-current-code", "a-try-repeats-no-effect")
-def test_an_edit_and_a_kill_between_two_tries_keep_the_invariants(open_notebook):
+def test_a_steer_an_edit_and_a_kill_between_two_tries_keep_the_invariants(open_notebook):
     user = open_notebook(Source(plan="price goods"))
-    user.run_cell("turn")
+    user.steer()
+    user.edit(style="Hello")  # the steer is not repeated after another request
 
     user.kill("between tries")
 
@@ -55,8 +65,9 @@ def test_an_edit_and_a_kill_between_two_tries_keep_the_invariants(open_notebook)
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_actions_keep_the_invariants(open_notebook, seed):
-    user = open_notebook(ONLY_READS if seed % 3 == 2 else Source(), seed)
-    user.run_all()
+    source, first_action = OPENINGS[seed % len(OPENINGS)]
+    user = open_notebook(source, seed)
+    first_action(user)
 
     user.act_at_random(STEPS)
 

@@ -168,14 +168,13 @@ class User:
             self._execute(name)
 
     def act_at_random(self, steps: int) -> None:
-        actions = [self.edit] * 4 + [self.run_cell, self.run_all, self.kill] * 2
-        actions += [self.undo, self.overtake, self.purge, self.again, self.run_it_again]
+        actions = [self.edit, self.edit, self.edit, self.undo, self.run_cell, self.run_all, self.kill, self.kill]
+        actions += [self.overtake, self.purge, self.again, self.run_it_again]
         if not self._only_reads:
-            actions += [self.approve, self.approve, self.deny, self.steer]
-        for step in range(steps):
+            actions += [self.approve, self.deny, self.steer]
+        for step, action in enumerate(random.Random(self._seed).sample(actions, steps)):
             # A race may change how many numbers an action draws, which must not change the later actions.
             self._random = random.Random(f"{self._seed} {step}")
-            action = self._random.choice(actions)
             print(f"{step + 1}. {action.__name__}")
             action()
             self._settle()
@@ -195,11 +194,10 @@ class User:
         if self._earlier_sources:
             self._change_to(self._earlier_sources.pop())
 
-    def run_cell(self, name: str = "") -> None:
-        name = name or self._random.choice([*CONVERSATION, "batch"])
+    def run_cell(self) -> None:
+        name = self._random.choice([*CONVERSATION, "batch"])
         self._execute("agents")
         self._execute(name, self._random.choice(["", "--wait"]))
-        self._settle()
 
     def run_all(self, options: str | None = None) -> list[str]:
         """Run all cells twice. Return the answers, unless the user is asked for something."""
@@ -248,7 +246,8 @@ class User:
             self._until(lambda: self._is_sprung or (self._is_idle() and not self._decide_for_turn(approves=True)))
             self.edit(style=f"Sir{len(self._earlier_sources)}")
             cell = self._begin("turn")
-            cell.is_running_after(0.3 if self._is_sprung and place == "effect" else 0)
+            if self._is_sprung and place == "effect":
+                assert cell.is_running_after(0.5), "the next try has started during a payment"
         self._finish("turn", cell)
 
     def kill(self, place: str = "") -> None:
