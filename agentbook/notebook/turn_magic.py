@@ -165,16 +165,19 @@ class TurnCell:
 
     def _is_first_cell(self, run: RunSnapshot, request: CellRequest) -> bool:
         """Return whether this cell has the first message of a named conversation, perhaps an edited one."""
+        may_be_edited = is_of_turn(run) and not conversations.is_taken(run.run)
+        if may_be_edited and self.origin.cell and run.origin and run.origin.cell == self.origin.cell:
+            return True
         sent = [receipt.result for receipt in request.history(run.run)]
         if sent and OPENING not in sent:
             return False
         # As in `Book.start`, the same id and input are the same run, whichever cell has them.
         if self._has_message(run) or not self._has_other_input(run):
             return True
-        if run.origin is None or not is_of_turn(run) or conversations.is_taken(run.run):
+        if run.origin is None or not may_be_edited:
             return False
         if self.origin.cell:
-            return OPENING in sent or run.origin.cell == self.origin.cell
+            return OPENING in sent
         # A program executes the cells in order, so the first one to name the run has started it.
         return is_unattended() or run.origin.text == self.origin.text or conversations.is_opened_by_this_cell(run.run)
 

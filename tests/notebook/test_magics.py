@@ -59,7 +59,6 @@ def test_an_unknown_agent_run_or_option_gets_one_line_and_writes_nothing(done):
         for line in lines:
             code = f"%%turn {line}\nhello" if magic == "turn" else f"%{magic} {line}"
             cell = done.execute(code)
-            continue
             assert cell.text.startswith("UsageError: "), code
             assert "nope" in usage_error(cell), code
             assert cell.text.count("\n") == 1, code

@@ -248,6 +248,16 @@ def test_a_steer_or_a_cancellation_is_not_applied_to_the_next_try(kernel, cell):
     assert "add --again" in cancelled.text
 
 
+@pytest.mark.parametrize(("options", "forks"), [("", 2), ("--live hold", 1)])
+def test_a_new_try_is_forked_again_unless_the_fork_has_real_effects(kernel, cell, options, forks):
+    ids = set()
+    for text in ("one", "two"):
+        cell(0, f"%%turn talker --wait\n{text}")
+        cell(1, f"%fork --wait -o fork {options}")
+        ids.add(kernel.value("fork.id"))
+    assert len(ids) == forks
+
+
 def test_an_edited_message_to_a_fork_is_sent_only_with_again(kernel, cell):
     cell(0, "%%turn talker --wait\nhi")
     cell(1, "%fork --wait --input ho -o run")
