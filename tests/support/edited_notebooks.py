@@ -247,7 +247,8 @@ class User:
             self.edit(style=f"Sir{len(self._earlier_sources)}")
             cell = self._begin("turn")
             if self._is_sprung and place == "effect":
-                assert cell.is_running_after(0.5), "the next try has started during a payment"
+                self._until(lambda: cell.has_ended or "Waiting for an unsafe call" in cell.text)
+                assert not cell.has_ended, "the next try has started during a payment"
         self._finish("turn", cell)
 
     def kill(self, place: str = "") -> None:

@@ -1,7 +1,7 @@
 """After an edit, a start with ``cell=`` shows what the code does now, pays only for changes, and repeats no effect."""
 
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 from support import planned_agents
@@ -343,12 +343,12 @@ def test_a_running_try_is_replaced_after_its_unsafe_call_and_starts_no_other(boo
     wait_until(lambda: logged("mail"))
 
     with ThreadPoolExecutor() as pool:
-        second = pool.submit(answer, book, planned_agent("mail a", "mail b", style="other"))
-        with pytest.raises(TimeoutError):
-            second.result(0.3)
+        second = pool.submit(book.start, planned_agent("mail a", "mail b", style="other"), "go", cell="ask")
+        has_started, _ = wait([second], timeout=0.5)
         gates["a"].set()
-        assert second.result(DEADLINE) == "sent a; sent b"
 
+    assert not has_started
+    assert second.result().wait(DEADLINE) == "sent a; sent b"
     assert logged("mail") == ["mail a", "mail b"]
     assert not first.check().violations
 
