@@ -239,9 +239,10 @@ class User:
 
     def overtake(self) -> None:
         """Run an edited cell while its previous try is inside a call."""
-        place = self._random.choice(["read", "effect", "effect"])
+        place = "read" if self._only_reads else "effect"
         with self._trap(place, kills=False):
             self._edit_rate()
+            self.edit(style=f"Sir{len(self._earlier_sources)}")  # so that no steer is repeated
             self._execute("turn")
             self._until(lambda: self._is_sprung or (self._is_idle() and not self._decide_for_turn(approves=True)))
             self.edit(style=f"Sir{len(self._earlier_sources)}")
