@@ -379,6 +379,8 @@ class User:
             assert status not in ("halted", "failed"), run.info
             if status == "running":
                 return False
+            if status == "waiting" and not self._approvals(run):
+                return False  # it has not yet woken up for the user's decision
             if self.book.core.snapshot_of(run.id).ended:
                 self._ended.add(run.id)
         return True
