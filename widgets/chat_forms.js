@@ -84,7 +84,7 @@ export class Forker {
 }
 
 const AGAIN_NOTE = "This starts a new try with your current code, which makes this call again.";
-const EFFECT_NOTE = "The call's effect happens a second time, for real.";
+const EFFECT_NOTE = "The call runs for real, even if an earlier try has had its effect.";
 
 // The "Run it again" `button` of a reused call. For a call with an effect, its `form` asks first.
 export class Repeater {

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from types import MappingProxyType
 from typing import Literal, NamedTuple
+
+from pydantic import JsonValue
 
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.worker import originals
@@ -380,12 +383,14 @@ class Reuse(NamedTuple):
     """What a try has not taken from the earlier ones, and what it has taken although it may be outdated.
 
     Attributes:
-        other_effects: the unmatched effects, except dismissed ones. Nothing has undone them.
+        other_effects: the unmatched effects and `Progress.later_writes`, except dismissed ones.
         edited_effects: the sources of reused effects whose tools have been edited since.
+        changed_arguments: by source, the arguments that a reviewer had replaced in a reused effect.
     """
 
     other_effects: tuple[OtherEffect, ...] = ()
     edited_effects: frozenset[str] = frozenset()
+    changed_arguments: Mapping[str, dict[str, JsonValue]] = MappingProxyType({})
 
 
 async def reuse_of(connection: Connection, run: RunSnapshot, calls: Sequence[Call]) -> Reuse:
@@ -393,22 +398,24 @@ async def reuse_of(connection: Connection, run: RunSnapshot, calls: Sequence[Cal
     if run.as_try is None or run.as_try.ledger is None:
         return Reuse()
     ledger = await load_calls(connection, run.run, run.as_try.ledger, Ledger)
-    if not ledger.effects:
-        return Reuse()
     progress = Progress(ledger)
     edited: set[str] = set()
+    changed: dict[str, dict[str, JsonValue]] = {}
     for made in progress.read(calls):
         earlier = ledger.by_source.get(made.call.source or "")
         code = code_of(made.call)
-        has_changed_world = earlier is not None and (earlier.guards or earlier.kind == "write")
-        if earlier and has_changed_world and code and edits_between(earlier.made_by or "", code.made_by):
+        if earlier is None or not earlier.label:
+            continue
+        if code and earlier.kind != "decision" and edits_between(earlier.made_by or "", code.made_by):
             edited.add(earlier.source)
+        if earlier.changes:
+            changed[earlier.source] = earlier.changes
     others: list[OtherEffect] = []
-    for effect in progress.unmatched():
+    for effect in (*progress.unmatched(), *progress.later_writes()):
         if effect.source not in run.as_try.dismissed:
             outcome = "failed" if effect.has_failed else "returned"
             others.append(OtherEffect(effect.source, effect.label, outcome if effect.state == "known" else "unknown"))
-    return Reuse(tuple(others), frozenset(edited))
+    return Reuse(tuple(others), frozenset(edited), changed)
 
 
 async def dismiss(connection: Connection, run: str, source: str) -> None:
@@ -419,7 +426,7 @@ async def dismiss(connection: Connection, run: str, source: str) -> None:
     """
     newest = (await storage.require(connection, await newest_try(connection, run))).snapshot
     ledger = await load_calls(connection, newest.run, newest.as_try and newest.as_try.ledger, Ledger)
-    known: Mapping[str, str] = {effect.source: effect.label for effect in ledger.effects}
+    known: Mapping[str, str] = {call.source: call.label for call in ledger.earlier if call.label}
     if source not in known:
         listed = ", ".join(f"{name} is {label}" for name, label in known.items()) or "there are none"
         raise UsageError(f"{source!r:.80} is not an effect of a try before run {newest.run}: {listed:.400}.")

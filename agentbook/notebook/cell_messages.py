@@ -24,7 +24,7 @@ from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.notebook.cell_agent import CellAgent
-from agentbook.notebook.cell_requests import CellRequest, conversations, is_unattended, plain_id, repeated_id
+from agentbook.notebook.cell_requests import CellRequest, conversations, plain_id, repeated_id
 from agentbook.notebook.widgets import RunCard
 from agentbook.views.card import Found
 from agentbook.views.chat.types import Mode
@@ -97,6 +97,9 @@ class CellMessage:
         if self.mode == "steer":
             return self._steered(received)
         recorded = self._recorded(received)
+        displaced = self._displaced(received, recorded)
+        if displaced is not None:
+            return self._in_place_of(displaced, received, ["cells"], keeps_it=recorded is None, without=recorded)
         if recorded is not None:
             return self._current(recorded, received)
         own = self._own(received)
@@ -106,7 +109,7 @@ class CellMessage:
         later = self._next_cells_message(received)
         if later is None:
             return None
-        return self._in_place_of(later, received, ["message"], keeps_it=True)
+        return self._in_place_of(later, received, ["cells"], keeps_it=True)
 
     def send(self) -> RunCard:
         """Send the message, and return its card."""
@@ -175,14 +178,25 @@ class CellMessage:
             self.run.book.core.definitions.renew_for_message(run.run, self.mode)
         return self._card(recorded, "finished")
 
+    def _displaced(self, received: _Received, recorded: str | None) -> str | None:
+        """In Run All, return the follow-up that has this one's place, although no cell above has sent it.
+
+        Its cell has been deleted or moved, or this cell has been inserted before it.
+        """
+        if self._trying_agent is None or not conversations.has_seen_cells_above(self.run.id):
+            return None
+        shown = conversations.shown_since_opening(self.run.id) or ()
+        first = next((message for message in received.follow_ups if plain_id(message) not in shown), None)
+        if first is None or (recorded is not None and plain_id(recorded) in (*shown, plain_id(first))):
+            return None
+        return first
+
     def _next_cells_message(self, received: _Received) -> str | None:
-        """Return the first follow-up that is known to come from a cell below this one."""
+        """Return the first follow-up that came after this one in an earlier try, because its cell is below."""
         shown = conversations.shown_since_opening(self.run.id)
         if shown is None or self._trying_agent is None:
             return None
         others = [message for message in received.follow_ups if plain_id(message) not in shown]
-        if is_unattended() and not self.request.origin.cell:  # a program has executed all cells above
-            return next(iter(others), None)
         for receipt in self.request.history(self.run.id)[:1] if others else ():
             if self.run.book.core.snapshot_of(receipt.run) is None:
                 break
@@ -193,15 +207,26 @@ class CellMessage:
         return None
 
     def _in_place_of(
-        self, recorded: str, received: _Received, changes: Sequence[str], *, keeps_it: bool = False
+        self,
+        recorded: str,
+        received: _Received,
+        changes: Sequence[str],
+        *,
+        keeps_it: bool = False,
+        without: str | None = None,
     ) -> RunCard:
-        """Put this message at the place of a recorded one. If that is still queued, `keeps_it` queues it again."""
+        """Put this message at the place of a recorded one.
+
+        If that is still queued, so are the later ones again, `without` one of them. `keeps_it` queues itself again too.
+        """
         if recorded in received.queued:
             queue = received.queued[received.queued.index(recorded) :]
             if all(self.run.withdraw(message) for message in reversed(queue)):
                 # The id of a withdrawn message cannot be used again.
                 card = self._send(repeated_id(self._id))
                 for message in queue if keeps_it else queue[1:]:
+                    if message == without:
+                        continue
                     self.run.follow_up(codec.Encoded(received.contents[message]), request_id=repeated_id(message))
                 return card
         agent = self.agent

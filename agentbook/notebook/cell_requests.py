@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import secrets
+import time
 from collections import Counter
 from dataclasses import dataclass, field
+from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from IPython.core.getipython import get_ipython
 from pydantic import BaseModel
@@ -23,6 +25,22 @@ trail: list[str] = [""]
 """One digest per executed cell, covering the cell's text and that of all cells executed before it."""
 
 
+_QUEUING_SECONDS = 2.0
+
+
+class _Timing(NamedTuple):
+    """The seconds at which a cell was sent, by the front end's clock if it says so, and started, by the kernel's."""
+
+    sent: float | None = None
+    started: float = 0.0
+
+    def was_queued_with(self, earlier: _Timing) -> bool:
+        """Return whether the front end sent both cells at once. Otherwise it has waited while the earlier one ran."""
+        if self.sent is None or earlier.sent is None or self is earlier:
+            return False
+        return self.sent - earlier.sent < min(_QUEUING_SECONDS, (self.started - earlier.started) / 2)
+
+
 @dataclass(slots=True)
 class _Execution:
     """The cell that is executing.
@@ -34,6 +52,7 @@ class _Execution:
     """
 
     source: str = ""
+    timing: _Timing = field(default_factory=_Timing)
     calls: Counter[str] = field(default_factory=Counter[str])
     opened: set[str] = field(default_factory=set[str])
     messages: set[str] = field(default_factory=set[str])
@@ -52,6 +71,8 @@ def note_cell(text: str) -> None:
     """Record that a cell starts to execute."""
     trail.append(text_token(trail[-1] + text.strip()))
     _execution.source = text.strip()
+    sent = _from_front_end("header").get("date")
+    _execution.timing = _Timing(sent.timestamp() if isinstance(sent, datetime) else None, time.monotonic())
     _execution.calls.clear()
     _execution.opened.clear()
     _execution.messages.clear()
@@ -87,12 +108,16 @@ class _Conversations:
     def __init__(self) -> None:
         self._first_cells: dict[str, str] = {}
         self._shown: dict[str, set[str]] = {}
+        self._opened_at: dict[str, _Timing] = {}
 
     def note_opening(self, run: str) -> None:
         """Note that the executing cell has the first message of a conversation."""
         line = first_try(run)
-        if not self.is_taken(run):
+        # Two cells of one Run All may have the first text of a named run.
+        opened = self._opened_at.get(line)
+        if not (self.is_taken(run) or (opened and _execution.timing.was_queued_with(opened))):
             self._shown[line] = set()
+            self._opened_at[line] = _execution.timing
         self._first_cells[line] = _name_in_kernel()
         _execution.opened.add(line)
 
@@ -112,6 +137,13 @@ class _Conversations:
     def shown_since_opening(self, run: str) -> set[str] | None:
         """Return the messages whose cells have run since the first cell did, or None if that has not run."""
         return self._shown.get(first_try(run))
+
+    def has_seen_cells_above(self, run: str) -> bool:
+        """Return whether all cells between a conversation's first one and this one have just run, as in Run All."""
+        opened = self._opened_at.get(first_try(run))
+        if opened is None:
+            return False
+        return is_unattended() or _execution.timing.was_queued_with(opened)
 
 
 conversations = _Conversations()

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape
 from itertools import starmap
-from typing import Literal
+from typing import Literal, get_args
 
 from agentbook.base.ids import OPENING, try_number
 from agentbook.durable.runs.snapshots import Why
@@ -25,6 +25,7 @@ _MOST_EFFECTS = 20
 _UNFOLDED = 240  # characters of a word diff
 
 _CAUSES: dict[Why, str] = {
+    "cells": "a message was inserted, deleted or moved",
     "run again": "you asked to run a call again",
     "afresh": "you asked to start afresh",
     "purged": "the previous try was purged",
@@ -107,6 +108,7 @@ class TryNote:
         previous: the id of the nearest earlier try that is not purged. `next` is that of the nearest later one.
         is_outdated: whether a later try has taken the place of what this card shows.
         reasons: why the card's exchange was answered again, as in `Try.changes`; empty if it was not.
+        keeps_old_answers: whether the agent was edited, and the try has copied the answers to earlier messages.
         is_recorded: whether the try had ended before the card's cell was executed.
         html: the sentences and the word diff.
     """
@@ -123,6 +125,7 @@ class TryNote:
     reasons: tuple[str, ...] = field(default=(), compare=False)
     reused: int = field(default=0, compare=False)
     changes: tuple[Change, ...] = field(default=(), compare=False)
+    keeps_old_answers: bool = field(default=False, compare=False)
     is_recorded: bool = field(default=False, compare=False)
     html: str = field(init=False, default="")
 
@@ -146,6 +149,8 @@ class TryNote:
         if self.reused and not self.is_recorded:
             verb = "was" if self.reused == 1 else "were"
             sentences.append(f"{plural(self.reused, 'call')} {verb} reused.")
+        if self.keeps_old_answers:
+            sentences.append("The answers above are from before the edit, until you run their cells.")
         return " ".join(sentences)
 
     def _html_changes(self) -> str:
@@ -217,7 +222,7 @@ class TryFacts:
         changes: how the `start` message, and the request that read it, differ from those of the previous try.
         reused: the number of reused calls, by message.
         reused_within: the number of reused calls of each sub-agent, by the position of the call that started it.
-        edited: the names of reused effects whose tools have been edited since, by position.
+        remarks: why the row of a reused effect does not tell the whole story, by position.
         held: how a call that waits for approval differs from an earlier one, by its key.
     """
 
@@ -234,7 +239,7 @@ class TryFacts:
     reused: Mapping[str, int] = field(default_factory=dict[str, int])
     reused_within: Mapping[str, int] = field(default_factory=dict[str, int])
     effects: tuple[Effect, ...] = ()
-    edited: Mapping[str, str] = field(default_factory=dict[str, str])
+    remarks: Mapping[str, str] = field(default_factory=dict[str, str])
     held: Mapping[str, Difference] = field(default_factory=dict[str, Difference])
 
     @property
@@ -252,6 +257,7 @@ class TryFacts:
         if not (self.is_newest and is_idle):
             effects = []
         has_changes = message in (None, self.start) and not is_outdated
+        is_agent_edited = not set(self.reasons).issubset(get_args(Why))
         return TryNote(
             number=try_number(self.run),
             count=try_number(self.newest),
@@ -264,7 +270,8 @@ class TryFacts:
             more_effects=len(effects[_MOST_EFFECTS:]),
             reasons=self._reasons_for(message),
             reused=sum(count for id_, count in self.reused.items() if message in (None, id_)),
-            changes=self.changes if has_changes else (),
+            changes=self.changes if has_changes and "cells" not in self.reasons else (),
+            keeps_old_answers=has_changes and is_agent_edited and bool(self.kept),
         )
 
     def _reasons_for(self, message: str | None) -> tuple[str, ...]:

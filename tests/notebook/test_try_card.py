@@ -80,3 +80,60 @@ def test_the_card_of_an_edited_follow_up_keeps_to_its_exchange_in_other_tries(ke
     ask(kernel, card, type="show_try", run=shown["frame"]["tries"]["previous"])
 
     assert answers(chat(kernel, card, "completed")) == ["sent secnod"]
+
+
+def run_all(kernel, name: str, *follow_ups: str) -> list[str]:
+    """Send a conversation's cells at once, as JupyterLab does, and return the messages of its newest try."""
+    cells = [kernel.begin(f"%%turn echo --wait -o run\n{name}", cellId=name)]
+    cells += [kernel.begin(f"%followup --wait {text}", cellId=f"{name} {text}") for text in follow_ups]
+    assert not [cell.errors for cell in cells if cell.wait().errors]
+    return cells[-1].answer.split()[1:]
+
+
+ECHO = """
+asked = []
+
+async def echoing(request):
+    asked.append(1)
+    return " ".join(message.content for message in request.messages if message.role == "user")
+
+echo = Agent("echo", model=echoing, instructions="One.")
+"""
+
+
+@pytest.mark.rule("a-cell-shows-current-code")
+def test_run_all_follows_the_page_after_a_follow_up_is_inserted_deleted_or_moved(kernel):
+    kernel.execute(ECHO)
+    assert run_all(kernel, "page", "a", "c") == ["a", "c"]
+
+    assert run_all(kernel, "page", "a", "b", "c") == ["a", "b", "c"]
+    assert run_all(kernel, "page", "b", "c") == ["b", "c"]
+    assert run_all(kernel, "page", "c", "b") == ["c", "b"]
+    requests = kernel.value("len(asked)")
+    assert run_all(kernel, "page", "c", "b") == ["c", "b"]
+    assert run_all(kernel, "page", "a", "c") == ["a", "c"]
+    assert kernel.value("len(asked)") == requests
+
+
+def test_a_new_cell_that_is_run_by_hand_keeps_the_conversation_and_an_edit_says_which_answers_are_old(kernel):
+    kernel.execute(ECHO)
+    run_all(kernel, "hand", "a")
+    kernel.execute("%%turn echo --wait\nhand", cellId="hand")
+
+    assert kernel.execute("%followup --wait b", cellId="hand b").answer == "hand a b"
+
+    kernel.execute(ECHO.replace("One.", "Two."))
+    card = kernel.execute("%followup --wait b", cellId="hand b").chat
+    assert "from before the edit" in chat(kernel, card, "completed")["frame"]["tries"]["html"]
+
+
+def test_a_reused_row_names_the_arguments_with_which_it_ran(kernel):
+    kernel.execute("card_of('reviewed', 'One.')")
+    kernel.execute(
+        "run = book.start(clerk_with('One.'), 'rude', cell='reviewed')\n"
+        "run.approve(run.pending(60)[0].subject, arguments={'text': 'polite'})\nrun.wait()"
+    )
+
+    shown = kernel.execute("run = book.start(clerk_with('Two.'), 'rude', cell='reviewed')\nrun.wait()\nRunCard(run)")
+
+    assert 'It ran with arguments that you edited: text="polite".' in shown.card

@@ -168,7 +168,7 @@ class TryInterceptor(Copier):
 
     def _question(self, repeats: Sequence[EarlierCall]) -> AskApproval | None:
         guarding = (earlier for earlier in repeats if earlier.guards and earlier.source not in self._dismissed)
-        labels = list(dict.fromkeys(earlier.label for earlier in guarding))
+        labels = list(dict.fromkeys(earlier.label for earlier in guarding))[::-1]  # the newest first
         if labels:
             shown = ", ".join(labels[:_MOST_SHOWN])
             if len(labels) > _MOST_SHOWN:

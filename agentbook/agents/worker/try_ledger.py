@@ -48,7 +48,7 @@ class EarlierCall(OriginalCall):
     """A call that an earlier try, or a fork of one, has made.
 
     Attributes:
-        label: the call as the user reads it, if it `guards`.
+        label: the call as the user reads it, if it `guards` or is a write.
         guards: True if it may have had an effect, so that other effects need an approval while it is unmatched.
         made_by: the provenance of the code that executed it.
         proposed: the digest in its signature before a reviewer changed its arguments.
@@ -201,6 +201,19 @@ class Progress:
         """Return the effects that only other tries have made."""
         left = (call for call in self._ledger.effects if self._used[call.source] <= 0)
         return [call for call in left if call.signature[1] not in self.harmless]
+
+    def later_writes(self) -> list[EarlierCall]:
+        """Return the writes with which other tries may have overwritten one that this try has reused."""
+        reused_tools: set[str] = set()
+        later: list[EarlierCall] = []
+        for call in self._ledger.earlier:
+            if call.kind != "write":
+                continue
+            if self._used[call.source] > 0:
+                reused_tools.add(call.signature[1])
+            elif call.signature[1] in reused_tools:
+                later.append(call)
+        return later
 
     def read(self, calls: Sequence[Call]) -> list[MadeCall]:
         """Note the recorded calls of a run and its sub-agents. Return those whose outcome may belong in a ledger."""
@@ -396,7 +409,7 @@ def _entry_of(item: MadeCall, approval: Call | None) -> EarlierCall:
     entry = EarlierCall.model_construct(**fields, kind=item.kind, after=item.after)
     entry.made_by = code.made_by if code else None
     entry.guards = item.kind in EFFECTS or (item.replaces is not None and item.replaces.guards)
-    if entry.guards:
+    if entry.guards or item.kind == "write":
         entry.label = _label_of(call)
     entry.has_failed = call.status == "failed" and item.kind != "decision"
     if item.kind == "unsafe" and entry.state == "open":

@@ -13,8 +13,8 @@ from agentbook.agents.worker.tries import EARLIER_TRY, already_called
 from agentbook.agents.worker.try_ledger import Ledger
 from agentbook.base import codec
 from agentbook.base.ids import OPENING, try_id, try_number
-from agentbook.book.tries import OtherEffect, reuse_of, tries_among
-from agentbook.durable.journal.approval_requests import key_of_approval, name_in
+from agentbook.book.tries import OtherEffect, Reuse, reuse_of, tries_among
+from agentbook.durable.journal.approval_requests import argument_lines, key_of_approval, name_in
 from agentbook.durable.journal.records import Question
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -25,6 +25,7 @@ from agentbook.jetstream.client.connection import Connection
 from agentbook.views import words
 from agentbook.views.run_head import AT_WORK
 from agentbook.views.tries import Change, Difference, Effect, TryFacts, changes_between
+from agentbook.views.untrusted_text import visible
 from agentbook.views.values import written
 
 _COMPARED = 100_000  # characters of a message or an argument
@@ -138,8 +139,8 @@ class _Comparer:
             reused_within=Counter(
                 call.position.partition("/")[0] for call in calls if call.parent and _is_reused(call)
             ),
-            effects=tuple([await self._effect(effect) for effect in reuse.other_effects]),
-            edited={call.position: call.name for call in calls if call.source in reuse.edited_effects},
+            effects=tuple([await self._effect(effect, previous) for effect in reuse.other_effects]),
+            remarks={call.position: remark for call in calls if (remark := _remark(call, reuse))},
             held=await self._held(calls, reuse.other_effects),
         )
 
@@ -194,12 +195,15 @@ class _Comparer:
                     return message, call
         return None
 
-    async def _effect(self, effect: OtherEffect) -> Effect:
+    async def _effect(self, effect: OtherEffect, previous: Exchanges) -> Effect:
         own = await self._exchanges(self._run.run)
         found = await self._source_call(effect.source)
-        message = next(reversed(own))
+        message = None
         if found is not None:
             message = counterpart(found[0], await self._exchanges(effect.source.partition("#")[0]), own)
+        # Otherwise a cell below, which has not run yet, may still match it.
+        if message is None and (found is None or len(own) >= len(previous)):
+            message = next(reversed(own))
         maker = words.maker(effect.source, self._run.run)
         return Effect.of(effect.source, effect.label, maker, effect.outcome, message)
 
@@ -223,6 +227,16 @@ class _Comparer:
                     maker = words.maker(effect.source, self._run.run)
                     held[key] = Difference(found[1].name, maker, already_called(effect.label), changes)
         return held
+
+
+def _remark(call: Call, reuse: Reuse) -> str:
+    remarks: list[str] = []
+    changes = reuse.changed_arguments.get(call.source or "")
+    if changes:
+        remarks.append(f"It ran with arguments that you edited: {visible(', '.join(argument_lines(changes)), 400)}.")
+    if call.source in reuse.edited_effects:
+        remarks.append(words.edited_effect(call.name))
+    return " ".join(remarks)
 
 
 def _is_reused(call: Call) -> bool:

@@ -321,6 +321,8 @@ class Definitions:
                 self._runtime.worker.known.notebook is not None
             ):  # there, the next message chooses a conversation's agent
                 snapshots = [found for found in snapshots if not found.awaits_message]
+            # The cell of a try replaces it when it is executed again.
+            snapshots = [found for found in snapshots if found.as_try is None]
             waiting = [found.run for found in snapshots if found.shown.status in ("running", "waiting")]
             if waiting:
                 more = f" (and {len(waiting) - 1} more)" if waiting[1:] else ""

@@ -51,11 +51,12 @@ _TITLE = 120
 Driver = Literal["worker", "cell", "parent"]
 WhatKind = Literal["agent", "workflow", "handler"]
 
-Why = Literal["message", "agent", "options", "run again", "afresh", "purged", "replaced"]
+Why = Literal["message", "cells", "agent", "options", "run again", "afresh", "purged", "replaced"]
 """The reasons for a try other than an edited part of the agent.
 
-``agent``: it has another name. ``options``: those of the start. ``run again``: the user has asked to repeat one call.
-``afresh``: the user has asked to repeat all calls. ``purged`` and ``replaced``: the previous try has no result.
+``cells``: a follow-up's cell was inserted, deleted or moved. ``agent``: it has another name. ``options``: those of the
+start. ``run again``: the user has asked to repeat one call. ``afresh``: the user has asked to repeat all calls.
+``purged`` and ``replaced``: the previous try has no result.
 """
 
 Purpose = Literal["wait", "retry", "delay", "timeout", "duration"]

@@ -38,19 +38,19 @@ def as_try(chat: Chat, facts: TryFacts | None) -> Chat:
     if facts is None:
         return chat
     # A sub-agent's calls have no rows, so the row of the sub-agent speaks for them.
-    edited = {position.partition("/")[0]: name for position, name in facts.edited.items()} | dict(facts.edited)
-    rows = tuple(_with_reuse(entry, edited, facts.reused_within) for entry in chat.rows)
+    remarks = {position.partition("/")[0]: text for position, text in facts.remarks.items()} | dict(facts.remarks)
+    rows = tuple(_with_reuse(entry, remarks, facts.reused_within) for entry in chat.rows)
     asks = tuple(_with_difference(ask, facts) for ask in chat.asks)
     box = chat.box if facts.is_newest else Box()
     return _with_note(replace(chat, rows=rows, asks=asks, box=box, tries=facts), None)
 
 
-def _with_reuse(entry: Entry, edited: Mapping[str, str], reused_within: Mapping[str, int]) -> Entry:
+def _with_reuse(entry: Entry, remarks: Mapping[str, str], reused_within: Mapping[str, int]) -> Entry:
     position = entry.position
     if entry.kind != "call" or position is None:
         return entry
-    if position in edited:
-        entry = replace(entry, remark=words.edited_effect(edited[position]))
+    if position in remarks:
+        entry = replace(entry, remark=remarks[position])
     if position in reused_within:
         reused = f"↺ {words.plural(reused_within[position], 'call')} reused"
         entry = replace(entry, note=words.joined(reused, entry.note))

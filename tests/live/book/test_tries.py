@@ -150,6 +150,18 @@ def test_a_dismissed_effect_holds_no_other_in_any_later_try(book):
     assert logged("mail") == ["mail a", "mail b"]
 
 
+def test_an_undo_lists_the_safe_write_that_may_have_overwritten_a_reused_one(book):
+    answer(book, planned_agent("mail a", replay="safe"))
+    second = book.start(planned_agent("mail b", replay="safe"), "go", cell="ask")
+    second.wait(DEADLINE)
+    assert reuse(second).other_effects == ()
+
+    undone = book.start(planned_agent("mail a", replay="safe"), "go", cell="ask")
+    undone.wait(DEADLINE)
+
+    assert reuse(undone).other_effects == (("ask--try2#1.1", 'mail(text="b")', "returned"),)
+
+
 def test_a_read_is_reused_only_after_the_same_effects(book, agent):
     answer(book, agent("mail a", "read"))
 

@@ -347,7 +347,7 @@ class Description:
         kind = type(cast("object", value))
         self._uses += [kind] if is_users(kind) else []
         if issubclass(kind, Enum):
-            return f"{value._name_}={self._value(value._value_, limit)}"
+            return f"{value.name}={self._value(value.value, limit)}"
         if _is_printable(kind):
             return f"{kind.__name__}({value})"
         if kind is re.Pattern:
