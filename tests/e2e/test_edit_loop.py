@@ -74,6 +74,23 @@ def test_run_all_after_a_fix_shows_the_new_answers_on_the_screen_in_the_file_and
     assert [output for output in outputs if output.output_type == "error" or output.get("name") == "stderr"] == []
 
 
+def test_run_all_leaves_out_the_message_of_a_deleted_cell(open_cells, shoot):
+    page = open_cells(ANALYST, "%%turn analyst\nCheck May", "%followup Check June", "%followup Mail cy")
+    page.page.set_viewport_size({"width": 1300, "height": 3000})
+    page.run_all()
+    expect(page.chat("Mail cy").locator(".ab-call")).to_contain_text("5.1")
+
+    page.cell("Check June").locator(".jp-InputPrompt").click()
+    page.command("notebook:delete-cell")
+    page.run_all()
+
+    card = page.chat("Mail cy")
+    expect(card.locator(".ab-news")).to_contain_text("a message was inserted, deleted or moved")
+    expect(card.locator(".ab-call")).to_contain_text("3.1")
+    expect(card.locator(".ab-call .ab-how")).to_have_text("↺ from try 1")
+    shoot(page.page.locator(".jp-Notebook"), "edit-loop-deleted")
+
+
 def test_a_try_is_compared_runs_a_call_again_and_lists_the_effects_of_others(open_cells, lab, shoot):
     def look(name):
         assert page.violations(card) == []
