@@ -166,7 +166,8 @@ class _Comparer:
         after = await self._texts(facts.run, facts.start)
         changes: list[Change] = []
         for part, texts in after.items():
-            changes += changes_between(before.get(part, texts), texts)
+            earlier = before.get(part, texts)
+            changes += changes_between(_in_brief(earlier, texts), _in_brief(texts, earlier))
         return tuple(changes)
 
     async def _texts(self, run: str, message: str) -> dict[str | None, dict[str, str]]:
@@ -227,6 +228,14 @@ class _Comparer:
                     maker = words.maker(effect.source, self._run.run)
                     held[key] = Difference(found[1].name, maker, already_called(effect.label), changes)
         return held
+
+
+def _in_brief(sections: Mapping[str, str], other: Mapping[str, str]) -> dict[str, str]:
+    """Reduce each tool that the `other` request lacks to its first line, without its schema."""
+    return {
+        label: text.partition("\n")[0] if label.startswith("tool ") and label not in other else text
+        for label, text in sections.items()
+    }
 
 
 def _remark(call: Call, reuse: Reuse) -> str:
