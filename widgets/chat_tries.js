@@ -31,7 +31,7 @@ export class Tries {
     this.back = this.link("Back to the original", "show_original");
     this.notice = make("div", { role: "status" });
     this.bar = make("div", { class: "ab-bar ab-news", hidden: true }, this.notice, this.newest, this.fork, this.back, this.compare);
-    this.effects = make("div", { class: "ab-effects", role: "group", "aria-label": "Calls of other tries", hidden: true });
+    this.effects = make("div", { class: "ab-other-effects", role: "group", "aria-label": "Calls of other tries", hidden: true });
   }
 
   /** @param {string} label @param {string} sign @param {"previous" | "next"} side */

@@ -180,7 +180,7 @@ class TryNote:
         if self.more_effects:
             rows.append(f"and {self.more_effects:,} more")
         listed = "".join(f'<div class="ab-effect"><span>{row}</span></div>' for row in rows)
-        return f'<div class="ab-effects">{_OTHER_EFFECTS}{listed}</div>'
+        return f'<div class="ab-other-effects">{_OTHER_EFFECTS}{listed}</div>'
 
 
 def because(reasons: Sequence[str]) -> str:

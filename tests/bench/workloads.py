@@ -301,7 +301,7 @@ def tries(folder: Path, turns: Sequence[int], rounds: int) -> dict[str, Figures]
     """The time of a try that reuses every call, over that of its original, whose model and tools return at once."""
     found: dict[str, Figures] = {}
     for count, (originals, reused) in try_seconds(folder, turns, rounds).items():
-        found[f"try_of_{count}_turns"] = Figures("s to the answer", reused, median(reused) / median(originals), "try 1")
+        found[f"tries_{count}_turns"] = Figures("s to the answer", reused, median(reused) / median(originals), "try 1")
     return found
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import nbformat
 from bs4 import BeautifulSoup
 from nbconvert import HTMLExporter
@@ -59,7 +61,7 @@ def test_run_all_after_a_fix_shows_the_new_answers_on_the_screen_in_the_file_and
         expect(page.saved_chat(cell)).to_contain_text(answer)
     expect(page.chat("Mail ada").locator(".ab-call .ab-how")).to_have_text("↺ from try 1")
     expect(page.cell("book.map")).to_contain_text("August had 60 mm.")
-    notices = ".ab-ask, .ab-effects, .ab-wrong, [data-mime-type='application/vnd.jupyter.stderr']"
+    notices = ".ab-ask, .ab-other-effects, .ab-wrong, [data-mime-type='application/vnd.jupyter.stderr']"
     expect(page.page.locator(notices).locator("visible=true")).to_have_count(0)
     assert (lab.notebooks / "ada.mails").read_text() == "mail\n"
 
@@ -68,7 +70,11 @@ def test_run_all_after_a_fix_shows_the_new_answers_on_the_screen_in_the_file_and
     outputs = [output for cell in saved.cells for output in cell.outputs]
     exported, _ = HTMLExporter(exclude_input=True).from_notebook_node(saved)
     plain = "\n".join(output.get("data", {}).get("text/plain", "") for output in outputs)
-    for text in (plain, BeautifulSoup(exported, "html.parser").get_text()):
+    # The batch's card shows each old answer struck out.
+    html = BeautifulSoup(exported, "html.parser")
+    for struck in html.select("del"):
+        struck.decompose()
+    for text in (re.sub(r"\[-.*?-\]", "", plain), html.get_text()):
         assert [answer for answer in (*answers.values(), "August had 60 mm.") if answer not in text] == []
         assert [stale for stale in ("inches", "Only other tries", "earlier try") if stale in text] == []
     assert [output for output in outputs if output.output_type == "error" or output.get("name") == "stderr"] == []
@@ -150,7 +156,7 @@ def test_a_try_is_compared_runs_a_call_again_and_lists_the_effects_of_others(ope
     expect(card.locator(".ab-effect")).to_contain_text(['In try 3: email(to="bob")'])
     look("effects")
     press(card, "Dismiss")
-    expect(card.locator(".ab-effects")).to_be_hidden()
+    expect(card.locator(".ab-other-effects")).to_be_hidden()
 
 
 def test_halted_runs_are_cancelled_in_their_card_or_together(open_cells, shoot):

@@ -394,7 +394,7 @@ def test_the_page_switches_between_tries_and_dismisses_an_effect(served, visit):
     button(page, "Show the newest").click()
     expect(page.locator(".ab-effect")).to_contain_text(['In try 1: mail(text="a")'])
     button(page, "Dismiss").click()
-    expect(page.locator(".ab-effects")).to_be_hidden()
+    expect(page.locator(".ab-other-effects")).to_be_hidden()
     button(page, "Previous try").click()
     expect(page.locator(".ab-tries")).to_contain_text("try 1 of 2")
 
