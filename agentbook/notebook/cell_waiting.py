@@ -12,13 +12,8 @@ from agentbook.base.notices import echo
 from agentbook.book import Run
 from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.loop_thread import detached, interrupted
-from agentbook.notebook.cell_messages import (
-    answer_to,
-    has_moved_on,
-)
-from agentbook.notebook.cell_requests import (
-    is_unattended,
-)
+from agentbook.notebook.cell_messages import answer_to, has_moved_on
+from agentbook.notebook.cell_requests import is_unattended
 from agentbook.notebook.laboratory import laboratory
 from agentbook.notebook.widgets import RunCard, settle
 from agentbook.views.untrusted_text import sentence
