@@ -33,7 +33,7 @@ async def _fault_report(run: Run) -> str | None:
 
 
 async def _fail_if_a_try_asks(run: Run) -> None:
-    """Wait until a try has stopped, and raise if it holds back an effect. Nobody would see its question."""
+    """Wait until a try has stopped, and raise if it holds back an effect. No user would see its question."""
     as_try = snapshot_of(run).as_try
     if as_try is None or as_try.ledger is None:
         return
