@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from agentbook.base.clock import Clock, SettableClock
     from agentbook.base.notices import AgentbookWarning
     from agentbook.base.settings import Settings
+    from agentbook.base.state.folders import files as files
     from agentbook.book import Book, Run, current, load
     from agentbook.book import open as open  # noqa: A004 - called as `agentbook.open`, like `gzip.open`
     from agentbook.book.forks.compare import compare
@@ -103,13 +104,15 @@ __all__ = [
     "workflow",
 ]
 __all__ += errors.__all__
-# Public, but left out of a star import: `open` would hide the builtin. `Durable` and `PydanticAgent` need Pydantic AI.
+# Public, but left out of a star import: `open` would hide the builtin, and `files` a user's variable.
+# `Durable` and `PydanticAgent` need Pydantic AI.
 
 _NAMES = {
     "agentbook.adapters.any_library.block": ["FunctionAgent", "journaled"],
     "agentbook.adapters.any_library.tools": ["journaled_tools"],
     "agentbook.agents.authoring": ["Agent", "Tool", "handler", "sub_agent", "tool", "workflow"],
     "agentbook.book": ["Book", "Run", "current", "load", "open"],
+    "agentbook.base.state.folders": ["files"],
     "agentbook.base.clock": ["Clock", "SettableClock"],
     "agentbook.durable.calls.reconcilers": ["did_not_happen", "happened", "unknown"],
     "agentbook.durable.calls.tool_call_types": ["ToolCall"],
@@ -159,7 +162,7 @@ def __getattr__(name: str) -> object:
 def __dir__() -> list[str]:
     from importlib.util import find_spec
 
-    names = [*__all__, "open"]
+    names = [*__all__, "files", "open"]
     # `help` and `inspect` get every listed name, and these two raise `MissingExtra` without Pydantic AI.
     if find_spec("pydantic_ai"):
         names += ["Durable", "PydanticAgent"]

@@ -81,6 +81,7 @@ FAILPOINTS: dict[str, str] = {
     **STEP_FAILPOINTS,
     **SAGA_FAILPOINTS,
     "after_reservation": "the call's effect key is reserved, its intent is not stored",
+    "before_sweep": "a purge has found the values that no run owns, and has not deleted them",
     # With `Fault.nth`, a test can crash at each write in turn.
     "after_append": "a record of any kind is stored; the subject is the kind",
 }

@@ -21,8 +21,10 @@ from agentbook.agents.worker.try_ledger import Ledger, LedgerBuilder, Progress, 
 from agentbook.base import codec
 from agentbook.base.errors import NotFound, OperationRejected, UsageError
 from agentbook.base.ids import OPENING, first_try, try_id, try_number
+from agentbook.book.initial_state import InitialState
 from agentbook.book.runtime.core import Core
 from agentbook.durable.calls.provenance import Provenance, code_and_data, edits_between, provenance_of
+from agentbook.durable.journal import state_store
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.records import InputPlaced, Replaced
 from agentbook.durable.journal.redaction import LocalRedactor
@@ -61,11 +63,12 @@ class CurrentCode:
 
     agent: BaseAgent
     provenance: Provenance = field(repr=False)
+    initial: InitialState = field(repr=False)
 
     @classmethod
-    def of(cls, agent: BaseAgent) -> CurrentCode:
-        """Read an agent's code and data."""
-        return cls(agent, code_and_data(agent))
+    def of(cls, agent: BaseAgent, state: Mapping[str, object] | None = None) -> CurrentCode:
+        """Read an agent's code and data, and copy its initial values. Raises as `InitialState.of`."""
+        return cls(agent, code_and_data(agent), InitialState.of(agent, state))
 
     def first_try(self) -> Try:
         """Return the `RunSnapshot.as_try` of a cell's first run."""
@@ -118,8 +121,12 @@ async def why_outdated(core: Core, run: RunSnapshot, code: CurrentCode, message:
         return ["purged"]
     has_other_text = message.replaces is not None or await _has_other_content(core, run, code.agent, message)
     edits = code.edits_since(run, message.recorded_id)
+    # A follow-up continues with the state that the answers before it have left.
+    other_values = await code.initial.edits_since(core.connection, run) if message.request_id == OPENING else []
     if has_other_text:
-        return ["message", *edits]
+        return ["message", *edits, *other_values]
+    if other_values:  # a run keeps its initial state, so it cannot resume with these
+        return [*edits, *other_values]
     fixed = run.as_try.fixed.get(message.request_id, []) if run.as_try else []
     if await _is_replaced(core.connection, run):
         return edits or ["replaced"]
@@ -264,6 +271,9 @@ async def next_try(
         if message is not None and is_follow_up:
             copied = _copied_before(core, histories, calls, message)
             as_try = _with_earlier_messages(as_try, base, copied, message.request_id)
+        if again is not None or (message is not None and is_follow_up):
+            as_try = as_try.model_copy(update={"initial_state": base.initial_state})
+            await state_store.keep_initial(connection, run_id, base.initial_state)
     if not is_complete:
         builder.veto = "purged"
     forks = [fork for fork in noted.forks if await _add_fork(connection, builder, fork)]

@@ -16,7 +16,7 @@ from agentbook.book.commands import operations
 from agentbook.book.commands.options import ResumeFilters
 from agentbook.book.commands.typed_answers import TypedText
 from agentbook.book.monitoring import metrics
-from agentbook.book.reading.export import exported, read_tree
+from agentbook.book.reading.export import exported
 from agentbook.durable.runs.snapshots import Status
 from agentbook.gateway import bodies, resources, tokens
 from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, MayTalk, TheBook, one_per_app, require
@@ -335,9 +335,9 @@ async def get_costs(run: ReadableRun) -> bodies.RunCosts:
 )
 async def export_run(run: ReadableRun) -> Response:
     """Download a run and its sub-agents as JSON Lines, for `agentbook.load`."""
-    tree = await run.book.core.service.acall(read_tree(run.book.core.connection, run.id))
+    data = await run.book.core.service.acall(exported(run.book.core.connection, run.id))
     headers = {"Content-Disposition": f'attachment; filename="{run.id}.jsonl"'}
-    return Response(await run_in_threadpool(exported, tree), headers=headers, media_type="application/octet-stream")
+    return Response(data, headers=headers, media_type="application/octet-stream")
 
 
 @router.get(

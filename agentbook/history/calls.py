@@ -12,7 +12,17 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.usage import amounts
-from agentbook.durable.journal.records import ErrorInfo, InputPlaced, Record, Replay, Resolution, WithRequest
+from agentbook.durable.journal.records import (
+    Changes,
+    ErrorInfo,
+    InputPlaced,
+    Record,
+    Replay,
+    Resolution,
+    StepValue,
+    ToolResult,
+    WithRequest,
+)
 from agentbook.history.model_requests import Request, RequestLog
 
 CallKind = Literal["model", "tool", "step", "question", "sleep", "input"]
@@ -124,6 +134,14 @@ class Event:
         if isinstance(shown, list):
             return shown
         return [shown] if shown else []
+
+    @property
+    def changed(self) -> Changes:
+        """What the call changed in its run's state, if this event ends the call."""
+        record = (self.reuses or self).record
+        if isinstance(record, ToolResult | StepValue):
+            return record.changed or {}
+        return {}
 
     @property
     def is_outcome(self) -> bool:
@@ -296,6 +314,11 @@ class Call:
         if end is None or end.kind != "returned":
             return None
         return codec.plain(end.value)
+
+    @property
+    def changed(self) -> list[str]:
+        """The names of the variables and files that the call created, changed or deleted. See `Run.state_at`."""
+        return list(self.end.changed) if self.end else []
 
     @property
     def error(self) -> ErrorInfo | None:

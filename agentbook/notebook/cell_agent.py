@@ -62,7 +62,7 @@ class CellAgent:
         """End a try, and start the next one. `message` and `run_id` are those of `tries.next_try`."""
         core = self.book.core
         # A try that cannot start must not end the previous one.
-        check_try(self.code.agent, (message or opening).content, core.redactor)
+        check_try(self.code, (message or opening).content, core.redactor)
         if self.fault is not None:
             check_tool(self.code.agent, self.fault)
         prepared = core.service.call(tries.next_try, core, run.run, self.code, changes, message, run_id=run_id)
@@ -99,7 +99,7 @@ class CellAgent:
             if fault is None:
                 modes = {"conversation": conversation, "as_try": as_try}
                 _, is_new = Starter(book.core).start(
-                    agent, opening.content, run_id, None, opening.title, modes, detached=False
+                    agent, opening.content, run_id, None, opening.title, modes, detached=False, state=self.code.initial
                 )
                 return Run(book, run_id, is_new=is_new)
             if opening.origin.starter:

@@ -19,6 +19,7 @@ from agentbook.base import codec
 from agentbook.base.codec.annotations import output_type_error
 from agentbook.base.errors import ConfigError, InvalidOutput, UsageError
 from agentbook.base.ids import check_name
+from agentbook.base.state.values import Pickler, StoredValue
 from agentbook.base.wrappers import ForeignAgent, wrap_foreign
 from agentbook.durable.calls.call_policy import CallPolicy, Reconcile, refusing_other_options
 from agentbook.durable.calls.code_fingerprints import Declared
@@ -92,6 +93,34 @@ class BaseAgent(Declared):
     def read_only(self) -> bool:
         """True if the agent is known to have no tool with an effect."""
         return False
+
+    @property
+    def uses_state(self) -> bool:
+        """True if a tool of the agent, or of a sub-agent, uses the run's variables and files."""
+        return any(entry.policy.state for entry in self.declared_tools)
+
+    @property
+    def declared_tools(self) -> Sequence[Tool[..., object]]:
+        """The agent's tools that are a `Tool`, even if another library calls them."""
+        return self.tools
+
+    @property
+    def initial_values(self) -> Mapping[str, object]:
+        """The variables that its tools add to the state of each new run. Raises `ConfigError` if two disagree."""
+        values: dict[str, object] = {}
+        for entry in self.declared_tools:
+            for name, value in entry.initial_values.items():
+                if values.setdefault(name, value) is not value:
+                    raise ConfigError(
+                        f"Agent {self.name} has two different variables named {name}. Its tools and sub-agents share "
+                        "one state, so rename one."
+                    )
+        return values
+
+    @property
+    def pickler(self) -> Pickler | None:
+        """Set if a tool can use initial values that are not data."""
+        return next(filter(None, (entry.pickler for entry in self.declared_tools)), None)
 
     @property
     def halting(self) -> frozenset[str]:
@@ -357,9 +386,13 @@ class Agent(BaseAgent):
         """True if all its tools are safe, and none can start an unsafe step or another agent."""
         return not any(map(may_be_unsafe, self.toolbox.values()))
 
-    def specs(self) -> list[ToolSpec]:
-        """Return the tool definitions for the model. With structured output, the last one is `final_answer`."""
-        specs = [ToolSpec(entry.name, entry.description, entry.schema) for entry in self.tools]
+    def specs(self, initial: Mapping[str, StoredValue] | None = None) -> list[ToolSpec]:
+        """Return the tool definitions for the model. With structured output, the last one is `final_answer`.
+
+        Args:
+            initial: The state with which the run has started, which a tool may describe.
+        """
+        specs = [ToolSpec(entry.name, entry.description_for(initial or {}), entry.schema) for entry in self.tools]
         if self.output is not None:
             specs.append(self.output.spec)
         return specs
@@ -444,8 +477,16 @@ class SubAgent(Tool[..., object]):
 
         if not description.strip():
             raise ConfigError(f"Sub-agent {name} needs a description, which the model uses to decide when to call it.")
-        super().__init__(delegate, replay="safe", name=name, description=description)
+        super().__init__(delegate, replay="safe", name=name, description=description, state=agent.uses_state)
         self.agent = agent
+
+    @property
+    def initial_values(self) -> Mapping[str, object]:
+        return self.agent.initial_values
+
+    @property
+    def pickler(self) -> Pickler | None:
+        return self.agent.pickler
 
     def _copy(self, policy: CallPolicy) -> SubAgent:
         raise ConfigError(f"Sub-agent {self.name} cannot apply the options of a call. Give them to its own tools.")
@@ -473,6 +514,9 @@ def sub_agent(name: str, description: str, agent: BaseAgent | ForeignAgent) -> S
     The model passes a string and receives the child's result or error. After a crash, an unfinished child resumes and a
     completed one is not run again. If a child halts, asks or sleeps, the whole tree waits. The settings `max_depth` and
     `max_children` limit the tree's size.
+
+    If the child's tools use the run's variables and files, it starts from its parent's, and returns its changes with
+    its result. Such children run one at a time.
 
     Args:
         name: The tool name that the model sees.

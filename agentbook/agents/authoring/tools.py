@@ -21,6 +21,7 @@ from agentbook.base.codec.scalars import escape_surrogates
 from agentbook.base.errors import ConfigError, InvalidInput, OutcomeUnknown
 from agentbook.base.failpoints import substituted
 from agentbook.base.ids import check_name
+from agentbook.base.state.values import Pickler, StoredValue
 from agentbook.durable.calls.call_policy import OPTIONS, TOOL, Approve, CallPolicy, Reconcile, refusing_other_options
 from agentbook.durable.calls.effect_naming import Effect, Once, check_once, effect_of
 from agentbook.durable.calls.named.step_functions import call as call_function
@@ -73,6 +74,21 @@ class Tool(DeclaredTool, Generic[P, R]):
     function: Callable[P, R]
     compensation: Compensation | None
 
+    @property
+    def initial_values(self) -> Mapping[str, object]:
+        """The variables that the tool adds to the state of each new run."""
+        return {}
+
+    @property
+    def pickler(self) -> Pickler | None:
+        """Set if the tool can use initial values that are not data."""
+        return None
+
+    def description_for(self, initial: Mapping[str, StoredValue]) -> str:
+        """Return the description for the model of a run that has started with this state."""
+        del initial
+        return self.description
+
     def __init__(
         self,
         function: Callable[P, R],
@@ -87,6 +103,7 @@ class Tool(DeclaredTool, Generic[P, R]):
         compensate: Undo | None = None,
         read_only: bool = False,
         once: Once | None = None,
+        state: bool = False,
     ) -> None:
         self.function = function
         self.name = _checked_name(function, name)
@@ -116,6 +133,7 @@ class Tool(DeclaredTool, Generic[P, R]):
             compensate=compensate,
             read_only=read_only,
             once=once,
+            state=state,
         )
         self._adopt(policy)
         functools.update_wrapper(self, function)
@@ -192,7 +210,7 @@ class Tool(DeclaredTool, Generic[P, R]):
 
     @property
     def behavior(self) -> dict[str, object]:
-        options = [self.policy.read_only, self.policy.on_unknown, self.policy.timeout]
+        options = [self.policy.read_only, self.policy.on_unknown, self.policy.timeout, self.policy.state]
         return {**self.made_of, "schema": str(self.schema), "options": options}
 
     @property
@@ -358,13 +376,15 @@ def tool(
     compensate: Undo | None = None,
     read_only: bool = False,
     once: Once | None = None,
+    state: bool = False,
+    state_only: bool = False,
 ) -> Callable[[Callable[P, R]], Tool[P, R]]:
     """Declare a function as a tool that a model may call.
 
     Args:
         function: Do not pass this. It exists so that a bare ``@tool`` raises a helpful error.
-        replay: Required without `read_only` or `once`. ``safe`` (at-least-once): a call without a recorded result runs
-            again after a crash. ``unsafe`` (at-most-once): a call is never repeated automatically.
+        replay: Required without `read_only`, `once` or `state_only`. ``safe`` (at-least-once): a call without a
+            recorded result runs again after a crash. ``unsafe`` (at-most-once): a call is never repeated automatically.
         name: The name that the model sees. Defaults to the function's name.
         description: The description that the model sees. Defaults to the docstring.
         timeout: Seconds after which a safe call fails with `TimeoutError`, and an unsafe call has an unknown outcome.
@@ -386,6 +406,9 @@ def tool(
         once: The effect key: a template such as ``"refund:{order}"``, or a function that takes arguments by name. At
             most one call with a key takes effect in the whole book. The others get its result. The tool is then unsafe,
             and a direct call raises `ConfigError`.
+        state: True if the tool uses `ToolCall.state`, the run's variables and files. Such calls run one at a time, in
+            the order of their positions.
+        state_only: True if it uses the state and has no other effect. Short for ``state=True, read_only=True``.
 
     Raises:
         ConfigError: An option is missing or invalid, or the function's signature is not supported.
@@ -400,6 +423,10 @@ def tool(
     """
     if function is not None and not callable(function):
         raise ConfigError(f"@tool must decorate a function, not {function!r}.")
+    if state_only and (replay == "unsafe" or compensate is not None or once is not None):
+        raise ConfigError("A tool with other effects needs state=True instead of state_only=True.")
+    if state_only:
+        state = read_only = True
     if replay is None and read_only:
         replay = "safe"
     if replay is None and once is not None:
@@ -422,6 +449,7 @@ def tool(
         compensate=compensate,
         read_only=read_only,
         once=once,
+        state=state,
     )
 
 

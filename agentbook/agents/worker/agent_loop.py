@@ -157,8 +157,9 @@ def _count_replies(messages: Sequence[Message]) -> int:
 def _request(turn: Turn, agent: Agent, messages: list[Message], removed: int) -> ModelRequest:
     output = None if agent.output is None else agent.output.spec.name
     instructions = instructions_in(turn.task.snapshot.fork, turn.run, agent.instructions)
+    tools = agent.specs(turn.claim.writer.fold.run_state.initial)
     return ModelRequest.model_construct(  # validating the whole conversation again would slow down every turn
-        system=instructions, messages=[*messages], tools=agent.specs(), output=output, removed_replies=removed
+        system=instructions, messages=[*messages], tools=tools, output=output, removed_replies=removed
     )
 
 

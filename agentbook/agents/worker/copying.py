@@ -142,7 +142,7 @@ class Copier:
             return originals.step_signature(call.asked, args, call.role, tool_input)
         if call.kind == "model":
             return originals.model_signature(call.name, str(call.input))
-        return "tool", call.name, codec.digest(self._redactor.value(codec.encode(call.input)))
+        return originals.tool_signature(call.name, self._redactor.value(codec.encode(call.input)), call.starts_from)
 
     def _before_point(self, signature: Signature, here: int | None) -> int | None:
         """Match a call up to the point by its place, whatever its arguments and instructions are now."""
@@ -201,7 +201,7 @@ def use_of(found: OriginalCall) -> Use:
     elif found.error is not None:
         error = ToolError(found.error.type, found.error.message)
     value = codec.decode(found.value) if found.source == EDITED else codec.Encoded(found.value)
-    return Use(value, error, found.source, found.ended, found.printed, found.shown)
+    return Use(value, error, found.source, found.ended, found.printed, found.shown, found.changed)
 
 
 def _answered_in_turn(fold: Fold, place: Place) -> dict[str, str]:

@@ -58,6 +58,7 @@ class ForkChange:
 
     Attributes:
         instructions: replaces the instructions of the `Agent` that makes the call `at`.
+        trusted: see `Book.fork`.
     """
 
     run_id: str | None = None
@@ -69,6 +70,7 @@ class ForkChange:
     pretend: Mapping[str, object] | None = None
     budget: Budget | None = None
     instructions: str | None = None
+    trusted: bool = False
 
 
 @dataclass(slots=True, eq=False)

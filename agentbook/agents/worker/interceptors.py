@@ -14,6 +14,7 @@ from agentbook.agents.worker.try_ledger import Ledger, Progress
 from agentbook.base.ids import root_of
 from agentbook.durable.calls.call_code import TurnCode
 from agentbook.durable.calls.gate import AskApproval, Decision, Interceptor, NewCall, NewStep, refuse_new_call
+from agentbook.durable.journal import state_store
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.payloads import fetch_value, store_value
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -43,7 +44,9 @@ async def load_calls(connection: Connection, run: str, blob: JsonValue, kind: ty
 async def store_ledger(connection: Connection, run: str, data: bytes) -> JsonValue:
     """Store the serialized ledger of a try that is about to start, and return the reference to it."""
     blob = cast("JsonValue", {"$blob": await store_value(connection, run, data, "the calls of the earlier tries")})
-    _remember(str(blob), Ledger.model_validate_json(data))
+    ledger = Ledger.model_validate_json(data)
+    await state_store.keep(connection, run, ledger.stored_values())
+    _remember(str(blob), ledger)
     return blob
 
 

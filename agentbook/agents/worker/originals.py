@@ -17,10 +17,12 @@ from agentbook.base import codec
 from agentbook.base.codec import schemas
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.base.ids import call_key, outside_key, root_of, run_of
+from agentbook.base.state.values import StoredValue
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.approval_requests import changed_arguments, key_of_approval
 from agentbook.durable.journal.records import (
     Answer,
+    Changes,
     ErrorInfo,
     InputPlaced,
     ModelResponse,
@@ -30,6 +32,7 @@ from agentbook.durable.journal.records import (
     Stopped,
     Timer,
 )
+from agentbook.durable.journal.state_fold import values_in
 from agentbook.history.calls import PROMPT, Call, CallKind
 from agentbook.history.run_history import History
 from agentbook.models.messages import FINAL_ANSWER
@@ -56,6 +59,7 @@ class OriginalCall(BaseModel):
         ended: the sequence of its outcome.
         input: a tool's arguments if they are short, for the card of a call that the fork holds.
         changes: the arguments that a reviewer replaced.
+        changed: what it changed in the run's state.
         state: ``open`` if it has no outcome that a fork may use. A sub-agent is open, because it is entered. A question
             that timed out is ``unknown``.
     """
@@ -76,6 +80,7 @@ class OriginalCall(BaseModel):
     raised: JsonValue = None
     printed: str = ""
     shown: list[JsonValue] = []
+    changed: Changes | None = None
 
 
 class OriginalStop(BaseModel):
@@ -108,6 +113,10 @@ class Original(BaseModel):
     def point(self) -> int:
         """The index of the call at which the fork leaves its original; -1 if it has no point."""
         return self.path[0] if self.path else -1
+
+    def stored_values(self) -> list[StoredValue]:
+        """Return the variables and files that its calls have left, which a run that copies them must own."""
+        return [value for call in self.calls for value in values_in(call.changed)]
 
     def input_like(self, key: str, prompt: str) -> JsonValue:
         """Return the arguments of the call that an approval's call replaces: at its place, or the tool's only one."""
@@ -156,6 +165,11 @@ def model_signature(model: str, request: str) -> Signature:
     return "model", "", codec.digest([model, request])
 
 
+def tool_signature(name: str, tool_input: JsonValue, starts_from: str | None) -> Signature:
+    """Identify a tool call. One that uses the run's state equals only calls that start from an equal state."""
+    return "tool", name, codec.digest(tool_input if starts_from is None else [tool_input, starts_from])
+
+
 def step_signature(asked: str, args: str, role: Role | None, tool_input: JsonValue) -> Signature:
     """Identify a step. The name and `args` of an adapter's step only describe its place, so its role is used."""
     if role is None:
@@ -164,7 +178,7 @@ def step_signature(asked: str, args: str, role: Role | None, tool_input: JsonVal
         model = "" if role.form else f"{asked} {args}"
         return model_signature(model, role.request or "")
     if role.kind == "tool":
-        return "tool", role.name, codec.digest([tool_input, role.form or args])
+        return tool_signature(role.name, [tool_input, role.form or args], role.starts_from)
     return "step", asked, ""  # nothing records what an adapter passes to an operation
 
 
@@ -368,6 +382,7 @@ def frozen_call(call: Call, calls: Sequence[Call]) -> OriginalCall:
     if end is not None and frozen.state == "known":
         frozen.printed = end.printed
         frozen.shown = end.shown
+        frozen.changed = end.changed or None
     return frozen
 
 
@@ -391,7 +406,12 @@ def identity_of(call: Call) -> tuple[str, Signature]:
     if call.kind == "model":
         request = last.request if isinstance(last, ModelResponse) else ""
         return key, model_signature(call.name, request)
-    return key, ("tool", call.name, codec.digest(call_input))
+    return key, tool_signature(call.name, call_input, starts_from(call))
+
+
+def starts_from(call: Call) -> str | None:
+    """Return the `ToolIntent.starts_from` of a call by position."""
+    return _first(call, "starts_from") or None
 
 
 def _first(call: Call, field: str) -> str:

@@ -36,6 +36,7 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.ids import child_id, depth_of, root_of
+from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.run_services import AgentLike
 from agentbook.durable.calls.tool_call_types import ToolCall, ToolFunction
@@ -46,6 +47,8 @@ from agentbook.durable.journal.redaction import LocalRedactor
 from agentbook.durable.journal.redaction_notices import announce, redactions_of
 from agentbook.durable.journal.repeated_calls import EarlierCall
 from agentbook.durable.journal.saga_compensation import RollbackSummary
+from agentbook.durable.journal.state_fold import changes_between
+from agentbook.durable.journal.state_store import store_listing
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.answers import AnswersFromInputs
 from agentbook.durable.runs.children import rollback_summaries
@@ -260,15 +263,33 @@ class SubAgents:
         run = child_id(call.subject)
         journal = await self._parent.journal()
         self._check_limits(run, journal)
-        return await self._drive(run, tool.agent, tool.validate(call.input)["input"], call)
+        run_input = tool.validate(call.input)["input"]
+        if not tool.policy.state:
+            return await self._drive(run, tool.agent, run_input, call)
+        connection = self._parent.connection
+        initial_state = await store_listing(connection, run, journal.writer.fold.run_state.values)
+        result = await self._drive(run, tool.agent, run_input, call, initial_state)
+        child = (await storage.require(connection, run)).snapshot
+        state = (await storage.fold_of(connection, child)).run_state
+        output = CallOutput.current()
+        assert output is not None, "the sub-agent's call is running"
+        output.changed = changes_between(state.initial, state.values)
+        return result
 
-    async def _drive(self, run: str, agent: BaseAgent, run_input: object, call: ToolCall | None = None) -> object:
+    async def _drive(
+        self,
+        run: str,
+        agent: BaseAgent,
+        run_input: object,
+        call: ToolCall | None = None,
+        initial_state: str | None = None,
+    ) -> object:
         signal = self._waits.get(run)
         if signal is not None and await self._runs.still_waits(run):
             raise _for_parent(signal)
         self._waits.pop(run, None)
         await self._parent.journal()  # a child is claimed under its parent's claim
-        first = self._first(run, agent, run_input)
+        first = self._first(run, agent, run_input, initial_state)
         child = await self._runs.begin(first)
         if first.redacted:
             known = await storage.note_redactions(self._parent.connection, root_of(run), first.redacted)
@@ -352,7 +373,7 @@ class SubAgents:
         turn.sub_agents = SubAgents(turn, agent, self._turns)
         return turn
 
-    def _first(self, run: str, agent: BaseAgent, run_input: object) -> RunSnapshot:
+    def _first(self, run: str, agent: BaseAgent, run_input: object, initial_state: str | None) -> RunSnapshot:
         step = StepSnapshot(retry=agent.retry, timeout=agent.timeout, loop=agent.loop, self_timed=True)
         encoded = codec.encode(run_input, "input")
         redactor = LocalRedactor(self._parent.redactor)
@@ -365,6 +386,7 @@ class SubAgents:
             type=agent.name,
             code=agent.code,
             input=redactor.value(encoded),
+            initial_state=initial_state,
             redacted=redactions_of(redactor, f"the input of {agent.name}", encoded),
             created=now_of(self._parent.connection),
             step=step,

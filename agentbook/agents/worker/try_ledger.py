@@ -18,8 +18,10 @@ from agentbook.agents.worker import originals
 from agentbook.agents.worker.originals import Original, OriginalCall, Signature, journal_of
 from agentbook.base import codec
 from agentbook.base.ids import CELL_REQUEST, root_of
+from agentbook.base.state.values import StoredValue
 from agentbook.durable.journal.approval_requests import SUPPLIED, call_text, changed_arguments, key_of_approval
 from agentbook.durable.journal.records import Answer, CallCode, EffectKey, ErrorInfo, InputPlaced, Question, Stopped
+from agentbook.durable.journal.state_fold import values_in
 from agentbook.history.calls import Call
 from agentbook.history.run_history import History
 
@@ -96,6 +98,9 @@ class Ledger(Original):
     again: str | None = None
     veto: Veto | None = None
     harmless: list[str] = Field(default_factory=list[str])
+
+    def stored_values(self) -> list[StoredValue]:
+        return [value for call in (*self.calls, *self.earlier) for value in values_in(call.changed)]
 
     @cached_property
     def has_inputs(self) -> bool:
@@ -429,7 +434,7 @@ def _note_changes(entry: EarlierCall, call: Call, approval: Call) -> None:
         entry.changes = changed_arguments(answer)
         role = originals.role_of(call)
         if entry.changes and role is None:
-            entry.proposed = codec.digest(question.input)
+            entry.proposed = originals.tool_signature("", question.input, originals.starts_from(call))[2]
         elif entry.changes:
             entry.proposed = originals.step_signature("", "", role, question.input)[2]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 
 from agentbook.agents.worker.turn_task import TurnTask
 from agentbook.base.errors import AgentbookError, Signal
@@ -76,9 +77,12 @@ class TurnClaim:
 
     async def open(self, task: TurnTask, services: Callable[[Writer], JournalServices]) -> TurnJournal:
         """Claim the journal. Raises as `open_journal`."""
+        request = task.request
+        if request.head is None and task.snapshot.initial_state is not None:
+            request = replace(request, initial_state=task.snapshot.initial_state)
         self.journal = await open_journal(
             self.connection,
-            task.request,
+            request,
             task.limits,
             cache=self._cache,
             redactor=self.redactor,

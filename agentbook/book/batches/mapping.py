@@ -16,13 +16,14 @@ from agentbook.agents.worker.event_loops import within_run
 from agentbook.agents.worker.forks import fork_of_nothing, refuse_in_fork
 from agentbook.agents.worker.who_executes_a_run import Started
 from agentbook.base import codec, system
+from agentbook.base.concurrency import for_each
 from agentbook.base.errors import MissingExtra
 from agentbook.base.ids import next_run_of_row, row_of, try_number
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.base.wrappers import ForeignAgent
 from agentbook.book.batches.batch import Batch, BatchRow, read_table
 from agentbook.book.batches.row_tries import note_scores, number_of, prepare_run, why_row_is_outdated
-from agentbook.book.batches.rows import for_each, read_existing, read_row
+from agentbook.book.batches.rows import read_existing, read_row
 from agentbook.book.reading.export import live_views
 from agentbook.book.reading.outcome import settled, until
 from agentbook.book.runtime.loop_thread import (
@@ -255,7 +256,7 @@ class BatchRunner:
         elif has_failed:
             row.run = next_run_of_row(previous)
         with self._starter.new_snapshot(batch.what, row.input, row.run, batch.labels, None, modes) as first:
-            is_new = await self._starter.create(first, started)
+            is_new = await self._starter.create(first, started, initial=batch.code and batch.code.initial)
         if row.run != previous:
             await supersede(self._core.connection, previous)
         return is_new

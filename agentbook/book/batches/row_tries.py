@@ -8,6 +8,7 @@ from contextvars import Context
 from typing import TYPE_CHECKING
 
 from agentbook.agents.authoring.agents import WrappedAgent
+from agentbook.agents.worker.interceptors import store_ledger
 from agentbook.base import codec
 from agentbook.base.ids import next_run_of_row
 from agentbook.book.batches.batch import Batch, BatchRow
@@ -15,7 +16,7 @@ from agentbook.book.cells.run_blocks import replaying_ended
 from agentbook.book.runtime.core import Core
 from agentbook.book.tries import CurrentCode, Message, change_try, next_try, why_outdated
 from agentbook.durable.journal.error_locations import warn
-from agentbook.durable.journal.payloads import fetch_value, store_value
+from agentbook.durable.journal.payloads import fetch_value
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import Fork, RunSnapshot, Try
 from agentbook.jetstream.client.connection import Connection
@@ -37,7 +38,7 @@ async def why_row_is_outdated(core: Core, batch: Batch, row: BatchRow, run: RunS
     if options:  # it cannot resume with others
         return [*edits, *options]
     is_fixed = run.as_try is not None and bool(run.as_try.fixed)
-    if run.ended and not (edits or is_fixed or run.replaced):
+    if run.ended and not (edits or is_fixed or run.replaced or run.initial_state != code.initial.digest):
         return []
     return await why_outdated(core, run, code, Message(row.input))
 
@@ -77,9 +78,9 @@ async def _restarted(connection: Connection, failed: str, restart: str, fresh: T
     noted = (await storage.require(connection, failed)).snapshot.as_try
     if noted is None or noted.ledger is None:
         return fresh
-    ledger = await fetch_value(connection, failed, noted.ledger)
-    await store_value(connection, restart, ledger, f"the calls of run {failed}")
-    return noted.model_copy(update={"code": fresh.code, "fixed": {}, "scores": {}, "superseded": False})
+    await store_ledger(connection, restart, await fetch_value(connection, failed, noted.ledger))
+    reset = {"code": fresh.code, "initial_state": None, "fixed": {}, "scores": {}, "superseded": False}
+    return noted.model_copy(update=reset)
 
 
 async def note_scores(core: Core, row: BatchRow) -> None:

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from pydantic import JsonValue
 
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.agents import WrappedAgent
 from agentbook.base import codec
+from agentbook.base.concurrency import for_each
 from agentbook.base.errors import JournalError, OperationRejected
 from agentbook.base.ids import row_of, try_number
 from agentbook.base.usage import Usage, read_usage
@@ -38,28 +38,11 @@ from agentbook.jetstream.client.connection import Connection
 if TYPE_CHECKING:
     from agentbook import Book
 
-T = TypeVar("T")
 
 _USAGE_OR_CHILD = re.compile(rb'"(usage|child)":')
 
 _READERS = 32
 """How many existing rows are read at once."""
-
-
-async def for_each(items: Collection[T], limit: int, action: Callable[[T], Awaitable[None]]) -> None:
-    """Apply `action` to each item in order, in at most `limit` tasks. The first error cancels the others."""
-    queue = iter(items)
-
-    async def work() -> None:
-        for item in queue:
-            await action(item)
-
-    tasks = [asyncio.create_task(work()) for _ in range(min(limit, len(items)))]
-    try:
-        await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
 
 
 class Remaining(NamedTuple):

@@ -10,11 +10,13 @@ from agentbook import views
 from agentbook.agents.authoring import Handler, Runnable
 from agentbook.agents.worker import originals
 from agentbook.agents.worker.forks import NO_VALUE, ForkChange, fork_id, fork_of_nothing
+from agentbook.agents.worker.originals import Original
 from agentbook.agents.worker.who_executes_a_run import Started
 from agentbook.base import codec
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import check_run_id, new_run_id, root_of
 from agentbook.book.commands.operations import Result
+from agentbook.book.initial_state import InitialState
 from agentbook.book.reading.export import LoadedRun, loaded, read_tree
 from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.definitions import variables_named
@@ -23,6 +25,7 @@ from agentbook.book.starting import Starter, check_startable
 from agentbook.book.tries import note_fork
 from agentbook.durable.calls.named.step_functions import in_thread
 from agentbook.durable.calls.provenance import provenance_of
+from agentbook.durable.journal import state_store
 from agentbook.durable.journal.payloads import store_value
 from agentbook.durable.journal.records import Redactions
 from agentbook.durable.journal.redaction_notices import redactions_of
@@ -45,7 +48,7 @@ async def fork(
     def start() -> tuple[str, bool]:
         core.check_open()
         original = loaded(core.service.call(read_tree, core.connection, run)) if isinstance(run, str) else run
-        return _NewFork(core, original, change).start(elsewhere=elsewhere)
+        return _NewFork(core, original, change, is_file=original is run).start(elsewhere=elsewhere)
 
     run_id, is_new = cast("tuple[str, bool]", await in_thread(start, [], {}))
     snapshot = (await storage.require(core.connection, run_id)).snapshot
@@ -59,8 +62,9 @@ async def fork(
 class _NewFork:
     """One fork, from the requested change to its run. `start` blocks."""
 
-    def __init__(self, core: Core, original: LoadedRun, change: ForkChange) -> None:
+    def __init__(self, core: Core, original: LoadedRun, change: ForkChange, *, is_file: bool) -> None:
         self._core = core
+        self._is_file = is_file
         self._starter = Starter(core)
         self._original = original
         self._was = original.snapshot
@@ -85,13 +89,14 @@ class _NewFork:
         run_input = codec.Encoded(was.input) if change.input is NO_VALUE else change.input
         modes: dict[str, Any] = {"conversation": was.conversation, "saga": was.saga, "budget": budget}
         check_startable(what, **modes)
+        initial = InitialState.of(what) if was.initial_state is None else None
         with self._starter.new_snapshot(what, run_input, run_id, labels, None, {**modes, "fork": fork}) as snapshot:
             first = _with_redactions(snapshot.model_copy(update={"origin": origin}), redacted)
             started = self._core.definitions.as_started(what)
-            return run_id, self._core.service.call(self._create, first, fork, frozen, started)
+            return run_id, self._core.service.call(self._create, first, fork, frozen, started, initial)
 
-    def _frozen(self) -> tuple[Fork, bytes, Redactions]:
-        """Return the settings of a fork, its serialized list of the original's calls, and what was redacted in them."""
+    def _frozen(self) -> tuple[Fork, Original, Redactions]:
+        """Return the settings of a fork, its list of the original's calls, and what was redacted in them."""
         original, change = self._original, self._change
         histories = {run.id: History(run.filled()) for run in (original, *original.below.values())}
         calls = views.call_list.CallList(original.id, call_tree(histories[original.id], histories.get))
@@ -111,7 +116,7 @@ class _NewFork:
         fork = fork.model_copy(update={"instructions": self._instructions(point)})
         frozen = originals.original_of(list(histories.values()), point, value)
         redacted = redactions_of(self._core.redactor, "the fork's change", changes)
-        return fork, frozen.model_dump_json(exclude_defaults=True).encode(), redacted
+        return fork, frozen, redacted
 
     def _instructions(self, point: Call | None) -> dict[str, str]:
         """Return a fork's edited instructions. It keeps those of its original, unless it has other code."""
@@ -186,21 +191,50 @@ class _NewFork:
             version=was.version,
         )
 
-    async def _create(self, first: RunSnapshot, fork: Fork, frozen: bytes, started: Started | None) -> bool:
+    async def _create(
+        self,
+        first: RunSnapshot,
+        fork: Fork,
+        frozen: Original,
+        started: Started | None,
+        initial: InitialState | None = None,
+    ) -> bool:
         """Create the fork and return True, or attach to it. An existing fork keeps the calls that it has."""
         existing = await storage.load(self._core.connection, first.run)
         if existing is None:
-            blob = await store_value(self._core.connection, first.run, frozen, f"the calls of run {fork.of}")
+            await self._keep_state(first.run, frozen)
+            data = frozen.model_dump_json(exclude_defaults=True).encode()
+            blob = await store_value(self._core.connection, first.run, data, f"the calls of run {fork.of}")
             fork = fork.model_copy(update={"calls": {"$blob": blob}})
-        first = first.model_copy(update={"fork": fork})
+        first = first.model_copy(update={"fork": fork, "initial_state": self._was.initial_state})
         await note_fork(self._core.connection, self._was, first.run)
         if first.driver != "cell":
-            return await self._starter.create(first, started)
+            return await self._starter.create(first, started, initial=initial)
         if existing is None:
             await control.acquire(self._core.connection, first)
         else:
             idempotent_start.attachable(existing.snapshot, first)
         return existing is None
+
+    async def _keep_state(self, run: str, frozen: Original) -> None:
+        """Let the fork own the variables and files that it may copy, so that its original may be purged."""
+        connection = self._core.connection
+        initial_state = self._was.initial_state
+        values = frozen.stored_values()
+        read = None
+        if self._is_file:
+            read = self._read_from_file
+            initial = state_store.values_of(await read(initial_state)) if initial_state else {}
+            if not self._change.trusted and any(value.form == "pickle" for value in (*values, *initial.values())):
+                raise UsageError(
+                    f"The state of run {self._was.run} has pickles, and a fork would run their code without showing "
+                    "it. If you trust the file's author, pass trusted=True."
+                )
+        await state_store.keep_initial(connection, run, initial_state, read)
+        await state_store.keep(connection, run, values, read)
+
+    async def _read_from_file(self, digest: str) -> bytes:
+        return self._original.state_object(digest)
 
 
 def _with_redactions(first: RunSnapshot, redacted: Redactions) -> RunSnapshot:

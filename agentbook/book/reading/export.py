@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hashlib
 from abc import ABC, abstractmethod
@@ -18,15 +19,20 @@ from agentbook import views
 from agentbook.base import codec
 from agentbook.base.errors import JournalError, MissingExtra, RunNotFound
 from agentbook.base.ids import FORMAT_VERSION, other_format
+from agentbook.base.state.values import Objects, StoredValue, parts_of
 from agentbook.base.usage import read_usage
 from agentbook.book.reading.outcome import RunInfo, info_of
+from agentbook.book.reading.recorded_state import RecordedState
+from agentbook.durable.journal import state_store
 from agentbook.durable.journal.check import CheckReport, check, combined
 from agentbook.durable.journal.payloads import fetch_values, filled_from, references
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.journal.records import RECORD_KINDS, Commit, Record, decode
+from agentbook.durable.journal.state_fold import Values, state_fold, stored_values_in
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.history.calls import Call
 from agentbook.history.run_history import History, call_tree
 from agentbook.jetstream.client.connection import Connection
 
@@ -75,7 +81,7 @@ live_views: dict[str, Callable[..., Any]] = {}
 
 
 class Whole(NamedTuple):
-    """All the data of one run. `blobs` holds its large values, by digest."""
+    """All the data of one run. `blobs` holds its large values by digest, and in a file also those of its state."""
 
     snapshot: RunSnapshot
     records: list[Record]
@@ -101,7 +107,20 @@ async def _read_whole(connection: Connection, run: str) -> Whole:
     return Whole(await storage.with_input(connection, snapshot), records, blobs)
 
 
-def exported(tree: Iterable[Whole]) -> bytes:
+async def exported(connection: Connection, run: str) -> bytes:
+    """Return the content of a file for `load`."""
+    tree = await read_tree(connection, run)
+    root = tree[0]
+    initial_state = root.snapshot.initial_state
+    if initial_state is not None:
+        root.blobs[initial_state] = await state_store.fetch(connection, initial_state)
+    initial = await state_store.initial_values(connection, initial_state)
+    values = [*initial.values(), *stored_values_in(record for whole in tree for record in whole.records)]
+    root.blobs.update(await state_store.fetch_values(connection, values))
+    return await asyncio.to_thread(_as_lines, tree)
+
+
+def _as_lines(tree: Iterable[Whole]) -> bytes:
     lines: list[object] = []
     for snapshot, records, blobs in tree:
         lines.append({"agentbook": FORMAT_VERSION, "run": snapshot.run, "snapshot": snapshot.model_dump(mode="json")})
@@ -153,6 +172,41 @@ class Readable(ABC):
             return History(records)
 
         return views.call_list.CallList(self.id, call_tree(History(self._to_show()[0]), history_of))
+
+    @property
+    def state(self) -> RecordedState:
+        """The variables and files of the run, as its last recorded call has left them.
+
+        Example:
+            >>> dict(run.state)
+            {}
+        """
+        records = self.journal()
+        return self._recorded_state(state_fold(records).values if records else self._initial_values())
+
+    def state_at(self, call: str | int | Call) -> RecordedState:
+        """Return the variables and files as a call has left them. A fork after that call starts with them.
+
+        Args:
+            call: One of `calls`, or its position, key or name. It may be a sub-agent's.
+
+        Raises:
+            UsageError: No call matches, or several do.
+        """
+        found = self.calls().find(call)
+        run = self if found.run == self.id else self._child(found.run)
+        assert run is not None, "its calls were read"
+        return self._recorded_state(
+            state_fold(record for record in run.journal() if record.seq <= found.seqs[-1]).values
+        )
+
+    @abstractmethod
+    def _initial_values(self) -> Values:
+        """Return the state of a run that has no journal yet."""
+
+    @abstractmethod
+    def _recorded_state(self, values: Values) -> RecordedState:
+        """Return some values of the run, with the means to load them."""
 
     def graph(self, *, folded: bool | None = None, direction: Direction = "TB") -> Graph:
         """Return the graph of the calls that the run and its sub-agents made.
@@ -299,6 +353,26 @@ class LoadedRun(Readable):
                 return filled_from(self._blobs, record).output
         raise JournalError(f"The final commit of run {self.id} (record {step.accepted_seq}) is missing.")
 
+    def _initial_values(self) -> Values:
+        listing = self.snapshot.initial_state
+        return {} if listing is None else state_store.values_of(self.state_object(listing))
+
+    def _recorded_state(self, values: Values) -> RecordedState:
+        return RecordedState(values, self._objects_of, is_trusted=False)
+
+    def state_object(self, digest: str) -> bytes:
+        """Return a serialized part of the run's state. Raises `JournalError` if the file lacks it."""
+        if digest not in self._blobs:
+            raise JournalError(f"The file of run {self.id} is truncated: it lacks a value of the run's state.")
+        return self._blobs[digest]
+
+    def _objects_of(self, values: Iterable[StoredValue]) -> Objects:
+        objects: dict[str, bytes] = {}
+        for value in values:
+            root = objects[value.sha256] = self.state_object(value.sha256)
+            objects |= {part: self.state_object(part) for part in parts_of(value, root)}
+        return objects
+
     def _to_show(self) -> tuple[list[Record], RunFacts]:
         records = self.filled()
         return records, self._facts(records)
@@ -353,7 +427,8 @@ def load(path: str | Path) -> LoadedRun:
 
 def loaded(tree: Sequence[Whole]) -> LoadedRun:
     below: dict[str, LoadedRun] = {}
-    below |= {run.snapshot.run: LoadedRun(run, below) for run in tree[1:]}
+    for run in tree[1:]:  # the root has the objects of the state
+        below[run.snapshot.run] = LoadedRun(run._replace(blobs=tree[0].blobs | run.blobs), below)
     return LoadedRun(tree[0], below)
 
 

@@ -13,6 +13,7 @@ from pydantic_core import to_json
 from agentbook.base import codec
 from agentbook.base.errors import ValueNotJournalable
 from agentbook.durable.calls.scopes import Scope
+from agentbook.durable.journal.records import Changes
 from agentbook.durable.journal.redaction import Redactor
 
 log = logging.getLogger(__name__)
@@ -33,6 +34,7 @@ class CallOutput(Scope):
     Attributes:
         in_cell: True if a notebook cell is waiting for the call, and so displays its output too.
         on_end: functions to call before this call ends, while they can still add output.
+        changed: what the call has changed in its run's state. Only the record of a return may list it.
     """
 
     __slots__ = (
@@ -43,12 +45,14 @@ class CallOutput(Scope):
         "_redactor",
         "_text",
         "_values",
+        "changed",
         "in_cell",
         "on_end",
     )
 
     def __init__(self, redactor: Redactor, *, in_cell: bool = False) -> None:
         self.in_cell = in_cell
+        self.changed: Changes | None = None
         self.on_end: list[Callable[[], None]] = []
         self._redactor = redactor
         self._text = ""

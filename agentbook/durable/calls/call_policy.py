@@ -58,6 +58,7 @@ class CallPolicy(NamedTuple):
     reconcile: Reconcile | None = None
     read_only: bool = False
     once: Once | None = None
+    state: bool = False
     timeout: float | None = None
     approve: Approve = False
     compensate: Callable[..., object] | None = None
@@ -107,6 +108,10 @@ class CallPolicy(NamedTuple):
             return f"invalid timeout={self.timeout!r}: expected a positive number of seconds, or None."
         if type(self.repeat) is not bool:
             return f"invalid repeat={self.repeat!r}: expected True or False.{route.hint}"
+        if type(self.state) is not bool:
+            return (
+                f"invalid state={self.state!r:.80}: expected True or False. Initial values go to book.start(state=…)."
+            )
         if self.approve is not False and not (self.approve is True or callable(self.approve)):
             return f"approve must be True, False or a predicate, not {self.approve!r}."
         if self.reconcile is not None and not callable(self.reconcile):
@@ -139,7 +144,7 @@ OPTIONS = frozenset(CallPolicy._fields)
 
 
 def _how_to_drop(option: str, default: object) -> str:
-    if option in _ONLY_STEPS:
+    if option in _ONLY_STEPS or option in _NO_STATE:
         return ""
     return f" Of a @tool, pass the copy `.with_options({option}={default})`, which keeps its other options."
 
@@ -169,12 +174,13 @@ class Route(NamedTuple):
 
 _ONLY_STEPS: dict[str, str] = dict.fromkeys(("repeat", "unknown_on", "failed_on"), "It is an option of `run.step`.")
 _NO_SAGA = {"compensate": "Only an Agent and `saga.do` roll back."}
+_NO_STATE = {"state": "Only the tools of an agent have the run's variables and files."}
 
 STEP = Route(
     "a step",
     CallPolicy(),
     get_args(StepOnUnknown),
-    {"approve": "Ask with `await run.ask(…)` before the step."},
+    {"approve": "Ask with `await run.ask(…)` before the step.", **_NO_STATE},
     reconciles_when_safe=True,
     hint=" Use functools.partial to pass an argument of that name to the function.",
 )
@@ -183,7 +189,7 @@ STEP = Route(
 TOOL = Route("a tool", CallPolicy(on_unknown="ask"), get_args(OnUnknown), _ONLY_STEPS)
 """A tool of an `Agent`, also of an MCP server or a sub-agent."""
 
-HANDLER = TOOL._replace(name="a handler's call", refused=_ONLY_STEPS | _NO_SAGA, reconciles_when_safe=True)
+HANDLER = TOOL._replace(name="a handler's call", refused=_ONLY_STEPS | _NO_SAGA | _NO_STATE, reconciles_when_safe=True)
 """`Journal.tool`, and the calls of a remote worker."""
 
 LIBRARY = TOOL._replace(

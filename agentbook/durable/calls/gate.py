@@ -21,7 +21,7 @@ from agentbook.base.errors import AnswerStopped, JournalError, ToolError
 from agentbook.durable.calls import mismatches
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.journal.approval_requests import SUPPLIED, supplied_value
-from agentbook.durable.journal.records import Answer, Replay, Role
+from agentbook.durable.journal.records import Answer, Changes, Replay, Role
 from agentbook.durable.journal.repeated_calls import EarlierCall, RepeatCheck
 
 CallKind = Literal["model", "tool", "step", "agent", "question", "sleep"]
@@ -59,6 +59,7 @@ class NewCall:
         origin: the model request whose reply asked for the call, if an agent's loop knows it (`ToolOrigin`).
         once: returns its effect key, if it has one. That may run the user's code, and raise.
         siblings: the names and arguments of the later calls of the same reply, if they are known.
+        starts_from: as in `ToolIntent`. A step has it in its role.
     """
 
     kind: CallKind
@@ -72,6 +73,7 @@ class NewCall:
     origin: object = None
     once: Callable[[], str] | None = None
     siblings: Sequence[tuple[str, object]] = ()
+    starts_from: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,7 +116,7 @@ class Use:
     """Do not start the call: record `value`, or `error` if there is one, as its outcome.
 
     `source` names the interceptor in the record that starts the call: nothing ran, so there is nothing to reconcile.
-    Concurrent steps with an `order` end in that order. `printed` and `shown` are the stored output of a copied call.
+    Concurrent steps with an `order` end in that order. `printed`, `shown` and `changed` are those of a copied call.
     """
 
     value: object = None
@@ -123,11 +125,13 @@ class Use:
     order: int = 0
     printed: str = ""
     shown: Sequence[JsonValue] = ()
+    changed: Changes | None = None
 
     async def outcome(self, *_: object, **__: object) -> object:
         output = CallOutput.current()
         if output is not None:
             output.restore(self.printed, self.shown)
+            output.changed = self.changed
         if self.error is not None:
             raise self.error
         return self.value

@@ -27,6 +27,9 @@ class AgentLike(Protocol):
     @property
     def read_only(self) -> bool: ...
 
+    @property
+    def uses_state(self) -> bool: ...
+
 
 class SagaPort(Protocol):
     """Tells the engine whether the run has an open saga, which a failure or cancellation must roll back."""

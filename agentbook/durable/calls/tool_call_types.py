@@ -25,6 +25,7 @@ from agentbook.base.errors import (
 from agentbook.base.ids import outside_key
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.call_policy import DEFAULT_REPLAY, HANDLER, CallPolicy
+from agentbook.durable.calls.call_state import CurrentState
 from agentbook.durable.calls.code_fingerprints import Declared
 from agentbook.durable.calls.effect_naming import Effect, effect_of_input
 from agentbook.durable.calls.step_identity import without_partial
@@ -103,6 +104,12 @@ class ToolCall:
     input: JsonValue = field(default_factory=dict[str, JsonValue])
     id: str | None = None
     binding: Binding | None = field(default=None, repr=False, compare=False, kw_only=True)
+
+    state = CurrentState()
+    """The run's variables and files, as a dict. Changes count if the tool returns. See ``state=`` of `tool`.
+
+    In another library's tool, write ``ToolCall.state``.
+    """
 
     def __dir__(self) -> list[str]:
         return [name for name in object.__dir__(self) if name != "binding"]  # only the worker reads it

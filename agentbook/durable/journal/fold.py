@@ -58,6 +58,7 @@ from agentbook.durable.journal.records import (
     WithRequest,
     merged_redactions,
 )
+from agentbook.durable.journal.state_fold import NO_STATE, StateFold
 
 _READ_OVERHEAD = 200
 """Approximate header bytes per record on a read."""
@@ -87,7 +88,8 @@ class Fold:
         iteration: the turn of the newest record, from 0.
         attempts: that turn's attempts, by number. Empty after its advancing commit.
         last_commit: the last advancing commit, without its state and output.
-        state: the state after that commit.
+        state: the checkpoint after that commit.
+        run_state: the variables and files of the run's tools.
         snapshot: sequence of the commit with the last full state.
         parts: the number of each part of a model request that the journal holds, by key.
         recent_values: references to the newest results and replies, by key. A cache, not stored in memos.
@@ -121,6 +123,7 @@ class Fold:
     attempts: dict[int, PastAttempt] = field(default_factory=dict[int, "PastAttempt"])
     last_commit: Commit | None = None
     state: JsonValue = None
+    run_state: StateFold = NO_STATE
     snapshot: int | None = None
     parts: dict[str, int] = field(default_factory=dict[str, int])
     recent_values: dict[str, tuple[int, int]] = field(default_factory=dict[str, tuple[int, int]], compare=False)
@@ -211,6 +214,7 @@ class Fold:
             self.redacted = merged_redactions(self.redacted, record.redacted)
         self.bytes_since_memo += size + _READ_OVERHEAD
         self.claims_in_row = self._claims_in_row(record)
+        self.run_state = self.run_state.after(record)
         closed_by = self.closed_by
         if record.kind in FENCING:
             self.fence = record.claim

@@ -12,18 +12,23 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
+from pydantic import TypeAdapter
 from pydantic_core import from_json, to_json
 
+from agentbook.base import codec
 from agentbook.base.errors import JournalError
 from agentbook.base.usage import Spent
 from agentbook.durable.journal.fold import Facts, Fold, PastAttempt, PastCall
 from agentbook.durable.journal.records import ModelResponse, Record, from_fields
+from agentbook.durable.journal.state_fold import NO_STATE, StateFold
 
 VERSION = 2
 
 _SMALLEST_COMPRESSED = 64 * 1024
 
 Json = dict[str, Any]
+
+_RUN_STATE = TypeAdapter(StateFold, config={"defer_build": codec.DEFER_BUILD})
 
 _PLAIN = (
     "upto",
@@ -120,6 +125,7 @@ def _dump(fold: Fold) -> Json:
         "unmatched": [_call(call) for call in fold.left_unmatched],
         "step_owners": [_record(intent) for intent in fold.step_owners.values()],
         "children": sorted(fold.children),
+        "run_state": None if fold.run_state == NO_STATE else _RUN_STATE.dump_python(fold.run_state, mode="json"),
         "attempts": {str(number): _attempt(attempt) for number, attempt in fold.attempts.items()},
     }
 
@@ -149,6 +155,7 @@ def _load(stored: Json) -> Fold:
         left_unmatched=[unknown.get(call.intent.seq, call) for call in unmatched if call.intent is not None],
         step_owners={intent.key: intent for intent in map(_as_record, stored["step_owners"])},
         children=set(stored["children"]),
+        run_state=_RUN_STATE.validate_python(stored["run_state"]) if stored.get("run_state") else NO_STATE,
         spent=Spent.model_validate(stored["spent"]),
         below=Spent.model_validate(stored["below"]),
         facts=facts,

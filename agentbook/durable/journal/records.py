@@ -18,6 +18,7 @@ from agentbook.base import codec
 from agentbook.base.codec.scalars import escape_surrogates
 from agentbook.base.errors import FormatVersion, JournalError, StepMismatch, ValueNotJournalable
 from agentbook.base.ids import FORMAT_VERSION, other_format
+from agentbook.base.state.values import StoredValue
 from agentbook.base.usage import Spent
 
 Replay = Literal["safe", "unsafe"]
@@ -32,6 +33,9 @@ TERMINAL: frozenset[str] = frozenset({"completed", "failed", "cancelled", "abort
 
 Redactions = dict[str, list[str]]
 """The names of the secrets that were replaced in values, by a description such as ``the result of login``."""
+
+Changes = dict[str, StoredValue | None]
+"""What a call has changed in its run's state: each name's new value, or None if the call has deleted it."""
 
 _MOST_REDACTIONS = 10
 
@@ -160,6 +164,7 @@ class Role(Part, frozen=True):
         on_unknown: the policy of an adapter's tool.
         ms: the duration of a request in milliseconds.
         request: a digest of the requested model and of what was sent, by which a fork finds an equal request.
+        starts_from: as in `ToolIntent`.
     """
 
     kind: Literal["model", "tool", "prompt", "internal"]
@@ -172,6 +177,7 @@ class Role(Part, frozen=True):
     ms: float = 0.0
     request: str | None = None
     code: CallCode | None = None
+    starts_from: str | None = None
 
     @property
     def is_bookkeeping(self) -> bool:
@@ -252,6 +258,7 @@ class Claim(Envelope, frozen=True):
 
     Attributes:
         book: in the journal's first claim, the book id that prefixes the run's idempotency keys.
+        initial: in the journal's first claim, the variables and files that the run starts with.
         changed: the parts of the agent that were edited since the previous claim, for views.
         process: identifies the process for views. `worker` cannot, because containers share process ids.
         in_place: True if the code continues without a replay, after a wait or in a remote worker.
@@ -266,6 +273,7 @@ class Claim(Envelope, frozen=True):
     head: int | None
     forced: bool = False
     book: str = ""
+    initial: dict[str, StoredValue] | None = None
     changed: str = ""
     process: str = ""
     in_place: bool = False
@@ -328,7 +336,12 @@ class FailedRequest(WithRequest, frozen=True):
 
 
 class ToolIntent(Envelope, frozen=True):
-    """A tool call is about to start. If its approval changed `input`, `requested` is the digest of the model's."""
+    """A tool call is about to start.
+
+    Attributes:
+        requested: the digest of the model's input, if an approval has changed `input`.
+        starts_from: the digest of the run's state, if the tool uses it.
+    """
 
     kind: Literal["tool.intent"] = "tool.intent"
     position: int
@@ -345,6 +358,7 @@ class ToolIntent(Envelope, frozen=True):
     once: EffectKey | None = None
     reconciles: bool = False
     code: CallCode | None = None
+    starts_from: str | None = None
 
 
 class ToolPartial(Envelope, frozen=True):
@@ -384,6 +398,7 @@ class ToolResult(_Outcome, frozen=True):
     ms: float = 0.0
     printed: str = ""
     shown: JsonValue = None
+    changed: Changes | None = None
 
 
 class InputPlaced(Envelope, frozen=True):
@@ -517,6 +532,7 @@ class StepValue(_StepRecord, WithRequest, frozen=True):
     role: Role | None = None
     printed: str = ""
     shown: JsonValue = None
+    changed: Changes | None = None
 
 
 class StepError(_StepRecord, WithRequest, frozen=True):

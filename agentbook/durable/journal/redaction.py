@@ -64,6 +64,9 @@ _STRUCTURAL_FIELDS = frozenset(
         "saga",
         "within",
         "parts",
+        "initial",
+        "changed",
+        "starts_from",
     }
 )
 """Structural fields that identify records and calls. They hold no tool, model or user values."""
@@ -148,6 +151,17 @@ class Redactor:
         if self.value(value) == value:
             return []
         return _names_in(value, self._secrets)
+
+    def secret_in(self, pieces: Iterable[bytes]) -> str | None:
+        """Return the name of a secret that some binary data contains as UTF-8 text, or None."""
+        if not self._refresh():
+            return None
+        for data in pieces:
+            text = data.decode("utf-8", "surrogateescape")
+            for secret in self._secrets.values():
+                if secret.replaced(text) != text:
+                    return secret.name
+        return None
 
     def refuse_in_name(self, name: str) -> None:
         """Raise `ConfigError` if a name contains a secret. Names form keys, so they cannot be redacted."""

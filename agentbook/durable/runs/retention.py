@@ -33,6 +33,7 @@ from agentbook.durable.runs.snapshots import PURGED_HOURS, Final, RunSnapshot, S
 from agentbook.durable.runs.timers import now_of
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import PublishError
+from agentbook.jetstream.client.shared_objects import SharedObjects
 from agentbook.jetstream.client.streams import DEAD, HISTORY, INPUTS, JOURNAL, MEMO, RUNS, TASKS, TIMERS
 
 log = logging.getLogger(__name__)
@@ -190,6 +191,8 @@ async def _purge(connection: Connection, run: str) -> None:
     ):
         await connection.purge(stream, subject)
     await connection.blobs.remove(f"{run}/")
+    if run == root_of(run):
+        await SharedObjects(connection).release(run)
     # Delete the history last, so that the reconciler can detect an interrupted purge (`is_half_purged`).
     await connection.purge(HISTORY, names.history(run))
 
@@ -269,17 +272,28 @@ async def remove_values_without_run(connection: Connection, now: datetime, stray
     found_before = strays.copy()
     strays.clear()
     known = {CELL_RECEIPTS: True}
+
+    async def is_orphan(name: str, run: str | None, at: str) -> bool:
+        if run is not None and run not in known:
+            known[run] = await _is_known(connection, run)
+        if run is not None and known[run]:
+            return False
+        strays.add(name)
+        return name in found_before and (now - datetime.fromisoformat(at)).total_seconds() > _VALUE_SECONDS
+
     removed = 0
     async for name, at in connection.blobs.stored():
-        run = name.partition("/")[0]
-        if run not in known:
-            known[run] = await _is_known(connection, run)
-        if known[run]:
-            continue
-        strays.add(name)
-        if name in found_before and (now - datetime.fromisoformat(at)).total_seconds() > _VALUE_SECONDS:
+        if await is_orphan(name, name.partition("/")[0], at):
             await connection.blobs.remove(name)
             removed += 1
+    shared = SharedObjects(connection)
+    for run, at in (await shared.owners()).items():
+        if await is_orphan(f"state of {run}", run, at):
+            await shared.release(run)
+            removed += 1
+    for sweep, at in (await shared.sweeps()).items():
+        if await is_orphan(f"sweep {sweep}", None, at):
+            await shared.finish_sweep(sweep)
     return removed
 
 

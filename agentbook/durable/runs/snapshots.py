@@ -14,6 +14,7 @@ from agentbook.base import codec
 from agentbook.base.halt_messages import handle_code
 from agentbook.base.ids import AGENT_STEP as AGENT_STEP
 from agentbook.base.ids import FORMAT_VERSION, is_generated_id
+from agentbook.base.state.values import DIGEST
 from agentbook.durable.journal.records import TERMINAL, ErrorInfo, Overrun, Redactions, SkipReason, Wait
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.limits import LoopBounds
@@ -164,6 +165,7 @@ class Try(_SnapshotPart):
         fixed: by message, the parts of the agent that were edited before its interrupted answer was resumed.
         changes: why the try was started: the names of edited parts, such as ``tool search``, or one of `Why`.
         starts_at: the request id of the follow-up before which the try copies its predecessor's answers.
+        initial_state: that of its predecessor, if the try continues the predecessor's answers or repeats one call.
         ledger: the reference to the earlier tries' calls in the object store (`worker.try_ledger.Ledger`).
         dismissed: the earlier effects, by `Call.source`, that the user has declared to be other work.
         forks: the forks of the cell's tries whose real effects the next try must know.
@@ -176,6 +178,7 @@ class Try(_SnapshotPart):
     fixed: dict[str, list[str]] = {}
     changes: list[str] = []
     starts_at: str | None = None
+    initial_state: str | None = None
     ledger: JsonValue = None
     dismissed: list[str] = []
     forks: list[str] = []
@@ -327,6 +330,7 @@ class RunSnapshot(_SnapshotPart):
         taken_by: other notebooks that the user has given the run to, by code digest.
         finished_at: for a run that `finishes`, when it gave its last answer (RFC 3339 UTC).
         unknown_steps: True if a cell has left the run with a step whose outcome was unknown.
+        initial_state: the digest of the list of variables and files that the run starts with (`state_store.py`).
         trace: the W3C traceparent of the caller that started the run.
         budget: the run's own budget. Its agent may have additional limits.
         suspended: why the run is suspended until the user resumes it. Another copy of the book may be executing it.
@@ -361,6 +365,7 @@ class RunSnapshot(_SnapshotPart):
     trace: str | None = None
     code: str | None = None
     input: JsonValue = None
+    initial_state: str | None = Field(default=None, pattern=DIGEST)
     saga: bool = False
     conversation: bool = False
     budget: Budget | None = None

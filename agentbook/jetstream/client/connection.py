@@ -437,11 +437,13 @@ class Connection:
             return 0
         return cast("dict[str, int]", info["ack_floor"])["stream_seq"]
 
-    async def purge(self, stream: str, subject: str, *, keep: int = 0) -> int:
-        """Remove all but the newest `keep` messages of a subject, and return the number removed."""
+    async def purge(self, stream: str, subject: str, *, keep: int = 0, before: int = 0) -> int:
+        """Remove a subject's messages, except the newest `keep` or those from sequence `before`. Return how many."""
         body: Json = {"filter": subject}
         if keep:
             body["keep"] = keep
+        if before:
+            body["seq"] = before
         answer = await self.api.call(f"STREAM.PURGE.{self.names.stream(stream)}", body, timeout=30.0)
         return cast("int", answer["purged"])
 

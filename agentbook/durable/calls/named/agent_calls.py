@@ -33,6 +33,11 @@ def agent_call(name: str, agent: object, message: object, *, repeat: bool = Fals
     agent = wrap_foreign(agent)
     if not isinstance(agent, AgentLike):
         raise ConfigError(f"run.agent expected an Agent, got {agent!r:.80}. {_advice_for(agent)}")
+    if agent.uses_state:
+        raise ConfigError(
+            f"run.agent cannot run {agent.name}, whose tools use the run's variables and files: a workflow has none. "
+            "Start the agent with book.start(…), or give it to another Agent with sub_agent(…)."
+        )
     codec.encode(message, f"the input of agent {agent.name}")
     call = step_call(name, _agent_signature, (agent.name, message), policy=CallPolicy(repeat=repeat))
     return call._replace(agent=agent, returns=agent.returns, made_by=provenance_of(agent))

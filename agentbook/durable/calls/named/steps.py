@@ -698,6 +698,8 @@ class DurableStep(DurableCall[StepOutcome]):
             if call.is_adapter_call and isinstance(stored, dict):
                 stored = stored.get("output")  # views read only this part of an adapter's value
             fields.update(self._output.fields(stored))
+        if self._output is not None and self._output.changed:
+            fields["changed"] = self._output.changed
         if call.made_by is not None:
             fields["made_by"] = call.made_by.stored
         return fields

@@ -37,6 +37,7 @@ from agentbook.durable.journal.replay_by_position import (
     RunNow,
     Unresolved,
 )
+from agentbook.durable.journal.state_fold import identity_of
 from agentbook.durable.journal.workflow_records import Editable, NamedRecords
 
 REFUSED = (
@@ -121,7 +122,7 @@ class Approvals:
             has_no_effect = prepared.policy.replay == "safe" and not prepared.durable
             if prepared.policy.on_unknown != "tell_model" and not has_no_effect:
                 repeat_check = partial(self._repeat_check, position, prepared, batch)
-        call = _for_gate(prepared, key, approval, repeat_check)
+        call = _for_gate(self._journal.writer, prepared, key, approval, repeat_check)
         if self._journal.services.copies is not None:
             later = [other.call for at, other in batch.places if at > position]
             call = replace(call, siblings=[(other.name, other.input) for other in later])
@@ -148,7 +149,7 @@ class Approvals:
             return DeniedCall(key, answer, intent)
         if verdict == "supplied":
             return Admitted(key, intent, supplied(answer))
-        call = replace(_for_gate(prepared, key), approved=answer.by != approval_requests.BY_RULE)
+        call = replace(_for_gate(self._journal.writer, prepared, key), approved=answer.by != approval_requests.BY_RULE)
         decision = await self._journal.admit(call)
         if isinstance(decision, AskApproval):
             raise JournalError(
@@ -206,7 +207,11 @@ class Approvals:
 
 
 def _for_gate(
-    prepared: PreparedCall, key: str, approval: str | None = None, repeat_check: Callable[[], RepeatCheck] | None = None
+    writer: Writer,
+    prepared: PreparedCall,
+    key: str,
+    approval: str | None = None,
+    repeat_check: Callable[[], RepeatCheck] | None = None,
 ) -> NewToolCall:
     kind = "agent" if prepared.child else "tool"
     effect = prepared.effect
@@ -219,6 +224,7 @@ def _for_gate(
         origin=prepared.origin,
         read_only=prepared.policy.read_only,
         once=None if effect is None else lambda: effect(prepared.call.input).key,
+        starts_from=identity_of(writer.fold.run_state.values) if prepared.policy.state else None,
         approval=approval,
         repeat_check=repeat_check,
     )

@@ -24,6 +24,7 @@ from agentbook.durable.journal.reader import FoldCache, only_user_records_since,
 from agentbook.durable.journal.records import Claim, Commit, ErrorInfo, Interruption, Pause, Resolution, ToolResult
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.replay_by_position import open_before, resolved_before
+from agentbook.durable.journal.state_store import initial_values
 from agentbook.durable.journal.tool_results import append_result, denied_result, resolved_result
 from agentbook.durable.journal.unknown_outcomes import Halted, halt_signal, pause_cause, unpaused_halt
 from agentbook.jetstream.client.connection import Connection
@@ -48,6 +49,7 @@ class JournalRequest:
         on_open: called with the journal once it is claimed, and with those of its sub-agents.
         cell_book: the id of the book whose cell drives the run. It hosts no suspended code.
         changed: as `Claim.changed`.
+        initial_state: as `RunSnapshot.initial_state`. The journal's first claim lists those values.
     """
 
     place: Place
@@ -66,6 +68,7 @@ class JournalRequest:
     on_open: Callable[[TurnJournal], None] | None = None
     cell_book: str = ""
     changed: str = ""
+    initial_state: str | None = None
 
     @property
     def process(self) -> str:
@@ -144,6 +147,8 @@ async def open_journal(
             await parent.confirm_tail()
         book = await _book_of_new_journal(writer, request)
         claim = _claim(request, fold, in_place=_is_same_remote_worker(request, previous), book=book)
+        if request.initial_state is not None and fold.head is None:
+            claim = claim.model_copy(update={"initial": await initial_values(connection, request.initial_state)})
         failpoint("before_claim", place.iteration)
         try:
             await writer.append_claim(claim)

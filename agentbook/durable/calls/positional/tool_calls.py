@@ -24,6 +24,7 @@ from agentbook.base.notices import RETURNED_BUT
 from agentbook.durable.calls import effect_keys
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.call_path import DurableCall, FunctionResult, ms_since
+from agentbook.durable.calls.call_state import StateScope
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.gate import Use
 from agentbook.durable.calls.holds import Hold, halt_for_other_run, is_unpaused
@@ -53,6 +54,7 @@ from agentbook.durable.journal.records import (
     ToolPartial,
     ToolResult,
 )
+from agentbook.durable.journal.state_fold import identity_of
 from agentbook.durable.journal.tool_results import (
     append_result,
     cancelled_outcome,
@@ -295,6 +297,8 @@ class DurableToolCall(DurableCall[ToolOutcome]):
             fields["requested"] = codec.digest(requested)
         if self.use is not None:
             fields["source"] = self.use.source
+        if self.policy.state:
+            fields["starts_from"] = identity_of(self.writer.fold.run_state.values)
         if self.policy.reconcile is not None:
             fields["reconciles"] = True
         if prepared.child:
@@ -326,8 +330,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         self._output = CallOutput(self.writer.redactor)
         try:
             with self._span(), ToolScope(self.writer, self.name, self.policy.replay), CallScope(), self._output:
-                returned = await self._call_tool(binding)
-            stored = _encoded(returned, self._may_not_repeat)
+                stored = await self._stored_value(binding)
         except (OutcomeUnknown, Paused) as error:
             return FunctionResult(error=error)
         except JournalError:
@@ -341,6 +344,15 @@ class DurableToolCall(DurableCall[ToolOutcome]):
             self._has_returned = True
         await self._wait_until_writable()
         return FunctionResult(stored)
+
+    async def _stored_value(self, binding: Binding) -> JsonValue:
+        """Call the tool, store what it has changed in the run's state, and return its serialized value."""
+        if self.is_answered or self._prepared.child or not self.policy.state:
+            return _encoded(await self._call_tool(binding), self._may_not_repeat)
+        with await StateScope.open(self.writer) as state:
+            stored = _encoded(await self._call_tool(binding), self._may_not_repeat)
+        await state.store_changes(may_not_repeat=self._may_not_repeat)
+        return stored
 
     def _binding(self) -> Binding:
         writer = self.writer
@@ -410,7 +422,10 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         failpoint("inside_tool", self.writer.place.iteration, self.name)
 
     async def record_value(self, value: object) -> ToolOutcome:
-        return await self._store_result(output=value, **self._output.fields(cast("JsonValue", value)))
+        fields: dict[str, object] = {**self._output.fields(cast("JsonValue", value))}
+        if self._output.changed:
+            fields["changed"] = self._output.changed
+        return await self._store_result(output=value, **fields)
 
     async def record_error(self, error: BaseException, result: FunctionResult) -> ToolOutcome | Hold | None:
         if isinstance(error, Paused):

@@ -1,0 +1,131 @@
+"""Objects that are named by their digests, stored once, and shared by all runs that own them (internals/state.md).
+
+A writer records its ownership first, and stores the object afterwards. A sweep announces itself, reads the ownerships
+that precede its announcement, and deletes only messages that precede it too. So a writer that comes later and sees the
+announcement stores its objects again, and one that sees no announcement can rely on the objects that it finds.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import secrets
+from collections.abc import Awaitable, Callable, Collection
+
+from agentbook.base.concurrency import for_each
+from agentbook.base.failpoints import failpoint
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.streams import PAYLOADS
+
+AT_ONCE = 16
+"""How many objects are stored, fetched or deleted concurrently."""
+
+_CHUNK = 128 * 1024
+_DIGESTS_PER_MESSAGE = 1000
+_READS = 3
+_REPLACE = {"Nats-Rollup": "sub"}
+
+
+class SharedObjects:
+    """The shared objects of a book. They are in the stream of its object store, and so in its backups."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._objects = f"$O.{connection.names.bucket}.C.shared"
+        self._uses = f"$O.{connection.names.bucket}.C.use"
+
+    async def keep(self, owner: str, digests: Collection[str], read: Callable[[str], Awaitable[bytes]]) -> None:
+        """Keep objects until their owner is released. `read` returns the content of one that must be stored.
+
+        Raises:
+            StreamFull: The store has reached a storage limit.
+            Undecided: The outcome was still unknown at the append deadline.
+        """
+        ordered = sorted(digests)
+        for start in range(0, len(ordered), _DIGESTS_PER_MESSAGE):
+            listed = " ".join(ordered[start : start + _DIGESTS_PER_MESSAGE])
+            await self._connection.publish_decided(f"{self._uses}.owner.{owner}", listed.encode())
+        is_sweeping = await self._is_sweeping()
+
+        async def store(digest: str) -> None:
+            if is_sweeping or not await self._is_complete(digest):
+                await self._put(digest, await read(digest))
+
+        await for_each(ordered, AT_ONCE, store)
+
+    async def _is_sweeping(self) -> bool:
+        return bool(await self._connection.subjects(PAYLOADS, f"{self._uses}.sweep.*"))
+
+    async def _is_complete(self, digest: str) -> bool:
+        chunks = await self._connection.subjects(PAYLOADS, f"{self._objects}.{digest}.>")
+        return bool(chunks) and len(chunks) == _place_of(next(iter(chunks)))[0]
+
+    async def _put(self, digest: str, data: bytes) -> None:
+        count = math.ceil(len(data) / _CHUNK) or 1
+        for index in range(count):
+            chunk = data[index * _CHUNK : (index + 1) * _CHUNK]
+            await self._connection.publish_decided(f"{self._objects}.{digest}.{count}.{index}", chunk, headers=_REPLACE)
+
+    async def get(self, digest: str) -> bytes | None:
+        """Return an object's content, or None if it is missing or damaged."""
+        subject = f"{self._objects}.{digest}.>"
+        for _ in range(_READS):  # a writer may replace a chunk during the read, and a replica may lag
+            last = await self._connection.last(PAYLOADS, subject)
+            if last is None:
+                return None
+            count, index = _place_of(last.subject)
+            chunks = {index: last.data}
+            if count > 1:
+                async for stored in self._connection.read(PAYLOADS, subject):
+                    chunks[_place_of(stored.subject)[1]] = stored.data
+            data = b"".join(chunks[index] for index in sorted(chunks))
+            if hashlib.sha256(data).hexdigest() == digest:
+                return data
+        return None
+
+    async def release(self, owner: str) -> None:
+        """End an owner's ownerships, and delete every object that has no owner left. Idempotent, even after a crash."""
+        owned = f"{self._uses}.owner.{owner}"
+        if not (await self._connection.subjects(PAYLOADS, owned) or await self._is_sweeping()):
+            return
+        announcement = f"{self._uses}.sweep.{secrets.token_hex(8)}"
+        started = (await self._connection.publish_decided(announcement, b"")).seq
+        await self._connection.purge(PAYLOADS, owned)
+        unowned = await self.digests()
+        async for stored in self._connection.read(PAYLOADS, f"{self._uses}.>", upto=started):
+            unowned.difference_update(stored.data.decode().split())
+        failpoint("before_sweep")
+
+        async def delete(digest: str) -> None:
+            await self._connection.purge(PAYLOADS, f"{self._objects}.{digest}.>", before=started)
+
+        await for_each(unowned, AT_ONCE, delete)
+        await self._connection.purge(PAYLOADS, announcement)
+
+    async def digests(self) -> set[str]:
+        """Return the digests of all stored objects, including incomplete ones."""
+        chunks = await self._connection.subjects(PAYLOADS, f"{self._objects}.>")
+        return {subject.split(".")[-3] for subject in chunks}
+
+    async def owners(self) -> dict[str, str]:
+        """Return each owner with the time (RFC 3339, UTC) of its latest ownership."""
+        return await self._times("owner")
+
+    async def sweeps(self) -> dict[str, str]:
+        """Return the starting time of each sweep that has not finished, by its name."""
+        return await self._times("sweep")
+
+    async def finish_sweep(self, name: str) -> None:
+        """Do the work of a sweep whose process has died."""
+        await self.release(name)  # no owner has this name
+        await self._connection.purge(PAYLOADS, f"{self._uses}.sweep.{name}")
+
+    async def _times(self, kind: str) -> dict[str, str]:
+        messages = self._connection.read(PAYLOADS, f"{self._uses}.{kind}.*")
+        return {stored.subject.rpartition(".")[2]: stored.time async for stored in messages}
+
+
+def _place_of(subject: str) -> tuple[int, int]:
+    """Return the number of an object's chunks, and the index of the chunk with this subject."""
+    *_, count, index = subject.split(".")
+    return int(count), int(index)
