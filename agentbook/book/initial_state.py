@@ -35,7 +35,7 @@ class InitialState:
         """Copy the values of an agent's tools, and those of ``state=``, which replace them.
 
         Raises:
-            ConfigError: `state` is not a dict, or `what` has no tool that could use it.
+            ConfigError: `state` is not a dict, or `what` is not an agent that is defined in Python.
             ValueNotJournalable: A value cannot be serialized.
         """
         if state is not None and not isinstance(state, Mapping):  # pyright: ignore[reportUnnecessaryIsInstance] - user code

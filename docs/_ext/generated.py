@@ -25,9 +25,11 @@ from agentbook.adapters import api as adapter_api
 from agentbook.book import Input, LoadedRun, RunInfo, RunResult
 from agentbook.book.cells.run_blocks import CellRun
 from agentbook.book.proofs.verification import Proof
+from agentbook.book.reading.recorded_state import RecordedState
 from agentbook.cli.app import app as command_line
 from agentbook.crashlab import pytest_plugin
 from agentbook.crashlab.tutorial import fence
+from agentbook.durable.calls.call_state import CallState
 from agentbook.durable.calls.named.saga import Saga
 from agentbook.durable.calls.tool_call_types import ToolOutcome
 from agentbook.durable.journal.records import Envelope, Record
@@ -46,16 +48,32 @@ SECTIONS = {
 }
 """The sections of the API page, with the packages whose public names they list. The rest is listed under "Other"."""
 
-RETURNED = (CellRun, Input, LoadedRun, Proof, Request, RunInfo, RunResult, Saga, StreamEvent, ToolOutcome, Waiting)
+RETURNED = (
+    CallState,
+    CellRun,
+    Input,
+    LoadedRun,
+    Proof,
+    RecordedState,
+    Request,
+    RunInfo,
+    RunResult,
+    Saga,
+    StreamEvent,
+    ToolOutcome,
+    Waiting,
+)
 """Classes that public methods return, and that users never import."""
 
 PUBLIC_MEMBERS = {
     "Agent": "",
     "Budget": "",
+    "CallState": "checkout",
     "Durable": "key",
     "FunctionAgent": "",
     "MemoryWaker": "",
     "PydanticAgent": "",
+    "RecordedState": "save unpickle",
     "Tool": "",
 }
 """Classes whose other members are only for the worker. Any class not listed here shows all documented members."""

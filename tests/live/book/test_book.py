@@ -204,6 +204,8 @@ class Calls:
             "why": lambda: run.why(0, "look", 1),
             "export": lambda: run.export(Path(book.settings.dir) / "run.jsonl"),
             "timeline": lambda: run.timeline,
+            "state": lambda: run.state,
+            "state_at": lambda: run.state_at(0),
             "chat": lambda: run.chat,
             "info": lambda: run.info,
             "revision": lambda: run.revision,
