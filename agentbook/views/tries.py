@@ -21,6 +21,7 @@ _OTHER_EFFECTS = "Only other tries made these calls. Nothing was undone."
 _OUTCOMES = {"returned": "", "failed": " (failed)", "unknown": " (outcome unknown)"}
 
 _MOST_PARTS = 4
+_MOST_NAMED = 2
 _MOST_EFFECTS = 20
 _UNFOLDED = 240  # characters of a word diff
 
@@ -186,7 +187,7 @@ class TryNote:
 def because(reasons: Sequence[str]) -> str:
     """Put `Try.changes` into words. Each name from the code stands between two null characters."""
     clauses = [cause for why, cause in _CAUSES.items() if why in reasons]
-    parts = [_subject(reason) for reason in reasons if reason not in _CAUSES]
+    parts = _subjects([reason for reason in dict.fromkeys(reasons) if reason not in _CAUSES])
     if len(parts) > _MOST_PARTS:
         parts[_MOST_PARTS - 1 :] = [f"{len(parts) - _MOST_PARTS + 1} other parts"]
     if len(parts) > 1:
@@ -196,13 +197,25 @@ def because(reasons: Sequence[str]) -> str:
     return ", and ".join(clauses)
 
 
+def _subjects(reasons: Sequence[str]) -> list[str]:
+    """Name what has changed. Many variables or files are counted: ``5 files (a, b, …)``."""
+    counted: list[str] = []
+    for kind in ("variable", "file"):
+        names = [reason.partition(" ")[2] for reason in reasons if reason.startswith(f"{kind} ")]
+        if len(names) > _MOST_NAMED:
+            first = ", ".join(f"\0{visible(name)}\0" for name in names[:_MOST_NAMED])
+            counted.append(f"{plural(len(names), kind)} ({first}, …)")
+            reasons = [reason for reason in reasons if not reason.startswith(f"{kind} ")]
+    return [*map(_subject, reasons), *counted]
+
+
 def _subject(reason: str) -> str:
     if reason in _SUBJECTS:
         return _SUBJECTS[reason]
     if reason == _EARLIER_MESSAGE:
         return reason
     kind, _, name = visible(reason, 80).partition(" ")
-    if kind in ("tool", "variable") and name:
+    if kind in ("tool", "variable", "file") and name:
         return f"the {kind} \0{name}\0"
     if "_" in kind:
         return f"\0{visible(reason, 80)}\0"

@@ -75,6 +75,8 @@ def test_a_try_says_why_it_ran_and_where_each_reused_call_comes_from(book):
         (["message", "instructions"], "the message and the instructions changed"),
         (["run again", "variable LIMIT"], "you asked to run a call again, and the variable `LIMIT` changed"),
         (["model", *(f"tool {name}" for name in "abcd")], "the model, the tool `a`, the tool `b` and 2 other parts"),
+        (["variable df", "file src/app.py"], "because the variable `df` and the file `src/app.py` changed"),
+        (["model", *(f"file {name}" for name in range(2000))], "the model and 2,000 files (`0`, `1`, …) changed"),
     ],
 )
 def test_several_reasons_make_one_sentence(reasons, because):
