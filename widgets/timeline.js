@@ -19,7 +19,8 @@ export class TimelineTab {
     this.table = make("div", { class: "ab-timeline-scroll", tabindex: 0, role: "region", "aria-label": "Calls" });
     this.table.addEventListener("click", (event) => this.openRow(event));
     this.table.addEventListener("keydown", (event) => this.onKey(event));
-    element.append(this.table, this.controls());
+    this.variables = make("div", { class: "ab-variables", tabindex: 0, role: "region", "aria-label": "State", hidden: true });
+    element.append(this.table, this.controls(), this.variables);
     this.request("snapshot");
   }
 
@@ -101,6 +102,7 @@ export class TimelineTab {
     }
     // A table that changed its height would move the slider away from the pointer.
     this.table.style.height ||= `${this.table.offsetHeight}px`;
+    if (!this.variables.hidden) this.variables.style.height ||= `${this.variables.offsetHeight}px`;
     this.want({ record: Math.max(record, 1) });
   }
 
@@ -125,12 +127,14 @@ export class TimelineTab {
   }
 
   /** @param {ab.Table} message */
-  draw({ html, caption, record, position, page, pages }) {
+  draw({ html, caption, record, position, page, pages, variables }) {
     const { table } = this;
     const wasAtEnd = table.scrollHeight - table.scrollTop - table.clientHeight < 8;
     const hasMoved = record !== this.shown?.record || page !== this.shown?.page;
     this.shown = { record, page };
-    if (this.wanted.record === undefined) table.style.height = "";
+    if (this.wanted.record === undefined) table.style.height = this.variables.style.height = "";
+    this.variables.hidden = !variables;
+    patchChildren(this.variables, make("div", {}, ...inert(variables ?? "")));
     patchChildren(table, make("div", {}, ...inert(html)));
     patchChildren(this.pages, make("select", {}, ...pages.map((title) => make("option", {}, title))));
     this.pages.selectedIndex = page;

@@ -225,7 +225,16 @@ declare namespace ab {
 
   type Table = Typed<
     "table",
-    { html: string; caption: string; records: number; page: number; pages: string[]; record?: number; position?: string | null }
+    {
+      html: string;
+      caption: string;
+      records: number;
+      page: number;
+      pages: string[];
+      record?: number;
+      position?: string | null;
+      variables?: string;
+    }
   >;
 
   interface GraphNode {

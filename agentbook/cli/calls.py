@@ -22,6 +22,7 @@ from agentbook.book.dataset.call_table import CallFilter, CallTable
 from agentbook.cli.output import BAD_NEWS, AsJson, as_json, say, say_lines
 from agentbook.durable.journal.records import timestamp
 from agentbook.history.calls import Call
+from agentbook.views import state
 from agentbook.views.call_rows import Row
 from agentbook.views.untrusted_text import visible
 
@@ -114,6 +115,9 @@ def _print_call(call: Call, is_json: bool) -> None:
     for name in ("input", "output", "error"):
         if fields[name] is not None:
             say(f"{name}:\n{to_json(fields[name], indent=2).decode()}")
+    phrases = state.phrases_of(call)
+    if phrases:
+        say(f"state: {state.line_text(phrases)}")
 
 
 def _call_fields(call: Call) -> dict[str, object]:
@@ -121,4 +125,6 @@ def _call_fields(call: Call) -> dict[str, object]:
     names += ("input", "output", "usage", "at", "ms")
     fields: dict[str, object] = {name: getattr(call, name) for name in names}
     fields["error"] = call.error.model_dump() if call.error else None
+    if call.changed:
+        fields["changed"] = call.changed
     return fields

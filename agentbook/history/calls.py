@@ -6,11 +6,12 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from pydantic import JsonValue
 
 from agentbook.base import codec
+from agentbook.base.state.values import StoredValue
 from agentbook.base.usage import amounts
 from agentbook.durable.journal.records import (
     Changes,
@@ -20,6 +21,7 @@ from agentbook.durable.journal.records import (
     Replay,
     Resolution,
     StepValue,
+    ToolIntent,
     ToolResult,
     WithRequest,
 )
@@ -75,6 +77,14 @@ _STATUS: dict[EventKind, CallStatus] = {
 }
 
 
+class StateChange(NamedTuple):
+    """A variable or file before and after a record. None means that it does not exist."""
+
+    name: str
+    before: StoredValue | None
+    after: StoredValue | None
+
+
 @dataclass(slots=True, eq=False)
 class Event:
     """One record, and what it means for its call.
@@ -92,6 +102,8 @@ class Event:
         start: the event that started this execution of the call, if one is recorded.
         reuses: the result from an earlier attempt that this event repeats.
         hidden: True for bookkeeping that views omit, such as an adapter's internal steps.
+        state_changes: how the record has changed the run's state. A claim sets the initial values, or rolls back.
+        is_rolled_back: True once a later attempt of the turn has started without those changes.
     """
 
     record: Record
@@ -108,6 +120,8 @@ class Event:
     start: Event | None = field(default=None, repr=False)
     reuses: Event | None = field(default=None, repr=False)
     hidden: bool = False
+    state_changes: tuple[StateChange, ...] = ()
+    is_rolled_back: bool = False
 
     @property
     def seq(self) -> int:
@@ -319,6 +333,16 @@ class Call:
     def changed(self) -> list[str]:
         """The names of the variables and files that the call created, changed or deleted. See `Run.state_at`."""
         return list(self.end.changed) if self.end else []
+
+    @property
+    def uses_state(self) -> bool:
+        """True if the call's tool or sub-agent has the run's variables and files."""
+        for event in self.events:
+            record = event.record
+            declared = record if isinstance(record, ToolIntent) else getattr(record, "role", None)
+            if declared is not None and declared.starts_from is not None:
+                return True
+        return False
 
     @property
     def error(self) -> ErrorInfo | None:

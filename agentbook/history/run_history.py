@@ -45,8 +45,9 @@ from agentbook.durable.journal.records import (
     ToolResult,
     usage_in,
 )
+from agentbook.durable.journal.state_fold import NO_STATE, changes_between
 from agentbook.durable.journal.unknown_outcomes import unsettled_starts
-from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind
+from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind, StateChange
 from agentbook.history.model_requests import RequestLog
 from agentbook.history.positions import Positions
 from agentbook.history.processes import Handover, Process, ProcessLog
@@ -120,6 +121,8 @@ class History:
         claims: the claims of those processes, and the records that ended or fenced each.
         agents: the sequence and the agent's name of each step that names its agent.
         tries: the executions of its edited `journaled` blocks.
+        state: its variables and files after the last record. An event keeps only its own changes.
+        rolled_back: the events whose changes a later attempt has discarded, in order. The list only grows.
     """
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
@@ -128,6 +131,8 @@ class History:
         self.calls: list[Call] = []
         self.claims = ClaimLog()
         self.agents: list[tuple[int, str]] = []
+        self.state = NO_STATE
+        self.rolled_back: list[Event] = []
         self._log = ProcessLog()
         self.tries = self._log.tries
         self.processes = self._log.processes
@@ -152,11 +157,26 @@ class History:
         self.events.append(event)
         self._seqs.append(record.seq)
         self._log.add(event)
+        self._fold_state(event)
         return event
 
+    def _fold_state(self, event: Event) -> None:
+        before = self.state
+        self.state = after = before.after(event.record)
+        if after.values is before.values:
+            return
+        changed = event.changed or changes_between(before.values, after.values)
+        changes = (StateChange(name, before.values.get(name), value) for name, value in changed.items())
+        event.state_changes = tuple(change for change in changes if change.before or change.after)
+        if isinstance(event.record, Claim):
+            for result in filter(None, map(self.event_at, before.results)):
+                result.is_rolled_back = True
+                self.rolled_back.append(result)
+
     def for_later_turns(self) -> History:
-        """Return an empty history that continues this one's count of turns."""
+        """Return an empty history that continues this one's count of turns, and its state."""
         later = History()
+        later.state = self.state
         later._positions.continue_turns(self._positions)
         return later
 

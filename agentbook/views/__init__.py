@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from agentbook.views import call_list, costs, dashboard, events, run_facts, tables
+    from agentbook.views import call_list, costs, dashboard, events, run_facts, state, tables
     from agentbook.views.chat import forms, transcript
     from agentbook.views.chat import types as chat_types
     from agentbook.views.graph import agent_outline, run_graph
@@ -28,6 +28,7 @@ __all__ = [
     "run_facts",
     "run_graph",
     "run_timeline",
+    "state",
     "tables",
     "transcript",
 ]

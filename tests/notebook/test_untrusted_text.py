@@ -26,13 +26,15 @@ ATTACKS = {
 }
 
 SCENE = '''
-import contextlib, dataclasses, shlex
+import contextlib, dataclasses, re, shlex
+import pandas as pd
 import agentbook
 from support.commands import run_agentbook
 from IPython.display import SVG, display
 from pydantic_evals import Case, Dataset
 import pytest
 from agentbook import ModelReply, RunHalted, workflow
+from agentbook.base.state.values import StoredValue
 from agentbook.book.sampling.sample_counts import Explanation
 from agentbook.crashlab.trials import CallCounts, Exploration, Trial
 from agentbook.crashlab.tutorial import fence
@@ -48,6 +50,14 @@ def read(text: str) -> list[dict]:
 
 @tool(replay="unsafe", approve=True)
 def send(text: str) -> str:
+    return text
+
+
+@tool(state_only=True)
+def keep(text: str) -> str:
+    ToolCall.state[LINE] = pd.DataFrame({EVIL: [1], text: [2]})
+    ToolCall.state["./" + re.sub(r"[/\\\\:]", "", LINE)] = b""
+    ToolCall.state["text"] = EVIL[:60]
     return text
 
 
@@ -86,6 +96,9 @@ greeted = book.start(greeter, EVIL)
 halted = book.start(fails, EVIL)
 asking = book.start(sender, EVIL)
 done.wait(), greeted.wait(), asking.pending(DEADLINE), book.start(questions, EVIL).pending(DEADLINE)
+keeper = Agent("keeper", model=ScriptedModel([ToolCall("keep", {"text": f"{EVIL}\\n{EVIL}"}), "ok"]), tools=[keep])
+kept = book.start(keeper, "go", state={LINE: pd.DataFrame({LINE + "?": [1]})})
+kept.wait()
 with contextlib.suppress(RunHalted):
     halted.wait()
 
@@ -110,6 +123,11 @@ def second_try(name, *, approved):
 
 
 loaded = agentbook.load(done.export(f"{NAME}.jsonl"))
+forged = StoredValue(sha256="0" * 64, form="pickle", size=1, kind=EVIL, text=EVIL, columns=EVIL)
+forgery = agentbook.load(kept.export(f"{NAME}-state.jsonl"))
+for record in forgery.journal():
+    if record.kind == "tool.result":
+        record.changed.update({EVIL: forged, LINE: forged, f"f{EVIL}": forged.model_copy(update={"kind": "function"})})
 trial = Trial(None, True, CallCounts({EVIL: 1}), "failed", loaded, halted.timeline, EVIL)
 dataset = Dataset(name=EVIL, cases=[Case(name=EVIL, inputs=EVIL, expected_output=EVIL)])
 '''
@@ -117,11 +135,15 @@ dataset = Dataset(name=EVIL, cases=[Case(name=EVIL, inputs=EVIL, expected_output
 SNAPSHOT = {"type": "snapshot"}
 PANELS = [{"type": "panel", "position": position} for position in ("1.0", "1.1", "1.2")]
 TABS = [{**SNAPSHOT, "part": "timeline"}, {**SNAPSHOT, "part": "graph"}]
+SLIDER = {"type": "table", "part": "timeline", "record": 4}
 
 # The classes and functions that make a view, the cell that displays it, and the requests of its front end.
 # The gateway's page gets the messages of the card and the dashboard.
 VIEWS = [
     ("Run CardWidget LiveWidget", "done", [SNAPSHOT, *PANELS, *TABS]),
+    ("", "kept", [SNAPSHOT, PANELS[1], *TABS, SLIDER]),
+    ("", "display(forgery, forgery.chat)", [SNAPSHOT, PANELS[1], SLIDER]),
+    ("RecordedState", "display(kept.state, forgery.state)", []),
     ("RunCard", "RunCard(asking)", [SNAPSHOT, *TABS]),
     ("", "second_try('held', approved=False)", [SNAPSHOT]),
     ("", "second_try('approved', approved=True)", [SNAPSHOT]),
@@ -158,7 +180,7 @@ VIEWS = [
     ("_Plot", "display(done.sample(done.calls()[-1], 1), Explanation('r', 1, 1, {EVIL: 0}, [EVIL], []))", []),
     ("Exploration", "Exploration('fails', [trial])", []),
     ("Grade", "grade = fence.check(1, student)\ndisplay(grade, SVG(grade.svg()))", []),
-    ("", "print(command('pending'), command('show', done.id), command('runs'))", []),
+    ("", "print(command('pending'), command('show', done.id), command('runs'), command('calls', kept.id, '1.1'))", []),
 ]
 
 # These show no untrusted text, or only pass on a view of the table.
@@ -180,7 +202,7 @@ RICH = re.compile(r"_repr_(?!pretty_)\w+_|_ipython_display_|_display_|_mime_")
 MIME = re.compile(r"text/(html|markdown|latex)|image/svg\+xml")
 CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 GUARD = {"tex2jax_ignore", "mathjax_ignore"}
-HTML_FIELDS = {"html", "head", "heading", "summary", "cells", "tabs"}
+HTML_FIELDS = {"html", "head", "heading", "summary", "cells", "tabs", "variables"}
 
 
 def makes_a_view(node: ast.AST) -> bool:

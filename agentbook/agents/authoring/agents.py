@@ -171,6 +171,7 @@ class BaseAgent(Declared):
             below,
             entry.policy.read_only,
             has_approval=bool(entry.policy.approve),
+            uses_state=entry.policy.state,
         )
 
 

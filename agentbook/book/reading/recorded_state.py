@@ -8,17 +8,21 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
+from agentbook import views
 from agentbook.base import codec
 from agentbook.base.errors import UsageError
 from agentbook.base.state import folders
 from agentbook.base.state.values import Objects, StoredValue, unpack, unpickle
 from agentbook.durable.journal.state_fold import Values
 
+_MOST_NAMED = 20
+
 
 class RecordedState(Mapping[str, Any]):
     """A run's variables and files at one position, by name. Each lookup loads a new copy.
 
     A name that starts with ``./`` is a file, and its value is bytes. A lookup never loads a pickle: see `unpickle`.
+    It displays as a table of names, kinds and sizes, for which no value is loaded.
 
     Example:
         >>> def cleaned(run):
@@ -31,9 +35,18 @@ class RecordedState(Mapping[str, Any]):
         self._is_trusted = is_trusted
 
     def __getitem__(self, name: str) -> Any:
-        stored = self._values[name]
+        stored = self._stored(name)
         with self._decoding():
             return unpack(name, stored, self._fetch([stored]))
+
+    def _stored(self, name: str) -> StoredValue:
+        if name in self._values:
+            return self._values[name]
+        as_file = f"{folders.FILE}{name}"
+        if as_file in self._values:
+            raise KeyError(f"The state has no variable {name!r}. The name of that file is {as_file!r}.")
+        names = sorted(self, key=lambda other: other.startswith(folders.FILE))
+        raise KeyError(f"The state has no {name!r}. It has {views.state.listed(names, _MOST_NAMED) or 'no names'}.")
 
     def _decoding(self) -> AbstractContextManager[None]:
         return nullcontext() if self._is_trusted else codec.untrusted()
@@ -48,14 +61,22 @@ class RecordedState(Mapping[str, Any]):
         return len(self._values)
 
     def __repr__(self) -> str:
-        return f"<RecordedState: {', '.join(map(ascii, self)) or 'empty'}>"
+        text, _ = views.state.display(self._values)
+        return text
+
+    def _repr_html_(self) -> str:
+        _, html = views.state.display(self._values)
+        return html
+
+    def _ipython_key_completions_(self) -> list[str]:
+        return list(self)
 
     def unpickle(self, name: str) -> Any:
         """Return a value that is stored as a pickle, such as a fitted model. **This can run any code of its author.**
 
         It needs the versions of Python and of the libraries that stored the value.
         """
-        stored = self._values[name]
+        stored = self._stored(name)
         return unpickle(name, stored, self._fetch([stored]))
 
     def save(self, folder: str | os.PathLike[str]) -> Path:

@@ -17,7 +17,8 @@ from agentbook.history.calls import Call, Event
 from agentbook.history.model_requests import Request
 from agentbook.models.messages import UNKNOWN_CALL, AssistantMessage, Message, ToolMessage, UserMessage
 from agentbook.models.plain_values import as_text
-from agentbook.views import values, words
+from agentbook.views import state, values, words
+from agentbook.views.chat.listings import listings_of, multiline_arguments
 from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.values import LIVE, SAVED, DisplayLimits, note, text
 from agentbook.views.words import plural
@@ -87,8 +88,22 @@ class Panel:
         if end is not None and end.printed:
             lines = plural(len(end.printed.splitlines()), "line")
             yield Tab("printed", f"Printed ({lines})", text(prose(end.printed, LIVE.text)))
+        changes = self.call.events[-1].state_changes
+        if changes:
+            yield Tab("changed", f"Changed ({len(changes):,})", state.table_html(changes, {}, limits.rows))
         if start.of in ("tool", "question", "sleep"):
-            yield Tab("arguments", "Arguments", text(values.written(start.value, limits.text)))
+            yield Tab("arguments", "Arguments", self._arguments(limits))
+
+    def _arguments(self, limits: DisplayLimits) -> str:
+        stored = self.start.value
+        listed = multiline_arguments(self.call)
+        if not listed or not isinstance(stored, dict):
+            return text(values.written(stored, limits.text))
+        others = {name: value for name, value in stored.items() if name not in listed}
+        shown = text(values.written(others, limits.text)) if others else ""
+        for label, lines in listings_of(self.call, limits.text):
+            shown += note(label) + text(lines) if label else text(lines)
+        return shown
 
     def _reader(self) -> Call | None:
         """Return the first model call after this tool call has ended."""

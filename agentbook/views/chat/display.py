@@ -41,13 +41,14 @@ from pydantic import JsonValue
 
 from agentbook.base.notices import printable
 from agentbook.history.calls import Call
-from agentbook.views import markdown, words
+from agentbook.views import markdown, values, words
 from agentbook.views.card import Frame
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, InputStatus
 from agentbook.views.html import figure
 from agentbook.views.messages import Message, kept, to_json
 from agentbook.views.run_head import Head
+from agentbook.views.state import line_html, line_text
 from agentbook.views.tries import TryFacts
 from agentbook.views.untrusted_text import clipped, visible
 from agentbook.views.words import plural
@@ -213,8 +214,11 @@ def _html_entry(entry: Entry, inline: str = "", panel: str = "") -> str:
         row = f'<details class="ab-opens">{summary}{panel or "".join(_details(entry))}</details>'
         if entry.remark:
             row += f'<div class="ab-remark">{escape(entry.remark)}</div>'
+        inline = _html_listings(entry) + inline
         if inline:
             row += f'<div class="ab-inline">{inline}</div>'
+        if entry.changed:
+            row += line_html(entry.changed)
         return f'<div class="{kind}">{row}</div>'
     if entry.kind in ("note", "handover"):
         return f'<div class="{kind} ab-{entry.tone}">{escape(entry.text)}</div>'
@@ -223,6 +227,19 @@ def _html_entry(entry: Entry, inline: str = "", panel: str = "") -> str:
         kind += " ab-steer"
         text += f'<div class="ab-delivery">{escape(entry.note)}</div>'
     return f'<div class="{kind}">{_speaker(entry.who, _by(entry))}{text}{inline}</div>'
+
+
+def _html_listings(entry: Entry) -> str:
+    shown = ""
+    for label, text in entry.listings:
+        if label:
+            shown += values.note(label)
+        shown += f'<pre class="ab-listing" tabindex="0">{escape(text)}</pre>'
+    if entry.output:
+        has_failed = entry.panel is not None and entry.panel.call.error is not None
+        kind = "ab-output ab-output-error" if has_failed else "ab-output"
+        shown += f'<pre class="{kind}" tabindex="0">{escape(entry.output)}</pre>'
+    return shown
 
 
 def _html_message(entry: Entry) -> str:
@@ -344,12 +361,7 @@ def _text_entry(entry: Entry) -> Iterator[str]:
             if entry.declared:
                 title += f" {entry.declared}"
             yield words.joined(title, entry.note) + past
-            if entry.arguments not in (None, "null", "{}"):
-                yield f"      with {_one_line(entry.arguments or '')}"
-            if entry.result is not None:
-                yield f"      → {_one_line(entry.result)}"
-            if entry.remark:
-                yield f"      {entry.remark}"
+            yield from (f"      {line}" for line in _text_call(entry))
         case "note" | "handover":
             yield f"── {entry.text}{past}".replace("\n", "\n    │ ")
         case _:
@@ -357,6 +369,24 @@ def _text_entry(entry: Entry) -> Iterator[str]:
             yield from (f"    {line}" for line in entry.text.split("\n"))
             if entry.note:
                 yield f"    ✓ {entry.note}"
+
+
+def _text_call(entry: Entry) -> Iterator[str]:
+    is_sole_listing = bool(entry.listings) and not entry.listings[0][0]
+    if entry.arguments not in (None, "null", "{}") and not is_sole_listing:
+        yield f"with {_one_line(entry.arguments or '')}"
+    for label, text in entry.listings:
+        if label:
+            yield f"{label}:"
+        yield from (f"│ {line}" for line in text.split("\n"))
+    if entry.output:
+        yield from (f"→ {line}" for line in entry.output.split("\n"))
+    elif entry.result is not None:
+        yield f"→ {_one_line(entry.result)}"
+    if entry.changed:
+        yield line_text(entry.changed)
+    if entry.remark:
+        yield entry.remark
 
 
 def _text_ask(ask: Ask) -> Iterator[str]:

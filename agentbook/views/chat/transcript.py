@@ -45,11 +45,12 @@ from agentbook.history.previews import Listener, Preview
 from agentbook.history.processes import Handover
 from agentbook.history.run_history import History, outcome_in
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.views import values, words
+from agentbook.views import state, values, words
 from agentbook.views.card import frame_of
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.latest_try import latest_try
+from agentbook.views.chat.listings import listings_of, multiline_arguments, output_of
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, EntryKind, EntryTone, InputStatus
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import Timeline
@@ -202,6 +203,7 @@ class Transcript:
     def __init__(self, history: History) -> None:
         self._history = history
         self._read = 0
+        self._rolled_back = 0
         self._entries_at: dict[int, tuple[Entry, ...]] = {}
         self._dirty: set[int] = set()
         self._input: tuple[JsonValue, Entry] | None = None
@@ -251,6 +253,9 @@ class Transcript:
             if event.of in _ROWS and not event.hidden:
                 self._first_calls.setdefault(event.record.iteration, event.seq)
         self._read = len(events)
+        for event in self._history.rolled_back[self._rolled_back :]:
+            self._changed(event)
+            self._rolled_back += 1
         for handover in self._history.handovers[len(self._handovers) :]:
             self._handovers[handover.claim.seq] = handover
         self._dirty.update(seq for seq, handover in self._handovers.items() if handover.claim.iteration in iterations)
@@ -469,6 +474,7 @@ class Transcript:
         if end and call.kind != "model":
             result = _outcome(end)
             error = _error_lines(end)
+        listings = listings_of(call)
         return Entry(
             id=f"call-{call.order}",
             seq=event.seq,
@@ -485,7 +491,10 @@ class Transcript:
             child=call.child,
             past=event.turn in self._failed,
             call=_call_line(call),
-            error=error,
+            error=None if listings else error,
+            listings=listings,
+            output=output_of(end) if end and listings else "",
+            changed=state.phrases_of(call),
             asked=call.name == FINAL_ANSWER and call.status in ("open", "completed"),
             panel=Panel(call, self._history.calls),
         )
@@ -582,13 +591,14 @@ def _call_line(call: Call) -> str:
         return "model"
     if call.kind == "sleep":
         return f"{visible(call.position)}: timer for {words.instant(visible(str(call.input), 40))}"
+    elided = multiline_arguments(call)
     if call.kind == "tool":
         arguments = call.start.value if call.start else None
-        line = words.call(call.name, arguments)
+        line = words.call(call.name, arguments, elided)
     else:
         line = visible(call.position)
     end = call.end
-    if end and end.kind == "returned":
+    if end and end.kind == "returned" and not (elided and isinstance(end.value, str)):
         line += f" → {words.brief(end.value)}"
     return line
 

@@ -9,6 +9,7 @@ from agentbook.durable.journal.records import Replay
 from agentbook.history.calls import Origin
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.forms import FormField, Pieces
+from agentbook.views.state import Phrase
 from agentbook.views.tables import approval
 
 EntryKind = Literal["person", "agent", "call", "model", "question", "note", "handover"]
@@ -42,6 +43,9 @@ class Entry:
         asked: whether an `Ask` or a later entry already shows the same text.
         attachments: the HTML of the tables and images in a message or an answer.
         remark: a sentence below a call's row.
+        listings: the name and the text of each argument that has several lines. A sole argument has no name.
+        output: what a call with listings has printed, and the text that it has returned or raised.
+        changed: what a call has changed in the run's state.
         request: the request id of a steer or follow-up.
         panel: the details of a call or model request, which a live card loads on demand.
     """
@@ -66,6 +70,9 @@ class Entry:
     asked: bool = False
     attachments: str | None = None
     remark: str | None = None
+    listings: tuple[tuple[str, str], ...] = ()
+    output: str = ""
+    changed: tuple[Phrase, ...] = ()
     request: str | None = None
     panel: Panel | None = field(default=None, compare=False, repr=False)
 

@@ -24,10 +24,17 @@ class ToolOutline(NamedTuple):
     agent: AgentOutline | None = None
     read_only: bool = False
     has_approval: bool = False
+    uses_state: bool = False
 
     @property
     def policy(self) -> str:
-        return "read-only" if self.read_only else self.replay
+        if self.read_only and not self.uses_state:
+            return "read-only"
+        return self.replay
+
+    @property
+    def remarks(self) -> list[str]:
+        return ["uses state"] if self.uses_state else []
 
 
 class AgentOutline(NamedTuple):
@@ -65,6 +72,7 @@ def _tool(tool: ToolOutline) -> str:
     if tool.agent is not None:
         return f"{name} sub-agent {_heading(tool.agent)}{description}{_body(tool.agent)}"
     policy = '<span class="ab-unsafe">unsafe</span>' if tool.replay == "unsafe" else tool.policy
+    policy = " · ".join([policy, *tool.remarks])
     if tool.key:
         policy += f" effect key <code>{escape(visible(tool.key))}</code>"
     if tool.has_approval:
@@ -99,7 +107,7 @@ def _add_agent(graph: Graph, agent: AgentOutline, title: str) -> None:
         if tool.agent is not None:
             _add_agent(graph, tool.agent, f"{tool.name}: {tool.agent.name}")
             continue
-        lines = [visible(tool.name), tool.policy]
+        lines = [visible(tool.name), tool.policy, *tool.remarks]
         if tool.key:
             lines.append(f"key: {visible(tool.key)}")
         graph.nodes.append(Node(target, tuple(lines), unsafe=tool.replay == "unsafe"))

@@ -2,6 +2,7 @@
 
 `timeline.js` sends ``{type: "table", id, record, page}``. Without `record` it gets the present, and without `page` the
 page with the newest record. The slider counts the records of the run together with those of its sub-agents.
+Only a run with variables or files gets ``variables``, the HTML of its state.
 """
 
 from __future__ import annotations
@@ -10,9 +11,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby, pairwise
 
+from agentbook.durable.journal.state_fold import NO_STATE
 from agentbook.history.calls import Call, Event
 from agentbook.history.crash_prediction import Prediction, predict
-from agentbook.views import words
+from agentbook.history.run_history import History
+from agentbook.views import state, words
 from agentbook.views.messages import Message
 from agentbook.views.timeline import html as timeline_html
 from agentbook.views.timeline.outline import Line, outline
@@ -32,6 +35,8 @@ def present(timeline: Timeline, page: int | None = None) -> Message:
     """Return a page of the current table."""
     lines = outline(timeline)
     shown, paging = _paged(lines, page, len(lines))
+    if timeline.history.state is not NO_STATE:
+        paging["variables"] = state.at_slider(timeline.history, is_present=True, is_marked=False)
     return {
         "type": "table",
         "html": timeline_html.render(sections(rows_of(lines[shown]), timeline), live=True),
@@ -51,6 +56,7 @@ class Past:
             parts |= part.children
         self._facts = {run: part.facts for run, part in parts.items()}
         self._records = {run: list(part.history.records.values()) for run, part in parts.items()}
+        self._with_state = {run for run, part in parts.items() if part.history.state is not NO_STATE}
 
     def at(self, number: int, page: int | None = None) -> Message:
         """Return a page of the table after the slider's record `number`, with what a crash would do to each call."""
@@ -77,7 +83,16 @@ class Past:
             "caption": words.joined(counted, histories[writer].records[seq].kind),
             "position": _newest_position(histories[writer].events),
             **paging,
+            **self._variables(histories, writer),
         }
+
+    def _variables(self, histories: Mapping[str, History], writer: str) -> Message:
+        """Return the state of the run that has written the record. A sub-agent without one shows the root's."""
+        if not self._with_state:
+            return {}
+        run = writer if writer in self._with_state else self._run
+        owner = "" if run == self._run else f"sub-agent {visible(self._facts[run].agent or '')}"
+        return {"variables": state.at_slider(histories[run], is_present=False, is_marked=run == writer, owner=owner)}
 
     def _until(self, run: str, seq: int) -> Timeline:
         facts = replace(self._facts[run], status=None, no_holder=False, silent=False, refused=())
