@@ -1,7 +1,7 @@
 """Serializes tables and pictures in their standard formats: Arrow IPC for pyarrow and polars, PNG for the others.
 
 No library is imported to recognize a value. A matplotlib figure is code as much as data, so only its picture is stored,
-and it is restored as an `agentbook.Image`.
+and it is restored as an `agentbook.Image`. With out-of-band buffers, which hold working data, a figure is rejected.
 """
 
 # pyright: basic
@@ -11,13 +11,14 @@ from __future__ import annotations
 import re
 import sys
 from base64 import b64decode
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from importlib import import_module
 from io import BytesIO
 from typing import Any, NamedTuple
 
 from pydantic import JsonValue
 
+from agentbook.base.codec import buffers, columns
 from agentbook.base.codec.scalars import TAG, Fields, Reader, Unstorable, bytes_to_text
 from agentbook.base.optional_libraries import loaded_class
 
@@ -76,9 +77,7 @@ def to_stored(value: Any) -> Fields | None:
     for library, names in _ARROW_CLASSES.items():
         for name in names:
             if isinstance(value, loaded_class(library, name)):
-                to_ipc = _polars_ipc if library == "polars" else _pyarrow_ipc
-                data = bytes_to_text(to_ipc(value))
-                return {TAG: ARROW, "kind": f"{library}.{name}", "rows": len(value), "dtype": "ipc", "base64": data}
+                return {TAG: ARROW, "kind": f"{library}.{name}", "rows": len(value), **_table_data(library, value)}
     if isinstance(value, loaded_class("PIL.Image", "Image")):
         if getattr(value, "n_frames", 1) > 1:
             raise Unstorable("an image with several frames is not serializable; pass a list of its frames")
@@ -86,6 +85,8 @@ def to_stored(value: Any) -> Fields | None:
         return {TAG: "PIL.Image", "fields": {"url": url}}
     figure = value.figure.figure if isinstance(value, loaded_class("matplotlib.axes", "Axes")) else value
     if isinstance(figure, loaded_class("matplotlib.figure", "Figure")):
+        if buffers.current() is not None:
+            raise Unstorable("a figure would be restored as a picture; keep its data, or the bytes that savefig writes")
         file = BytesIO()
         figure.savefig(file, format="png", bbox_inches="tight")
         return {TAG: "pydantic", "class": IMAGE_CLASS, "fields": {"url": _url("png", file)}}
@@ -105,42 +106,91 @@ def _url(kind: str, file: BytesIO) -> str:
     return f"data:image/{kind};base64,{bytes_to_text(file.getvalue())}"
 
 
-def _pyarrow_ipc(value: Any) -> bytes:
-    pa = sys.modules["pyarrow"]
+def _table_data(library: str, value: Any) -> Fields:
+    table = _polars_table(value) if library == "polars" else _pyarrow_table(value)
+    to_ipc = _polars_ipc if library == "polars" else _pyarrow_ipc
+    binary = buffers.current()
+    if binary is None:
+        return {"dtype": "ipc", "base64": bytes_to_text(to_ipc(table))}
+    if type(value).__module__.partition(".")[0] != library and not hasattr(value, "storage"):
+        raise Unstorable(f"a {type(value).__qualname__} would be restored as its base class in {library}")
+    binary.expect(table.estimated_size() if library == "polars" else table.nbytes)
+    split = _polars_columns if library == "polars" else _pyarrow_columns
+    return {"columns": [binary.add(to_ipc(column)) for column in split(table)]}
+
+
+def _pyarrow_table(value: Any) -> Any:
     if not hasattr(value, "schema"):  # a single column
         value = {"value": value}
-    table = pa.table(value).combine_chunks()
+    return sys.modules["pyarrow"].table(value)
+
+
+def _pyarrow_columns(table: Any) -> Iterator[Any]:
+    """Yield a table without columns, which has the metadata, and then a table for each column."""
+    pa = sys.modules["pyarrow"]
+    yield table.select([]) if table.num_columns == 0 else pa.schema([], table.schema.metadata).empty_table()
+    for field, column in zip(table.schema, table.columns, strict=True):
+        yield pa.table([columns.tidy_arrow(columns.one_chunk(column))], schema=pa.schema([field]))
+
+
+def _pyarrow_ipc(table: Any) -> bytes:
+    pa = sys.modules["pyarrow"]
+    table = table.combine_chunks()
     file = BytesIO()
     with pa.ipc.new_stream(file, table.schema) as writer:
         writer.write_table(table)
     return file.getvalue()
 
 
-def _polars_ipc(value: Any) -> bytes:
+def _polars_table(value: Any) -> Any:
     pl = sys.modules["polars"]
     frame = value.to_frame() if isinstance(value, pl.Series) else value
     if pl.Object in frame.dtypes:
         raise Unstorable("a column of dtype Object is not serializable; convert it with .map_elements(…)")
+    return frame
+
+
+def _polars_columns(frame: Any) -> Iterator[Any]:
+    if not frame.width:
+        yield frame
+    for series in frame:
+        yield columns.tidy_polars(series).to_frame()
+
+
+def _polars_ipc(frame: Any) -> bytes:
+    pl = sys.modules["polars"]
     # The newest format repeats the start of each string elsewhere, so a redacted string would be unreadable.
     return frame.rechunk().write_ipc_stream(None, compat_level=pl.CompatLevel.oldest()).getvalue()
 
 
 def _arrow_from_stored(stored: Any, _: Reader) -> object:
     library, _dot, name = stored["kind"].partition(".")
-    data = b64decode(stored["base64"])
+    streams = map(buffers.take, stored["columns"]) if "columns" in stored else [b64decode(stored["base64"])]
     if library == "polars":
-        frame = import_module("polars").read_ipc_stream(BytesIO(data))
+        frame = _read_polars(streams)
         return frame.to_series() if name == "Series" else frame
     pa = import_module("pyarrow")
-    table = pa.ipc.open_stream(data).read_all()
+    table, *rest = (pa.ipc.open_stream(data).read_all() for data in streams)
+    if rest:
+        schema = pa.schema([column.field(0) for column in rest], table.schema.metadata)
+        table = pa.table([column[0] for column in rest], schema=schema)
     table.validate(full=True)  # the reader trusts the offsets in its input
     if name == "RecordBatch":
-        return pa.record_batch([column.combine_chunks() for column in table.columns], schema=table.schema)
+        return pa.record_batch([columns.one_chunk(column) for column in table.columns], schema=table.schema)
     if name == "Table":
         return table
     if name == "ChunkedArray":
         return table[0]
-    return table[0].combine_chunks()
+    return columns.one_chunk(table[0])
+
+
+def _read_polars(streams: Iterable[bytes | bytearray]) -> Any:
+    pl = import_module("polars")
+    try:
+        frame, *rest = (pl.read_ipc_stream(BytesIO(data)) for data in streams)
+        return frame.hstack([column.to_series() for column in rest]) if rest else frame
+    except pl.exceptions.PanicException as error:  # it is no Exception
+        raise ValueError(str(error)) from error
 
 
 def _image_from_stored(stored: Any, _: Reader) -> object:

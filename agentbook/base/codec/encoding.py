@@ -16,7 +16,7 @@ from typing import Any, cast, get_args, get_origin
 
 from pydantic import ConfigDict, JsonValue, PydanticUserError, TypeAdapter, ValidationError
 
-from agentbook.base.codec import arrow_and_images, objects, pandas_and_numpy, scalars, untrusted_files
+from agentbook.base.codec import arrow_and_images, buffers, objects, pandas_and_numpy, scalars, untrusted_files
 from agentbook.base.codec.canonical_json import canonical
 from agentbook.base.codec.class_names import with_current_classes
 from agentbook.base.codec.scalars import MAX_DEPTH, TAG, Fields, Part, Reader, Unstorable
@@ -175,7 +175,8 @@ class _Encoder:
             return {TAG: "tuple", "items": [part(item, f"[{index}]") for index, item in enumerate(value)]}
         elif kind is set or kind is frozenset:
             # Sorted, so that every process serializes a set identically.
-            return {TAG: kind.__name__, "items": sorted((part(item, "{…}") for item in value), key=canonical)}
+            with buffers.out_of_band(None):  # the numbers of buffers would follow the set's own order
+                return {TAG: kind.__name__, "items": sorted((part(item, "{…}") for item in value), key=canonical)}
         elif kind in COLLECTIONS:
             return {TAG: kind.__name__, **_collection(value, part)}
         stored = (
@@ -192,7 +193,11 @@ class _Encoder:
             )
             if stored is None:
                 raise Unstorable(_advice(value))
-            pandas_and_numpy.check_same(decode(stored), value)
+            binary = buffers.current()
+            if binary is None:
+                pandas_and_numpy.check_same(decode(stored), value)
+            else:
+                binary.checks.append(functools.partial(_check_sample, value, path, binary.limit))
         return stored
 
     def _dict(self, value: dict[object, object], path: str, depth: int) -> JsonValue:
@@ -206,6 +211,17 @@ class _Encoder:
             for key, item in value.items()
         ]
         return {TAG: "dict", "items": pairs}
+
+
+def _check_sample(value: object, path: str, limit: int) -> None:
+    sample = pandas_and_numpy.sample_of(value)
+    if sample is None:
+        return
+    try:
+        with buffers.out_of_band(buffers.Buffers(limit)):
+            pandas_and_numpy.check_same(decode(encode(sample, path)), sample)
+    except (Unstorable, JournalError) as reason:
+        raise ValueNotJournalable(path, str(reason)) from reason.__cause__
 
 
 def _collection(value: Any, part: Part) -> Fields:

@@ -1,7 +1,7 @@
 """Serializes pandas and numpy values, without importing either library unless it is already in use.
 
 DataFrames have too many edge cases to enumerate, so `encode` decodes each one again and rejects it unless `check_same`
-finds it identical.
+finds it identical. With out-of-band buffers, which are for large tables, it checks a `sample_of` each one.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ from typing import Any
 
 from pydantic import JsonValue
 
+from agentbook.base.codec import buffers, columns
 from agentbook.base.codec.scalars import (
     TAG,
     Fields,
     Part,
     Reader,
     Unstorable,
+    binary_of,
     standard_zone,
     zone_from_stored,
     zone_to_stored,
@@ -28,6 +30,7 @@ from agentbook.base.codec.scalars import (
 
 _KINDS = frozenset("biufcMmSU")
 _WIDEST = {"f": 8, "c": 16}  # The maximum item size in bytes. Wider floats are platform-dependent.
+_SAMPLED_ROWS = 8
 
 
 def frame_to_stored(value: Any, part: Part) -> Fields | None:
@@ -50,7 +53,7 @@ def frame_to_stored(value: Any, part: Part) -> Fields | None:
     elif type(value) is pd.Period:
         return {TAG: "pandas.Period", "value": str(value), "ordinal": value.ordinal, "freq": value.freqstr}
     elif type(value) is pd.DataFrame:
-        columns = [
+        data = [
             _array_to_stored(pd, value.iloc[:, n].array, part, f"[{name!r}]") for n, name in enumerate(value.columns)
         ]
         return {
@@ -58,7 +61,7 @@ def frame_to_stored(value: Any, part: Part) -> Fields | None:
             "rows": len(value),
             "columns": part(value.columns, ".columns"),
             "index": part(value.index, ".index"),
-            "data": [*columns],
+            "data": [*data],
             **_attrs(value, part),
         }
     elif type(value) is pd.Series:
@@ -107,24 +110,26 @@ def _array_to_stored(pd: Any, array: Any, part: Part, suffix: str) -> JsonValue:
     elif isinstance(dtype, pd.PeriodDtype):
         return {"kind": "period", "dtype": dtype.name, "ordinals": part(array.view("i8"), suffix)}
     elif isinstance(dtype, pd.StringDtype):
-        texts: list[JsonValue] = [
-            None if absent else part(text, f"{suffix}[{n}]")
-            for n, (text, absent) in enumerate(zip(array, array.isna(), strict=True))
-        ]
-        return {
-            "kind": "text",
-            "storage": dtype.storage,
-            "na": "NA" if dtype.na_value is pd.NA else "nan",
-            "texts": texts,
-        }
+        missing = "NA" if dtype.na_value is pd.NA else "nan"
+        return {"kind": "text", "storage": dtype.storage, "na": missing, **_texts_to_stored(array, part, suffix)}
     elif isinstance(dtype, pd.ArrowDtype):
         return {"kind": "arrow", "values": part(array.__arrow_array__(), suffix)}
     elif type(array).__name__ in _MASKED:
         values = array.to_numpy(dtype=dtype.numpy_dtype, na_value=dtype.numpy_dtype.type(0))
         return {"kind": type(array).__name__, "values": part(values, suffix), "mask": part(array.isna(), suffix)}
     elif isinstance(array, pd.arrays.NumpyExtensionArray) or type(dtype).__module__.startswith("numpy"):
-        return {"kind": "numpy", "values": part(array.to_numpy(), suffix)}
+        return {"kind": "numpy", "values": part(sys.modules["numpy"].asarray(array), suffix)}
     raise Unstorable(f"{suffix} has dtype {dtype}, which is not serializable; convert it with .astype(…)")
+
+
+def _texts_to_stored(array: Any, part: Part, suffix: str) -> Fields:
+    binary = buffers.current()
+    if binary is not None and array.dtype.storage != "python":
+        return columns.arrow_texts_to_stored(array.__arrow_array__(), binary)
+    cells = array.to_numpy(dtype=object, na_value=None)
+    if binary is not None:
+        return {"cells": part(cells, suffix)}
+    return {"texts": [part(text, f"{suffix}[{n}]") for n, text in enumerate(cells)]}
 
 
 def _array_of(pd: Any, stored: Any, read: Reader) -> Any:
@@ -142,6 +147,10 @@ def _array_of(pd: Any, stored: Any, read: Reader) -> Any:
         dtype = pd.StringDtype(stored["storage"])
         if (dtype.na_value is pd.NA) != (missing is pd.NA):  # pandas 2.2 has no `na_value` parameter
             dtype = pd.StringDtype(stored["storage"], na_value=missing)
+        if "utf8" in stored:
+            return dtype.__from_arrow__(columns.arrow_texts_from_stored(stored))
+        if "cells" in stored:
+            return pd.array(read(stored["cells"]), dtype=dtype)
         return pd.array([missing if text is None else read(text) for text in stored["texts"]], dtype=dtype)
     elif kind == "arrow":
         return pd.arrays.ArrowExtensionArray(read(stored["values"]))
@@ -157,6 +166,17 @@ def _attrs(value: Any, part: Part) -> Fields:
     if not value.flags.allows_duplicate_labels:
         raise Unstorable("the flag allows_duplicate_labels=False is not serializable")
     return {"attrs": part(value.attrs, ".attrs")} if value.attrs else {}
+
+
+def sample_of(value: Any) -> Any:
+    """Return the first rows of a pandas object, with one column of each dtype, or None for a scalar."""
+    pd: Any = sys.modules["pandas"]
+    if isinstance(value, pd.DataFrame):
+        positions = {repr(dtype): n for n, dtype in enumerate(value.dtypes)}
+        return value.iloc[:_SAMPLED_ROWS].iloc[:, sorted(positions.values())]
+    if isinstance(value, pd.Series):
+        return value.iloc[:_SAMPLED_ROWS]
+    return value[:_SAMPLED_ROWS] if isinstance(value, pd.Index) else None
 
 
 def check_same(restored: Any, value: Any) -> None:
@@ -198,8 +218,8 @@ def _in_standard_zones(pd: Any, value: Any) -> Any:
 
 def _frame_from_stored(pd: Any, stored: Any, read: Reader) -> object:
     index: Any = read(stored["index"])
-    columns = {n: _series(pd, data, index, read) for n, data in enumerate(stored["data"])}
-    frame = pd.DataFrame(columns, index=index)
+    series = {n: _series(pd, data, index, read) for n, data in enumerate(stored["data"])}
+    frame = pd.DataFrame(series, index=index)
     frame.columns = read(stored["columns"])
     frame.attrs = read(stored.get("attrs", {}))
     return frame
@@ -207,7 +227,9 @@ def _frame_from_stored(pd: Any, stored: Any, read: Reader) -> object:
 
 def _series(pd: Any, stored: Any, index: Any, read: Reader) -> Any:
     array = _array_of(pd, stored, read)
-    return pd.Series(array, index=index, dtype=array.dtype)
+    if array.shape != (len(index),):  # pandas would repeat a single value, however long a hostile index is
+        raise ValueError("a column does not match its index")
+    return pd.Series(array, index=index, dtype=array.dtype, copy=False)
 
 
 def _series_from_stored(pd: Any, stored: Any, read: Reader) -> object:
@@ -274,11 +296,18 @@ def array_to_stored(value: Any, part: Part) -> Fields | None:
 
 def _numpy_to_stored(value: Any, part: Part) -> Fields:
     shape: list[JsonValue] = [*value.shape]
+    binary = buffers.current()
     if value.dtype.kind == "O":
+        if binary is not None:
+            cells = columns.objects_to_stored(value, part, binary)
+            return {TAG: "numpy.array", "dtype": "object", "shape": shape, **cells}
         # Flatten by position, so that an element that is itself a list stays one element.
         items = [part(item, f"[{index}]") for index, item in enumerate(value.ravel().tolist())]
         return {TAG: "numpy.array", "dtype": "object", "shape": shape, "items": items}
     _check_dtype(value.dtype)
+    if binary is not None:
+        number = columns.add_array(value, binary)
+        return {TAG: "numpy.array", "dtype": value.dtype.str, "shape": shape, "buffer": number}
     data = base64.b64encode(value.tobytes()).decode("ascii")
     return {TAG: "numpy.array", "dtype": value.dtype.str, "shape": shape, "base64": data}
 
@@ -291,9 +320,15 @@ def _array_from_stored(stored: Any, read: Reader) -> object:
         array = np.empty(len(stored["items"]), dtype=object)
         for index, item in enumerate(stored["items"]):
             array[index] = read(item)
+    elif "kinds" in stored:
+        array = columns.objects_from_stored(stored, read)
     else:
-        # Use a bytearray, because an array backed by bytes is read-only.
-        array = np.frombuffer(bytearray(base64.b64decode(stored["base64"])), dtype=np.dtype(stored["dtype"]))
+        dtype = np.dtype(stored["dtype"])
+        _check_dtype(dtype)
+        # A bytearray, because an array backed by bytes is read-only.
+        array = np.frombuffer(binary_of(stored), dtype=dtype)
+        if dtype.kind == "U" and array.view(f"{dtype.str[0]}u4").max(initial=0) > sys.maxunicode:
+            raise ValueError("a string has an invalid character")
     return array.reshape(stored["shape"])
 
 
@@ -321,9 +356,12 @@ def _scalar_from_stored(stored: Any, read: Reader) -> object:
     np: Any = import_module("numpy")
 
     dtype = np.dtype(stored["dtype"])
+    _check_dtype(dtype)
     item: Any = read(stored["value"])
     if dtype.kind in "Mm":
         return np.array(item, dtype="i8").view(dtype)[()]
+    if dtype.kind == "S":
+        item = memoryview(item).tobytes()  # for a number, numpy would allocate that many bytes
     return dtype.type(item)
 
 

@@ -16,6 +16,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from pydantic import JsonValue
 
 from agentbook.base import system
+from agentbook.base.codec import buffers
 from agentbook.base.errors import JournalError
 
 TAG = "$type"
@@ -72,6 +73,20 @@ def text_to_stored(value: str) -> JsonValue:
 
 def bytes_to_text(value: bytes | bytearray) -> str:
     return base64.b64encode(value).decode("ascii")
+
+
+def _binary_to_stored(value: bytes | bytearray) -> Fields:
+    binary = buffers.current()
+    if binary is None:
+        return {TAG: type(value).__name__, "base64": bytes_to_text(value)}
+    return {TAG: type(value).__name__, "buffer": binary.add(value)}
+
+
+def binary_of(stored: Any) -> bytearray:
+    """Return a copy of the data of serialized bytes or a serialized array."""
+    if "buffer" in stored:
+        return buffers.take(stored["buffer"])
+    return bytearray(base64.b64decode(stored["base64"]))
 
 
 def standard_zone(zone: tzinfo) -> ZoneInfo | timezone | None:
@@ -219,8 +234,8 @@ TO_STORED: dict[type, Callable[[Any], Fields]] = {
     timedelta: _timedelta_to_stored,
     Decimal: lambda value: {TAG: "Decimal", "value": str(value)},
     UUID: lambda value: {TAG: "UUID", "value": str(value)},
-    bytes: lambda value: {TAG: "bytes", "base64": bytes_to_text(value)},
-    bytearray: lambda value: {TAG: "bytearray", "base64": bytes_to_text(value)},
+    bytes: _binary_to_stored,
+    bytearray: _binary_to_stored,
     complex: lambda value: {TAG: "complex", "real": repr(value.real), "imag": repr(value.imag)},
     range: lambda value: {TAG: "range", "start": value.start, "stop": value.stop, "step": value.step},
     timezone: lambda value: {TAG: "timezone", "zone": zone_to_stored(value)},
@@ -238,8 +253,8 @@ FROM_STORED: dict[str, Callable[[Any], object]] = {
     "timedelta": lambda stored: timedelta(stored["days"], stored["seconds"], stored["microseconds"]),
     "Decimal": lambda stored: Decimal(stored["value"]),
     "UUID": lambda stored: UUID(stored["value"]),
-    "bytes": lambda stored: base64.b64decode(stored["base64"]),
-    "bytearray": lambda stored: bytearray(base64.b64decode(stored["base64"])),
+    "bytes": lambda stored: bytes(binary_of(stored)),
+    "bytearray": binary_of,
     "complex": lambda stored: complex(float(stored["real"]), float(stored["imag"])),
     "path": _path_from_stored,
     "range": lambda stored: range(stored["start"], stored["stop"], stored["step"]),

@@ -98,6 +98,6 @@ def check_size(name: str, size: int) -> None:
     if size > MOST_BYTES:
         raise ValueNotJournalable(
             f"state[{name!r}]",
-            f"it takes {size / 2**20:,.0f} MB, and the limit is {MOST_BYTES // 2**20} MB; keep the part that is "
-            "needed, or the path of a file that holds it",
+            f"it takes at least {size / 2**20:,.0f} MB, and the limit is {MOST_BYTES // 2**20} MB; keep the part that "
+            "is needed, or the path of a file that holds it",
         )

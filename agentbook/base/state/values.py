@@ -2,23 +2,30 @@
 
 A value has a root object, which may name further objects, its *parts*. Equal values have equal objects in every
 process, so a part that has not changed is not stored again.
+
+The root of a variable has up to four lines: the digests of its parts, the codec's JSON, the sizes of the buffers in
+each part and in the last line, and the buffers of a small value (internals/state.md, Values).
 """
 
 from __future__ import annotations
 
 import hashlib
-import io
 import pickle
 import re
-from collections.abc import Callable, Mapping
+import zlib
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import accumulate, islice, pairwise
 from typing import Any, Literal, NamedTuple, cast
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, JsonValue
 from pydantic_core import from_json, to_json
 
 from agentbook.base import codec
+from agentbook.base.codec.buffers import Buffers, out_of_band
+from agentbook.base.codec.scalars import escape_surrogates
 from agentbook.base.errors import JournalError, UsageError, ValueNotJournalable
-from agentbook.base.state.folders import FILE
+from agentbook.base.optional_libraries import loaded_class
+from agentbook.base.state import folders, pickles
 
 Form = Literal["data", "file", "pickle"]
 """``data`` is serialized by the codec. A ``pickle`` is code, which only the Python tool's process loads unasked."""
@@ -31,8 +38,12 @@ Pickler = Callable[..., pickle.Pickler]
 
 DIGEST = r"^[0-9a-f]{64}$"
 
+_PART_BYTES = 64 * 1024
+"""The average size of a part that holds small buffers. It limits a value to a few thousand objects."""
+
 _SHORT_TEXT = 60
 _COLUMNS_TEXT = 2000
+_INVISIBLE = re.compile(r"[\\\x00-\x1f\x7f-\xa0\xad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ud800-\udfff\ufeff]")
 
 
 class StoredValue(BaseModel):
@@ -69,43 +80,100 @@ def digest_of(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
-def pack(name: str, value: object, pickler: Pickler | None = None) -> Packed:
-    """Serialize a variable or a file. The result shares no memory with the value.
+def pack(name: str, value: object, pickler: Pickler | None = None, known: Collection[str] = ()) -> Packed:
+    """Serialize a variable or a file. The result shares no mutable memory with the value.
 
     Args:
         pickler: pickles a value that is not data. Without it, such a value is an error.
+        known: the digests of objects that the caller has. They are left out of the result, so an unchanged table is
+            only hashed, and not copied.
 
     Raises:
-        ValueNotJournalable: The value cannot be serialized.
+        ValueNotJournalable: The value cannot be serialized, or is too large.
     """
     path = f"state[{name!r}]"
-    if name.startswith(FILE):
+    if name.startswith(folders.FILE):
         if not isinstance(value, bytes):
             raise ValueNotJournalable(path, f"a file's content must be bytes, not {type(value).__name__}")
+        folders.check_size(name, len(value))
         stored = StoredValue(sha256=digest_of(value), form="file", size=len(value), kind="file")
-        return Packed(stored, {stored.sha256: value})
+        return Packed(stored, {} if stored.sha256 in known else {stored.sha256: value})
+    buffers = Buffers(folders.MOST_BYTES)
     try:
-        return _packed(value, "data", to_json(codec.encode(value, path)))
+        with out_of_band(buffers):
+            body = codec.encode(value, path)
+        packed = _packed(value, "data", body, buffers, known)
+        if packed.stored.sha256 not in known:
+            for check in buffers.checks:
+                check()
     except ValueNotJournalable:
+        folders.check_size(name, buffers.size)
         if pickler is None:
             raise
-    return pack_as_pickle(name, value, pickler)
+        return pack_as_pickle(name, value, pickler, known)
+    finally:
+        buffers.views.clear()  # a traceback may keep the buffers, and a bytearray with a view cannot be resized
+    folders.check_size(name, packed.stored.size)
+    return packed
 
 
-def pack_as_pickle(name: str, value: object, pickler: Pickler) -> Packed:
-    """Serialize a variable as a pickle, even if it is data. Raises `ValueNotJournalable`."""
-    file = io.BytesIO()
+def pack_as_pickle(name: str, value: object, pickler: Pickler, known: Collection[str] = ()) -> Packed:
+    """Serialize a variable as a pickle, even if it is data. See `pack`."""
+    buffers = Buffers(folders.MOST_BYTES)
     try:
-        pickler(file, protocol=5).dump(value)
+        pickles.dump(value, pickler, buffers)
     except Exception as error:
+        folders.check_size(name, buffers.size)
         raise ValueNotJournalable(f"state[{name!r}]", str(error)) from error
-    return _packed(value, "pickle", file.getvalue())
+    return _packed(value, "pickle", None, buffers, known)
 
 
-def _packed(value: object, form: Form, body: bytes) -> Packed:
-    root = b"[]\n" + body
-    stored = StoredValue(sha256=digest_of(root), form=form, size=len(root), **_outline(value))
-    return Packed(stored, {stored.sha256: root})
+def _packed(value: object, form: Form, body: JsonValue, buffers: Buffers, known: Collection[str]) -> Packed:
+    inline = buffers.views if buffers.size < _PART_BYTES else []
+    groups = [] if inline else _grouped(buffers.views)
+    objects: dict[str, bytes] = {}
+    parts = [_add_object(group, objects, known) for group in groups]
+    lines = [to_json(parts), to_json(body)]
+    if buffers.views:
+        sizes = [[len(view) for view in group] for group in (*groups, inline)]
+        lines += [to_json(sizes), b"".join(inline)]
+    root = b"\n".join(lines)
+    digest = _add_object([root], objects, known)
+    size = len(root) + (buffers.size if groups else 0)
+    return Packed(StoredValue(sha256=digest, form=form, size=size, **_outline(value)), objects)
+
+
+def _grouped(views: list[memoryview]) -> list[list[memoryview]]:
+    """Divide buffers into parts. A large one is a part of its own.
+
+    The content of a small buffer decides whether it ends a part. So a new or changed one leaves the other parts alone.
+    """
+    groups: list[list[memoryview]] = [[]]
+    size = 0
+    for view in views:
+        is_large = len(view) >= _PART_BYTES
+        if is_large:
+            groups.append([])
+        groups[-1].append(view)
+        size += len(view)
+        if is_large or zlib.crc32(view) % _PART_BYTES < len(view) or size >= 8 * _PART_BYTES:
+            groups.append([])
+            size = 0
+    return [group for group in groups if group]
+
+
+def _add_object(pieces: Sequence[bytes | memoryview], objects: dict[str, bytes], known: Collection[str]) -> str:
+    if known:
+        hashed = hashlib.sha256()
+        for piece in pieces:
+            hashed.update(piece)
+        if hashed.hexdigest() in known:
+            return hashed.hexdigest()
+    # The copy is hashed, because another thread may be changing the value, and other runs rely on an object's digest.
+    data = b"".join(pieces)
+    digest = digest_of(data)
+    objects[digest] = data
+    return digest
 
 
 def parts_of(stored: StoredValue, root: bytes) -> list[str]:
@@ -114,31 +182,68 @@ def parts_of(stored: StoredValue, root: bytes) -> list[str]:
         return []
     try:
         parts = from_json(root[: root.index(b"\n")])
-        if all(re.fullmatch(DIGEST, part) for part in parts):
-            return list(parts)
+        if type(parts) is list and all(re.fullmatch(DIGEST, part) for part in cast("list[str]", parts)):
+            return cast("list[str]", parts)
     except (ValueError, TypeError):
         pass
-    raise JournalError(f"The stored value {stored.sha256} is malformed.")
+    raise _malformed(stored)
+
+
+def _malformed(stored: StoredValue) -> JournalError:
+    return JournalError(f"The stored value {stored.sha256} is malformed.")
 
 
 def unpack(name: str, stored: StoredValue, objects: Objects) -> Any:
-    """Return a new copy of a value. Raise `UsageError` for a pickle. Unpack a file's data inside `codec.untrusted`."""
-    root = objects[stored.sha256]
+    """Return a new copy of a value. Unpack a file's data inside `codec.untrusted`.
+
+    Raises:
+        UsageError: The value is a pickle.
+        JournalError: Its objects are malformed, or its class is missing or has changed.
+    """
     if stored.form == "file":
-        return root
+        return objects[stored.sha256]
     if stored.form == "pickle":
         raise UsageError(
             f"{name!r} is a {stored.kind}, which is stored as a pickle. Loading a pickle can run any code. If you "
             f"trust the code that made it, use run.state.unpickle({name!r})."
         )
-    return codec.decode(from_json(root.partition(b"\n")[2]))
+    body, buffers = _opened(stored, objects)
+    try:
+        with out_of_band(buffers):
+            return codec.decode(body)
+    except (TypeError, RecursionError) as error:  # such as a tag that is no string
+        raise _malformed(stored) from error
 
 
 def unpickle(name: str, stored: StoredValue, objects: Objects) -> Any:
     """Return a new copy of a value of any form. This runs the code that a pickle names."""
     if stored.form != "pickle":
         return unpack(name, stored, objects)
-    return pickle.loads(objects[stored.sha256].partition(b"\n")[2])  # noqa: S301 - the caller trusts it
+    _, buffers = _opened(stored, objects)
+    return pickles.load(buffers)
+
+
+def _opened(stored: StoredValue, objects: Objects) -> tuple[JsonValue, Buffers]:
+    try:
+        root = objects[stored.sha256]
+        parts = [objects[digest] for digest in parts_of(stored, root)]
+        if sum(map(len, parts)) > folders.MOST_BYTES:  # a root may name one part many times
+            raise _malformed(stored)
+        _, body, *rest = root.split(b"\n", 3)
+        views: list[memoryview] = []
+        if rest:
+            layout, inline = rest
+            for data, sizes in zip((*parts, inline), from_json(layout), strict=True):
+                views += _split(data, sizes)
+        return from_json(body), Buffers(folders.MOST_BYTES, views)
+    except (KeyError, ValueError, TypeError) as error:
+        raise _malformed(stored) from error
+
+
+def _split(data: bytes, sizes: list[int]) -> list[memoryview]:
+    if sum(sizes) != len(data) or min(sizes, default=0) < 0:
+        raise ValueError("the sizes of the buffers do not match their object")
+    return [memoryview(data)[start:end] for start, end in pairwise(accumulate(sizes, initial=0))]
 
 
 def _outline(value: Any) -> dict[str, Any]:
@@ -154,8 +259,28 @@ def _outline(value: Any) -> dict[str, Any]:
     if kind in (bool, float, type(None)) or (kind is int and value.bit_length() < 100):
         outline["text"] = repr(value)
     elif kind is str and len(value) <= _SHORT_TEXT:
-        outline["text"] = ascii(value)
+        outline["text"] = _quoted(value)
+    elif isinstance(value, loaded_class("numpy", "generic")) and kind.__module__ == "numpy":
+        outline["text"] = _numpy_text(value)
     if outline["kind"] in ("pandas.DataFrame", "polars.DataFrame"):
         columns = (f"{name} ({dtype})" for name, dtype in zip(value.columns, value.dtypes, strict=True))
-        outline["columns"] = ", ".join(columns)[:_COLUMNS_TEXT]
+        listed = ", ".join(islice(columns, _COLUMNS_TEXT))
+        outline["columns"] = escape_surrogates(listed)[:_COLUMNS_TEXT]
     return outline
+
+
+def _quoted(text: str) -> str:
+    """Like `repr`, whose escapes depend on the Unicode version of the running Python."""
+    quote = '"' if "'" in text and '"' not in text else "'"
+    escaped = _INVISIBLE.sub(lambda found: ascii(found[0])[1:-1], text)
+    return quote + escaped.replace(quote, f"\\{quote}") + quote
+
+
+def _numpy_text(value: Any) -> str:
+    """Return the text of a numpy scalar. Its `repr` depends on numpy's version and print options."""
+    if value.dtype.kind in "biufc" and value.dtype.char not in "gG":
+        is_narrow = value.dtype.kind == "f" and value.itemsize < 8
+        return f"{value.item():.7g}" if is_narrow else repr(value.item())
+    if value.dtype.kind in "Mm":
+        return str(value)
+    return _quoted(str(value)) if value.dtype.kind == "U" and len(value) <= _SHORT_TEXT else ""

@@ -151,7 +151,7 @@ class StateScope(Scope):
         self._output.changed = changes
 
     def _changes(self, in_use: dict[str, Any]) -> tuple[Changes, Objects]:
-        packed = {name: pack(name, value) for name, value in in_use.items()} | self.packed
+        packed = {name: pack(name, value, known=self.objects) for name, value in in_use.items()} | self.packed
         after = {name: stored for name, stored in self.values.items() if name in self.state}
         after |= {name: value.stored for name, value in packed.items()}
         folders.check_count(len(after))

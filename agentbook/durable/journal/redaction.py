@@ -79,6 +79,10 @@ _ENDING_FIELDS = _ERROR_FIELDS | {"output"}
 
 _BINARY = ("bytes", "bytearray", "numpy.array", "arrow.ipc")
 
+_BLOCK = 2**20
+_LONGEST_SPELLING = 64
+"""An upper bound for the bytes of one character, however it is escaped."""
+
 _names_secrets = system.variable_check("AGENTBOOK_SECRETS")
 
 
@@ -153,14 +157,18 @@ class Redactor:
         return _names_in(value, self._secrets)
 
     def secret_in(self, pieces: Iterable[bytes]) -> str | None:
-        """Return the name of a secret that some binary data contains as UTF-8 text, or None."""
+        """Return the name of a secret that some binary data contains as UTF-8 or UTF-32 text, or None."""
         if not self._refresh():
             return None
+        secrets = self._secrets
+        overlap = _LONGEST_SPELLING * max(map(len, secrets))
         for data in pieces:
-            text = data.decode("utf-8", "surrogateescape")
-            for secret in self._secrets.values():
-                if secret.replaced(text) != text:
-                    return secret.name
+            # In blocks, so that a chance match of a probe costs little, and other threads can run in between.
+            for start in range(0, len(data), _BLOCK):
+                block = data[start : start + _BLOCK + overlap]
+                for secret in secrets.values():
+                    if secret.is_in(block):
+                        return secret.name
         return None
 
     def refuse_in_name(self, name: str) -> None:
@@ -429,6 +437,16 @@ class _Secret:
 
     def may_be_in(self, text: str) -> bool:
         return any(map(text.__contains__, self._probes))
+
+    def is_in(self, data: bytes) -> bool:
+        """Search binary data, which is decoded only if it contains a probe."""
+        texts: list[str] = []
+        if any(probe.encode() in data for probe in self._probes):
+            texts.append(data.decode("utf-8", "surrogateescape"))
+        # numpy's strings have four bytes for each character, and may start at any offset.
+        if self._probes[0].encode("utf-32-le").rstrip(b"\0") in data:
+            texts += [(data[offset:] + bytes(3)).decode("utf-32-le", "replace") for offset in range(4)]
+        return any(map(self._pattern.search, texts)) if texts else False
 
     def replaced(self, text: str, by: Callable[[re.Match[str]], str] | None = None) -> str:
         if not self.may_be_in(text):
