@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from agentbook.agents import hooks as hooks
     from agentbook.agents.authoring import Agent, Tool, handler, sub_agent, tool, workflow
     from agentbook.agents.mcp import mcp_tools
+    from agentbook.agents.python_tool.tool import python_tool
     from agentbook.agents.worker.task_context import Journal, TaskContext
     from agentbook.base.clock import Clock, SettableClock
     from agentbook.base.notices import AgentbookWarning
@@ -96,6 +97,7 @@ __all__ = [
     "journaled_tools",
     "load",
     "mcp_tools",
+    "python_tool",
     "record",
     "sub_agent",
     "tool",
@@ -122,6 +124,7 @@ _NAMES = {
     "agentbook.book.forks.compare": ["compare"],
     "agentbook.history.calls": ["Call"],
     "agentbook.agents.mcp": ["mcp_tools"],
+    "agentbook.agents.python_tool.tool": ["python_tool"],
     "agentbook.models": ["Image", "ModelReply", "ModelRequest", "ProviderModel", "ScriptedModel"],
     "agentbook.notebook": ["load_ipython_extension", "unload_ipython_extension"],
     "agentbook.base.notices": ["AgentbookWarning"],

@@ -58,8 +58,10 @@ JSON_LEVELS = 90 if sys.platform == "win32" else 128
 """The maximum nesting depth of a value in a record. pydantic's limit is 99 levels on Windows and 200 elsewhere."""
 
 _ORPHAN_MS = 5000
+_REMOVAL_ATTEMPTS = 5
 _DETACHED = "AGENTBOOK_DETACHED"
 _PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
 _FILE_SHARE_READ = 1
 _CREATE_NEW = 1
 _OPEN_ALWAYS = 4
@@ -284,6 +286,85 @@ def start_child(command: Sequence[str], *, locks: Sequence[int] = (), **options:
     return child
 
 
+def start_apart(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+    """Start a child that does not receive Ctrl-C or a kernel's interrupt, and that can outlive this process."""
+    if sys.platform == "win32":
+        options["creationflags"] = subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP
+    child: subprocess.Popen[Any] = subprocess.Popen(command, start_new_session=True, **options)  # noqa: S603 - the caller vouches for the command
+    return child
+
+
+class ProcessTree:
+    """A child and all that it starts. Create it in a process that has no other children, while single-threaded.
+
+    On macOS, a descendant escapes if it starts a session of its own.
+
+    Attributes:
+        root: The child, as from `start_child`.
+    """
+
+    def __init__(self, command: Sequence[str], **options: Any) -> None:
+        import ctypes
+
+        if sys.platform == "linux":
+            ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # orphans become children of this process
+        if sys.platform == "win32":
+            self._job = _new_job(_JOB_KILL_ON_CLOSE)
+            self.root = subprocess.Popen(command, **options)  # noqa: S603 - the caller vouches for the command
+            ctypes.windll.kernel32.AssignProcessToJobObject(self._job, ctypes.c_void_p(vars(self.root)["_handle"]))
+        else:
+            self.root = start_child(command, **options)
+
+    def kill(self) -> None:
+        """Kill what is left of the tree, after `root` has exited."""
+        if sys.platform == "win32":
+            import ctypes
+
+            ctypes.windll.kernel32.TerminateJobObject(self._job, 1)
+            return
+        with contextlib.suppress(OSError):
+            os.killpg(self.root.pid, signal.SIGKILL)
+        with contextlib.suppress(OSError):  # such as a program that runs as another user
+            while child_pids(os.getpid()):
+                for pid in child_pids(os.getpid()):
+                    kill(pid)
+                    os.waitpid(pid, 0)
+
+
+def child_pids(*parents: int) -> list[int]:
+    """Return the ids of the direct children of some processes."""
+    if sys.platform == "linux" and Path("/proc/thread-self/children").exists():  # psutil would read every process
+        found: list[int] = []
+        for parent in parents:
+            with contextlib.suppress(OSError):  # The process or one of its threads has exited.
+                for listing in Path(f"/proc/{parent}/task").glob("*/children"):
+                    found += map(int, listing.read_text().split())
+        return found
+    import psutil
+
+    found = []
+    for parent in parents:
+        with contextlib.suppress(psutil.Error):
+            found += [child.pid for child in psutil.Process(parent).children()]
+    return found
+
+
+def remove_folder(folder: Path) -> None:
+    """Remove a temporary folder as far as possible, also the read-only files and folders in it."""
+    import shutil
+
+    for attempt in range(_REMOVAL_ATTEMPTS):
+        shutil.rmtree(folder, ignore_errors=True)
+        if not folder.exists():
+            return
+        for parent, folders, files in os.walk(folder):
+            for path in [Path(parent), *(Path(parent, name) for name in folders + files)]:
+                with contextlib.suppress(OSError):
+                    if not path.is_symlink():
+                        path.chmod(stat.S_IRWXU)
+        time.sleep(0.02 * attempt)  # On Windows, a killed process takes a moment to release its files.
+
+
 if sys.platform == "win32":
 
     def _create_file(path: Path, access: int, how: int, attributes: object = None) -> int:
@@ -348,13 +429,16 @@ if sys.platform == "win32":
     @functools.cache
     def _job() -> object:
         """Create a job object that stays open until this process exits, at which point Windows kills its members."""
+        return _new_job(_JOB_KILL_ON_CLOSE | _JOB_SILENT_BREAKAWAY)  # A supervisor started by a child survives.
+
+    def _new_job(flags: int) -> object:
         import ctypes
 
         kernel = ctypes.WinDLL("kernel32")
         kernel.CreateJobObjectW.restype = ctypes.c_void_p
         job = ctypes.c_void_p(kernel.CreateJobObjectW(None, None))
         limits = (ctypes.c_uint32 * 36)()  # JOBOBJECT_EXTENDED_LIMIT_INFORMATION; the fifth word is LimitFlags
-        limits[4] = _JOB_KILL_ON_CLOSE | _JOB_SILENT_BREAKAWAY  # A supervisor started by a child survives.
+        limits[4] = flags
         kernel.SetInformationJobObject(job, _JOB_EXTENDED_LIMITS, limits, ctypes.sizeof(limits))
         return job
 

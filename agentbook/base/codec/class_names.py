@@ -24,6 +24,9 @@ NOTEBOOK = "__agentbook_notebook__"
 served: list[str] = []
 """The modules that this process loaded as a worker. Any of them may have been ``__main__`` when a run started."""
 
+loaders: list[Callable[[str], None]] = []
+"""Called with the name of a missing class. Only the Python tool's process has one, as it starts without any classes."""
+
 _found_in: dict[str, str] = {}  # maps stored class names to their names in this process, where the two differ
 
 
@@ -76,6 +79,9 @@ def with_current_classes(hint: Any) -> Any:
 def find_class(name: JsonValue, kind: Callable[[type], bool]) -> type:
     """Look up a class in the imported modules. Raises `JournalError` if it is missing or `kind` rejects it."""
     name = str(name)
+    for load in loaders:
+        if _look_up(name) is None:
+            load(name)
     found = known_class(name)
     if isinstance(found, type) and kind(found):
         return found

@@ -140,7 +140,7 @@ def _packed(value: object, form: Form, body: JsonValue, buffers: Buffers, known:
     root = b"\n".join(lines)
     digest = _add_object([root], objects, known)
     size = len(root) + (buffers.size if groups else 0)
-    return Packed(StoredValue(sha256=digest, form=form, size=size, **_outline(value)), objects)
+    return Packed(StoredValue(sha256=digest, form=form, size=size, **outline(value)), objects)
 
 
 def _grouped(views: list[memoryview]) -> list[list[memoryview]]:
@@ -246,7 +246,8 @@ def _split(data: bytes, sizes: list[int]) -> list[memoryview]:
     return [memoryview(data)[start:end] for start, end in pairwise(accumulate(sizes, initial=0))]
 
 
-def _outline(value: Any) -> dict[str, Any]:
+def outline(value: Any) -> dict[str, Any]:
+    """Return the fields of a `StoredValue` that describe a value, without serializing it."""
     kind = type(cast("object", value))
     package = kind.__module__.partition(".")[0]
     outline: dict[str, Any] = {"kind": kind.__name__}

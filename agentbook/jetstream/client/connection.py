@@ -131,6 +131,7 @@ class Connection:
         url: The server address without credentials, safe to display.
         clock: The book's clock. This is `server_clock` unless a test replaces it.
         server_clock: An estimate of the server's time, shared by all connections of a book.
+        on_close: Awaited after the connection has closed, to end what was started for its runs.
     """
 
     def __init__(self, api: Api, target: Target, settings: Settings) -> None:
@@ -147,6 +148,7 @@ class Connection:
         self._book_id = ""
         self._durables: dict[tuple[str, str], DurableConsumer] = {}
         self.effect_salt = b""
+        self.on_close: list[Callable[[], Awaitable[None]]] = []
 
     async def book_id(self) -> str:
         """Return the book's unique id, 16 hexadecimal digits. A copy of the book's folder gets a new id."""
@@ -474,6 +476,8 @@ class Connection:
     async def close(self) -> None:
         """Close the connection. Requests in flight raise `Undecided`."""
         await self._transport.close()
+        while self.on_close:
+            await self.on_close.pop()()
 
 
 async def connect(

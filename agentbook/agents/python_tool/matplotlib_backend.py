@@ -1,0 +1,13 @@
+"""The matplotlib backend of an interpreter, in which ``plt.show()`` shows the open figures to the user."""
+
+# pyright: basic
+
+from matplotlib.backends.backend_agg import FigureCanvasAgg
+
+from agentbook.agents.python_tool.displays import show_open_figures
+
+FigureCanvas = FigureCanvasAgg
+
+
+def show(*_: object, **__: object) -> None:
+    show_open_figures()

@@ -1,0 +1,114 @@
+"""What the worker and an interpreter say to each other. A message is JSON, followed by raw objects.
+
+    worker: Request        interpreter: ClassWanted*, Phase("started"), Phase("finished"), Reply
+
+The worker answers each `ClassWanted` with `Definition`. The model's code can write to the pipe, so the worker validates
+what it reads, and nothing in it is a pickle that the worker loads.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection
+from typing import IO, Annotated, Literal
+
+from pydantic import BaseModel, Field, JsonValue, TypeAdapter
+
+from agentbook.base.state.folders import MOST_BYTES
+from agentbook.base.state.values import StoredValue
+
+_HEADER = struct.Struct("!4sQI")
+_LENGTH = struct.Struct("!Q")
+_MARK = b"\0abk"
+
+
+class Request(BaseModel):
+    """Code to execute. Its objects are those of the state that the interpreter lacks.
+
+    Attributes:
+        digests: of all objects of the state. The interpreter forgets any other.
+        sent: the digests of the message's objects, in their order.
+    """
+
+    type: Literal["request"] = "request"
+    code: str
+    values: dict[str, StoredValue]
+    digests: list[str]
+    sent: list[str]
+
+
+class ClassWanted(BaseModel):
+    """Stored data names a class that the interpreter lacks, such as a dataclass of the user's notebook."""
+
+    type: Literal["class"] = "class"
+    name: str
+
+
+class Definition(BaseModel):
+    """Its object is the pickle of the wanted class. It has none if the worker lacks the class too."""
+
+    type: Literal["definition"] = "definition"
+
+
+class Phase(BaseModel):
+    """The code has started or finished. Only the time between the two counts for its timeout."""
+
+    type: Literal["started", "finished"]
+
+
+class Reply(BaseModel):
+    """The outcome of the code. Its objects are those of `packed` that the state lacks.
+
+    Attributes:
+        value: the `repr` of the last expression.
+        error: the name of the exception and its traceback. If it is set, nothing has changed.
+        shown: serialized values for the user.
+        notes: what the model should know about values that could not be loaded or kept.
+        is_reusable: False if the code has left something in the process that a new one would not have.
+    """
+
+    type: Literal["reply"] = "reply"
+    value: str = ""
+    error: tuple[str, str] | None = None
+    shown: list[JsonValue] = []
+    packed: dict[str, StoredValue] = {}
+    deleted: list[str] = []
+    notes: list[str] = []
+    is_reusable: bool = False
+
+
+Message = Request | ClassWanted | Definition | Phase | Reply
+
+_MESSAGE: TypeAdapter[Message] = TypeAdapter(Annotated[Message, Field(discriminator="type")])
+
+
+def send(pipe: IO[bytes], message: Message, objects: Collection[bytes] = ()) -> None:
+    body = message.model_dump_json().encode()
+    pipe.write(_HEADER.pack(_MARK, len(body), len(objects)))
+    pipe.write(body)
+    for data in objects:
+        pipe.write(_LENGTH.pack(len(data)))
+        pipe.write(data)
+    pipe.flush()
+
+
+def receive(pipe: IO[bytes]) -> tuple[Message, list[bytes]]:
+    """Raises `EOFError` if the other process has ended, and `ValueError` if it has written something else."""
+    mark, length, count = _HEADER.unpack(_read(pipe, _HEADER.size))
+    if mark != _MARK:
+        raise ValueError("this is no message")
+    message = _MESSAGE.validate_json(_read(pipe, length))
+    objects: list[bytes] = []
+    for _ in range(count):
+        (length,) = _LENGTH.unpack(_read(pipe, _LENGTH.size))
+        objects.append(_read(pipe, length))
+    return message, objects
+
+
+def _read(pipe: IO[bytes], length: int) -> bytes:
+    if length > MOST_BYTES:
+        raise ValueError("a message is too long")
+    data = pipe.read(length)
+    if len(data) < length:
+        raise EOFError
+    return data
