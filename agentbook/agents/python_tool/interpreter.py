@@ -20,7 +20,7 @@ import sys
 import tempfile
 import traceback
 import types
-from collections.abc import Generator
+from collections.abc import Collection, Generator
 from importlib import import_module
 from pathlib import Path
 from typing import IO, Any, NamedTuple
@@ -92,8 +92,7 @@ class Interpreter:
         system.remove_folder(checkout)
         reply.is_reusable &= leftovers.activity() == self._activity_at_start
         reply.packed = {name: value.stored for name, value in packed.items()}
-        objects = {digest: data for value in packed.values() for digest, data in value.objects.items()}
-        return reply, {digest: data for digest, data in objects.items() if digest not in self._objects}
+        return reply, {digest: data for value in packed.values() for digest, data in value.objects.items()}
 
     def _load(self, values: dict[str, StoredValue], checkout: Path, reply: Reply) -> None:
         """Write the files, and give the code its variables."""
@@ -159,22 +158,20 @@ class Interpreter:
         self._loaded = {name: loaded for name, loaded in self._loaded.items() if _is_intact(loaded, name)}
         if reply.error is not None:
             return {}
-        # Files come first: an open one has not written its buffer yet.
         _flush_files(variables)
         files = folders.files(checkout)
         deleted += [name for name, stored in before.items() if stored.form == "file" and name not in files]
-        packed = {name: pack(name, data) for name, data in files.items()}
+        packed = {name: pack(name, data, known=self._objects) for name, data in files.items()}
         for name in sorted(variables.keys() - self._loaded.keys()):
             try:
-                packed[name] = _pack(name, variables[name])
+                packed[name] = _pack(name, variables[name], self._objects)
+            except folders.ValueTooLarge:
+                raise
             except Exception as error:  # noqa: BLE001 - a value's own code runs
                 if name in before:
                     reply.notes.append(_text(f"{name} keeps its earlier value. The new one is lost: {_reason(error)}"))
                 elif not displays.is_scaffolding(variables[name]):
                     reply.notes.append(_text(f"{name} is not kept for later calls: {_reason(error)}"))
-        for name, value in packed.items():
-            folders.check_name(name)
-            folders.check_size(name, value.stored.size)
         reply.deleted = deleted
         return {name: value for name, value in packed.items() if value.stored != before.get(name)}
 
@@ -205,14 +202,15 @@ def _fingerprint(value: object) -> pickling.Fingerprint | None:
         return None
 
 
-def _pack(name: str, value: object) -> Packed:
+def _pack(name: str, value: object, known: Collection[str]) -> Packed:
     # Without this check, the codec would store a figure as its picture, and an instance without its class.
     if pickling.fingerprint(value).has_own_classes:
-        return pack_as_pickle(name, value, pickling.Pickler)
-    return pack(name, value, pickling.Pickler)
+        return pack_as_pickle(name, value, pickling.Pickler, known)
+    return pack(name, value, pickling.Pickler, known)
 
 
 def _flush_files(variables: dict[str, Any]) -> None:
+    """Write the buffers of the files that the code has left open."""
     for value in variables.values():
         if isinstance(value, io.IOBase):
             with contextlib.suppress(OSError, ValueError):

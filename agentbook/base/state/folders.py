@@ -23,6 +23,10 @@ _IGNORED = frozenset(
 )
 
 
+class ValueTooLarge(ValueNotJournalable):
+    """A variable or file exceeds `MOST_BYTES`."""
+
+
 def files(folder: str | os.PathLike[str]) -> dict[str, bytes]:
     """Read a small folder, for ``book.start(…, state=files("repo"))``. The run works on a copy.
 
@@ -96,7 +100,7 @@ def check_count(count: int) -> None:
 
 def check_size(name: str, size: int) -> None:
     if size > MOST_BYTES:
-        raise ValueNotJournalable(
+        raise ValueTooLarge(
             f"state[{name!r}]",
             f"it takes at least {size / 2**20:,.0f} MB, and the limit is {MOST_BYTES // 2**20} MB; keep the part that "
             "is needed, or the path of a file that holds it",
