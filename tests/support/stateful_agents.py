@@ -2,6 +2,7 @@
 
 from agentbook import ToolCall, tool
 from agentbook.jetstream.client.shared_objects import SharedObjects
+from agentbook.jetstream.client.streams import PAYLOADS
 from support.planned_agents import gates, log, planned_agent
 
 
@@ -32,3 +33,8 @@ def note_taker(*plan: str, more=(), **options):
 def stored_digests(book) -> set[str]:
     """Return the digests of the objects that the book stores for the states of all its runs."""
     return book.core.service.call(SharedObjects(book.core.connection).digests)
+
+
+def stored_bytes(book) -> int:
+    """Return the size of the book's object store."""
+    return book.core.service.call(book.core.connection.info, PAYLOADS)["state"]["bytes"]

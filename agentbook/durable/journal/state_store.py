@@ -68,8 +68,8 @@ async def fetch(connection: Connection, digest: str) -> bytes:
         data = await SharedObjects(connection).get(digest)
     if data is None:
         raise JournalTruncated(
-            f"A value of a run's state (object {digest}) is missing from the object store or damaged. Only a backup "
-            "can restore it."
+            f"A value of a run's state (object {digest}) is missing from the object store or damaged. Unless the "
+            "run was purged, restore a backup."
         )
     cache.add(digest, data)
     return data

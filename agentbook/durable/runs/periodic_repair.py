@@ -123,7 +123,7 @@ class Reconciler:
         if run.ended or expired:
             half_purged = age > self.settled and await is_half_purged(self.connection, run)
             if half_purged or expired:
-                await purge(self.connection, run.run)
+                await purge(self.connection, run.run, sweep=False)  # `remove_values_without_run` follows
                 self.counts["purged"] += 1
             elif run.status != "purged" and age > self.settled and not await self._is_end_published(run):
                 await ensure(self.connection, Versioned(run, stored.seq))

@@ -124,11 +124,14 @@ async def is_half_purged(connection: Connection, run: RunSnapshot) -> bool:
     return run.status == "purged" and await connection.last(HISTORY, connection.names.history(run.run)) is not None
 
 
-async def purge(connection: Connection, run: str) -> None:
+async def purge(connection: Connection, run: str, *, sweep: bool = True) -> None:
     """Delete an ended run, or the journals of a run whose snapshot is gone. Idempotent, even after a crash.
 
     The id stays reserved for 30 days. If the run made an unsafe call, the id is reserved permanently, because
     re-running the script or cell would repeat that call.
+
+    Args:
+        sweep: False leaves the values of its state to one sweep after many purges, because each reads all ownerships.
 
     Raises:
         RunNotFound: the run does not exist.
@@ -138,6 +141,8 @@ async def purge(connection: Connection, run: str) -> None:
     if root != run and await storage.load(connection, root) is not None:
         raise UsageError(f"Cannot purge {run}: it is a sub-agent of run {root}. Purge {root} instead.")
     await _purge(connection, run)
+    if sweep:
+        await SharedObjects(connection).sweep()
 
 
 async def _mark_purged(connection: Connection, run: str) -> str:
@@ -255,8 +260,9 @@ async def prune(connection: Connection, older_than: timedelta, *, dry_run: bool 
     purged_ids: list[str] = []
     for run in old:
         with storage.unless_unreadable(run):
-            await purge(connection, run)
+            await purge(connection, run, sweep=False)
             purged_ids.append(run)
+    await SharedObjects(connection).sweep()
     return purged_ids
 
 
@@ -287,13 +293,15 @@ async def remove_values_without_run(connection: Connection, now: datetime, stray
             await connection.blobs.remove(name)
             removed += 1
     shared = SharedObjects(connection)
-    for run, at in (await shared.owners()).items():
-        if await is_orphan(f"state of {run}", run, at):
-            await shared.release(run)
+    for run, latest in (await shared.owners()).items():
+        if await is_orphan(f"state of {run}", run, latest.time):
+            await shared.release(run, upto=latest.seq)  # a start with this id may just be repeated
             removed += 1
-    for sweep, at in (await shared.sweeps()).items():
-        if await is_orphan(f"sweep {sweep}", None, at):
+    for sweep, announcement in (await shared.sweeps()).items():
+        if await is_orphan(f"sweep {sweep}", None, announcement.time):
             await shared.finish_sweep(sweep)
+    if await shared.has_unowned():  # also if a purge has crashed, or a stalled worker has stored a value after it
+        await shared.sweep()
     return removed
 
 

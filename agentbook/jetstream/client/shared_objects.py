@@ -2,7 +2,7 @@
 
 A writer records its ownership first, and stores the object afterwards. A sweep announces itself, reads the ownerships
 that precede its announcement, and deletes only messages that precede it too. So a writer that comes later and sees the
-announcement stores its objects again, and one that sees no announcement can rely on the objects that it finds.
+announcement stores older objects again, and one that sees no announcement can rely on the objects that it finds.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Collection
 from agentbook.base.concurrency import for_each
 from agentbook.base.failpoints import failpoint
 from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.refusals import Stored
 from agentbook.jetstream.client.streams import PAYLOADS
 
 AT_ONCE = 16
@@ -45,16 +46,18 @@ class SharedObjects:
         for start in range(0, len(ordered), _DIGESTS_PER_MESSAGE):
             listed = " ".join(ordered[start : start + _DIGESTS_PER_MESSAGE])
             await self._connection.publish_decided(f"{self._uses}.owner.{owner}", listed.encode())
-        is_sweeping = await self._is_sweeping()
+        sweep = await self._connection.last(PAYLOADS, f"{self._uses}.sweep.*", rare=True)
 
         async def store(digest: str) -> None:
-            if is_sweeping or not await self._is_complete(digest):
+            is_at_risk = sweep is not None and await self._precedes(digest, sweep.seq)
+            if is_at_risk or not await self._is_complete(digest):
                 await self._put(digest, await read(digest))
 
         await for_each(ordered, AT_ONCE, store)
 
-    async def _is_sweeping(self) -> bool:
-        return bool(await self._connection.subjects(PAYLOADS, f"{self._uses}.sweep.*"))
+    async def _precedes(self, digest: str, seq: int) -> bool:
+        oldest = await self._connection.next(PAYLOADS, f"{self._objects}.{digest}.>", 1)
+        return oldest is not None and oldest.seq < seq
 
     async def _is_complete(self, digest: str) -> bool:
         chunks = await self._connection.subjects(PAYLOADS, f"{self._objects}.{digest}.>")
@@ -83,17 +86,18 @@ class SharedObjects:
                 return data
         return None
 
-    async def release(self, owner: str) -> None:
-        """End an owner's ownerships, and delete every object that has no owner left. Idempotent, even after a crash."""
-        owned = f"{self._uses}.owner.{owner}"
-        if not (await self._connection.subjects(PAYLOADS, owned) or await self._is_sweeping()):
+    async def release(self, owner: str, *, upto: int | None = None) -> None:
+        """End an owner's ownerships, or only those up to a sequence. The next `sweep` deletes its objects."""
+        await self._connection.purge(PAYLOADS, f"{self._uses}.owner.{owner}", before=0 if upto is None else upto + 1)
+
+    async def sweep(self) -> None:
+        """Delete every object that has no owner. Any number of processes may do so at any time."""
+        unowned = await self.digests()
+        if not unowned:
             return
         announcement = f"{self._uses}.sweep.{secrets.token_hex(8)}"
         started = (await self._connection.publish_decided(announcement, b"")).seq
-        await self._connection.purge(PAYLOADS, owned)
-        unowned = await self.digests()
-        async for stored in self._connection.read(PAYLOADS, f"{self._uses}.>", upto=started):
-            unowned.difference_update(stored.data.decode().split())
+        unowned -= await self._owned(upto=started)
         failpoint("before_sweep")
 
         async def delete(digest: str) -> None:
@@ -102,27 +106,38 @@ class SharedObjects:
         await for_each(unowned, AT_ONCE, delete)
         await self._connection.purge(PAYLOADS, announcement)
 
+    async def has_unowned(self) -> bool:
+        """Return whether a sweep seems to have anything to delete. This writes nothing."""
+        digests = await self.digests()
+        return bool(digests and digests - await self._owned())
+
+    async def _owned(self, upto: int | None = None) -> set[str]:
+        owned: set[str] = set()
+        async for stored in self._connection.read(PAYLOADS, f"{self._uses}.>", upto=upto):
+            owned.update(stored.data.decode().split())
+        return owned
+
     async def digests(self) -> set[str]:
         """Return the digests of all stored objects, including incomplete ones."""
         chunks = await self._connection.subjects(PAYLOADS, f"{self._objects}.>")
         return {subject.split(".")[-3] for subject in chunks}
 
-    async def owners(self) -> dict[str, str]:
-        """Return each owner with the time (RFC 3339, UTC) of its latest ownership."""
-        return await self._times("owner")
+    async def owners(self) -> dict[str, Stored]:
+        """Return each owner with its latest ownership."""
+        return await self._latest("owner")
 
-    async def sweeps(self) -> dict[str, str]:
-        """Return the starting time of each sweep that has not finished, by its name."""
-        return await self._times("sweep")
+    async def sweeps(self) -> dict[str, Stored]:
+        """Return the announcement of each sweep that has not finished, by its name."""
+        return await self._latest("sweep")
 
     async def finish_sweep(self, name: str) -> None:
         """Do the work of a sweep whose process has died."""
-        await self.release(name)  # no owner has this name
+        await self.sweep()
         await self._connection.purge(PAYLOADS, f"{self._uses}.sweep.{name}")
 
-    async def _times(self, kind: str) -> dict[str, str]:
+    async def _latest(self, kind: str) -> dict[str, Stored]:
         messages = self._connection.read(PAYLOADS, f"{self._uses}.{kind}.*")
-        return {stored.subject.rpartition(".")[2]: stored.time async for stored in messages}
+        return {stored.subject.rpartition(".")[2]: stored._replace(data=b"") async for stored in messages}
 
 
 def _place_of(subject: str) -> tuple[int, int]:

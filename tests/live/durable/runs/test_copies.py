@@ -14,6 +14,7 @@ import pytest
 from support.deadlines import DEADLINE
 from support.nats_servers import Cluster
 from support.processes import wait_until
+from support.stateful_agents import note_taker, stored_digests
 from typer.testing import CliRunner
 
 import agentbook
@@ -427,3 +428,20 @@ def test_a_backup_replaces_only_a_backup(book, tmp_path):
     assert orders.read_text() == "order\n42\n"
     for _ in range(2):
         back_up(tmp_path / "shop.zip")
+
+
+def test_a_backup_has_the_variables_and_files_of_its_runs(opened):
+    book = opened("original")
+    run = book.start(
+        note_taker("note a", "mail b", "note c", "recall", approve=True), "go", state={"./big": b"x" * 300_000}
+    )
+    assert run.pending(DEADLINE)
+    command("backup", "book.zip", "--dir", "original")
+    command("restore", "book.zip", "--dir", "restored")
+
+    restored = opened("restored")
+    assert dict(restored.get(run.id).state) == {"./big": b"x" * 300_000, "notes": ["a"]}
+
+    restored.get(run.id).cancel()
+    restored.purge(run.id)
+    assert stored_digests(restored) == set()
