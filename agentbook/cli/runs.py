@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from contextlib import nullcontext
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Literal
@@ -206,6 +207,7 @@ def fork(
     book: Book,
     run: Annotated[str, typer.Argument(metavar="RUN", help="A run id, or the file of an exported run.")],
     code: Annotated[str | None, typer.Option(help="Run the fork here with this code: FILE.py[:NAME].")] = None,
+    trusted: Annotated[bool, typer.Option("--trusted", help="Load a file's pickles and modules.")] = False,
     *,
     options: TypedFork,
 ) -> None:
@@ -217,7 +219,7 @@ def fork(
         original = load(run)
         name = original.info.type
     definition = one_definition(code, name) if code else code
-    change = options.change(definition)
+    change = replace(options.change(definition), trusted=trusted)
     result = book.core.service.call(forking.fork, book.core, original, change, elsewhere=True)
     say(result.text)
     if code is not None:

@@ -87,7 +87,8 @@ def check_name(name: object) -> None:
 
 
 def _is_plain_segment(segment: str) -> bool:
-    if segment.lower() in _IGNORED or not segment.strip(". "):
+    on_windows = segment.lower().partition(":")[0].rstrip(". ")
+    if on_windows in _IGNORED or on_windows == "git~1" or not segment.strip(". "):
         return False  # a tool that runs git would execute what a ``.git`` folder says
     return "\\" not in segment and not PureWindowsPath(segment).drive
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, cast
 
 from pydantic import JsonValue
 
 from agentbook import views
-from agentbook.agents.authoring import Handler, Runnable
+from agentbook.agents.authoring import BaseAgent, Handler, Runnable
 from agentbook.agents.worker import originals
 from agentbook.agents.worker.forks import NO_VALUE, ForkChange, fork_id, fork_of_nothing
 from agentbook.agents.worker.originals import Original
@@ -15,6 +16,8 @@ from agentbook.agents.worker.who_executes_a_run import Started
 from agentbook.base import codec
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import check_run_id, new_run_id, root_of
+from agentbook.base.state import folders
+from agentbook.base.state.values import StoredValue
 from agentbook.book.commands.operations import Result
 from agentbook.book.initial_state import InitialState
 from agentbook.book.reading.export import LoadedRun, loaded, read_tree
@@ -34,6 +37,8 @@ from agentbook.durable.runs.snapshots import Fork, Origin, RunSnapshot, StepSnap
 from agentbook.durable.runs.timers import now_of
 from agentbook.history.calls import Call
 from agentbook.history.run_history import History, call_tree
+
+_MODULE_SUFFIXES = (".py", ".pyw", ".pyc", ".so", ".pyd")
 
 
 async def fork(
@@ -202,7 +207,7 @@ class _NewFork:
         """Create the fork and return True, or attach to it. An existing fork keeps the calls that it has."""
         existing = await storage.load(self._core.connection, first.run)
         if existing is None:
-            await self._keep_state(first.run, frozen)
+            await self._keep_state(first.run, frozen, started)
             data = frozen.model_dump_json(exclude_defaults=True).encode()
             blob = await store_value(self._core.connection, first.run, data, f"the calls of run {fork.of}")
             fork = fork.model_copy(update={"calls": {"$blob": blob}})
@@ -216,7 +221,7 @@ class _NewFork:
             idempotent_start.attachable(existing.snapshot, first)
         return existing is None
 
-    async def _keep_state(self, run: str, frozen: Original) -> None:
+    async def _keep_state(self, run: str, frozen: Original, started: Started | None) -> None:
         """Let the fork own the variables and files that it may copy, so that its original may be purged."""
         connection = self._core.connection
         initial_state = self._was.initial_state
@@ -225,13 +230,26 @@ class _NewFork:
         if self._is_file:
             read = self._read_from_file
             initial = state_store.values_of(await read(initial_state)) if initial_state else {}
-            if not self._change.trusted and any(value.form == "pickle" for value in (*values, *initial.values())):
-                raise UsageError(
-                    f"The state of run {self._was.run} has pickles, and a fork would run their code without showing "
-                    "it. If you trust the file's author, pass trusted=True."
-                )
+            for changes in (initial, *(call.changed or {} for call in frozen.calls)):
+                self._check_from_file(changes, started)
         await state_store.keep_initial(connection, run, initial_state, read)
         await state_store.keep(connection, run, values, read)
+
+    def _check_from_file(self, values: Mapping[str, StoredValue | None], started: Started | None) -> None:
+        """Refuse a file's invalid names, and its code that the Python tool would load without showing it."""
+        may_run_python = started is None or (isinstance(started.what, BaseAgent) and started.what.pickler is not None)
+        for name, value in values.items():
+            folders.check_name(name)
+            if value is None or self._change.trusted:
+                continue
+            # A module in the working directory takes the place of a library with its name.
+            is_module = name.startswith(folders.FILE) and name.lower().endswith(_MODULE_SUFFIXES)
+            if value.form == "pickle" or (is_module and may_run_python):
+                raise UsageError(
+                    f"The state of run {self._was.run} has pickles or modules, such as {name!r}, and a fork would run "
+                    "their code without showing it. If you trust the file's author, pass trusted=True (in a shell, "
+                    "--trusted)."
+                )
 
     async def _read_from_file(self, digest: str) -> bytes:
         return self._original.state_object(digest)

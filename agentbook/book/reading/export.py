@@ -107,17 +107,30 @@ async def _read_whole(connection: Connection, run: str) -> Whole:
     return Whole(await storage.with_input(connection, snapshot), records, blobs)
 
 
+async def read_tree_with_state(connection: Connection, run: str) -> list[Whole]:
+    """Like `read_tree`, and add the objects of every state of the tree to the root's `blobs`."""
+    tree = await read_tree(connection, run)
+    blobs = tree[0].blobs
+    for listing in _listings(tree):
+        blobs[listing] = await state_store.fetch(connection, listing)
+    blobs |= await state_store.fetch_values(connection, _stored_values(tree, blobs.__getitem__))
+    return tree
+
+
+def _listings(tree: Iterable[Whole]) -> set[str]:
+    return {run.snapshot.initial_state for run in tree if run.snapshot.initial_state is not None}
+
+
+def _stored_values(tree: Sequence[Whole], read: Callable[[str], bytes]) -> list[StoredValue]:
+    values = list(stored_values_in(record for run in tree for record in run.records))
+    for listing in sorted(_listings(tree)):
+        values += state_store.values_of(read(listing)).values()
+    return values
+
+
 async def exported(connection: Connection, run: str) -> bytes:
     """Return the content of a file for `load`."""
-    tree = await read_tree(connection, run)
-    root = tree[0]
-    initial_state = root.snapshot.initial_state
-    if initial_state is not None:
-        root.blobs[initial_state] = await state_store.fetch(connection, initial_state)
-    initial = await state_store.initial_values(connection, initial_state)
-    values = [*initial.values(), *stored_values_in(record for whole in tree for record in whole.records)]
-    root.blobs.update(await state_store.fetch_values(connection, values))
-    return await asyncio.to_thread(_as_lines, tree)
+    return await asyncio.to_thread(_as_lines, await read_tree_with_state(connection, run))
 
 
 def _as_lines(tree: Iterable[Whole]) -> bytes:
@@ -358,7 +371,7 @@ class LoadedRun(Readable):
         return {} if listing is None else state_store.values_of(self.state_object(listing))
 
     def _recorded_state(self, values: Values) -> RecordedState:
-        return RecordedState(values, self._objects_of, is_trusted=False)
+        return RecordedState(values, self.state_objects, is_trusted=False)
 
     def state_object(self, digest: str) -> bytes:
         """Return a serialized part of the run's state. Raises `JournalError` if the file lacks it."""
@@ -366,7 +379,8 @@ class LoadedRun(Readable):
             raise JournalError(f"The file of run {self.id} is truncated: it lacks a value of the run's state.")
         return self._blobs[digest]
 
-    def _objects_of(self, values: Iterable[StoredValue]) -> Objects:
+    def state_objects(self, values: Iterable[StoredValue]) -> Objects:
+        """Return all objects of some values. Raises `JournalError` if one is missing or malformed."""
         objects: dict[str, bytes] = {}
         for value in values:
             root = objects[value.sha256] = self.state_object(value.sha256)
@@ -422,7 +436,10 @@ def load(path: str | Path) -> LoadedRun:
             missing |= set(references(record)) - set(run.blobs)
     if missing:
         raise JournalError(f"{path} is truncated: it lacks {len(missing)} large values.")
-    return loaded(runs)
+    root = loaded(runs)
+    # Otherwise a file could name an object that it lacks, and a fork would get that from another run of the book.
+    root.state_objects(_stored_values(runs, root.state_object))
+    return root
 
 
 def loaded(tree: Sequence[Whole]) -> LoadedRun:
