@@ -24,8 +24,10 @@ from agentbook.base.failpoints import Reached
 from agentbook.base.wrappers import ForeignAgent
 from agentbook.book import Book, Run
 from agentbook.book.commands import operations
+from agentbook.book.initial_state import InitialState
+from agentbook.book.reading.export import loaded, read_tree_with_state
 from agentbook.book.reading.outcome import until_done_or_asking
-from agentbook.book.run import as_loaded, execute
+from agentbook.book.run import execute
 from agentbook.book.starting import check_startable
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import fork, send_json
@@ -67,6 +69,7 @@ def explore(
     input: object = None,  # noqa: A002 - the standard term
     *,
     check: Callable[[Trial], object],
+    state: Mapping[str, object] | None = None,
     reset: Callable[[], object] | None = None,
     stand_ins: Mapping[str, object] | None = None,
     live: Iterable[str] | bool = (),
@@ -87,6 +90,7 @@ def explore(
         what: The agent or workflow.
         input: The input of each run.
         check: The invariant. It receives each `Trial`, and fails by raising or by returning a false value except None.
+        state: The variables and files that each run starts with, as in `Book.start`.
         reset: Called before each run, to clear the effects of the previous one.
         stand_ins: Replacements by the name of a tool or step: a function with the same parameters, or a value to
             return. The declaration (`replay`, approval) stays. ``NAME.reconcile`` and ``NAME.undo`` replace a
@@ -113,7 +117,7 @@ def explore(
     what = check_startable(what)
     _ = what.code  # fingerprint it here, where cell sources are available
     allowed = live if isinstance(live, bool) else frozenset(_names(live))
-    job = Job(what, input, dict(stand_ins or {}), allowed, current_answering().set_up)
+    job = Job(what, input, InitialState.of(what, state), dict(stand_ins or {}), allowed, current_answering().set_up)
     both = [name for name in job.stand_ins if job.allows(name)]
     if both:
         raise ConfigError(f"{both[0]} has a stand-in and is also live. List in live= only what may run for real.")
@@ -254,8 +258,9 @@ class Explorer:
             if worker is not first and not problem:
                 self._finish(run, worker)
         executed = CallCounts(name for (name,) in self.logged(run_id, "executed"))
-        loaded = as_loaded(run)  # the book is deleted afterwards
-        trial = Trial(fault, reached, executed, loaded.status, loaded, run.timeline)
+        core = self.book.core
+        whole = loaded(core.service.call(read_tree_with_state, core.connection, run_id))  # the book is deleted later
+        trial = Trial(fault, reached, executed, whole.status, whole, run.timeline)
         return replace(trial, problem=self._violation(trial) or problem)
 
     def logged(self, run_id: str, kind: str) -> list[list[Any]]:

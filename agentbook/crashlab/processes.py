@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 import weakref
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -35,6 +35,7 @@ from agentbook.base.wrappers import ForeignAgent
 from agentbook.book import Book, Run, current
 from agentbook.book import open as open_book
 from agentbook.book.commands import operations
+from agentbook.book.initial_state import InitialState
 from agentbook.book.run import execute
 from agentbook.book.runtime.notebook_origin import here
 from agentbook.book.starting import check_startable
@@ -204,6 +205,7 @@ def holder(
     fault: Fault | str | None = None,
     start: str | None = None,
     input: object = None,  # noqa: A002 - the standard term
+    state: Mapping[str, object] | InitialState | None = None,
     conversation: bool = False,
     as_try: Try | None = None,
     environment: dict[str, str] | None = None,
@@ -220,6 +222,7 @@ def holder(
         fault: The fault to inject. A string such as ``after_intent:refund`` kills the child at that failpoint.
         start: If set, the child starts a run of the first item in `serves` with this id.
         input: The input of that run. It must be JSON-serializable.
+        state: The variables and files that it starts with, as in `Book.start`.
         conversation: Whether that run waits for follow-ups.
         as_try: Set by ``%crash``, if that run is a try of a cell.
         environment: Additional environment variables for the child.
@@ -256,6 +259,7 @@ def holder(
         "effects": None if effects is None else str(effects.absolute()),
         "start": start,
         "input": input,
+        "state": None if state is None else pickled(state, "state="),
         "conversation": conversation,
         "as_try": None if as_try is None else as_try.model_dump(),
         "origin": None if origin is None else origin.model_dump(),

@@ -105,5 +105,12 @@ class CellAgent:
             if opening.origin.starter:
                 book.core.run_of_cell[opening.origin.starter] = run_id
             return laboratory.start(
-                book, agent, opening.content, run_id, fault, conversation=conversation, as_try=as_try
+                book,
+                agent,
+                opening.content,
+                run_id,
+                fault,
+                conversation=conversation,
+                as_try=as_try,
+                state=self.code.initial,
             )

@@ -18,6 +18,7 @@ from agentbook.base.errors import AgentbookError, RunNotFound, UsageError
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run
 from agentbook.book.commands import operations
+from agentbook.book.initial_state import InitialState
 from agentbook.book.run import execute
 from agentbook.book.runtime.notebook_origin import acting_for
 from agentbook.crashlab import Fault, HolderProcess, failpoints, holder
@@ -56,8 +57,11 @@ class Laboratory:
         *,
         conversation: bool,
         as_try: Try | None,
+        state: InitialState,
     ) -> Run:
         """Start or resume a run in a child process that has a fault installed.
+
+        The child gets this kernel's `state`: its own copy of a value could have another digest, which is an edit.
 
         Raises:
             AgentbookError: The child did not take the run. The message includes its last error.
@@ -68,7 +72,14 @@ class Laboratory:
         book.core.service.call(_release, book, run_id, agent.name)
         previous_owner = _owner(book, run_id)
         child = holder(
-            agent, engine=False, fault=fault, start=run_id, input=run_input, conversation=conversation, as_try=as_try
+            agent,
+            engine=False,
+            fault=fault,
+            start=run_id,
+            input=run_input,
+            conversation=conversation,
+            as_try=as_try,
+            state=None if state.digest is None else state,
         )
         _await_owner(Run(book, run_id), child, previous_owner)
         self._children[run_id] = child

@@ -663,12 +663,12 @@ class CrashMagics(AgentbookMagics):
 
     def _explore(self, line: str) -> Exploration:
         usage = "AGENT [INPUT] [--reset FUNCTION] [--stand-ins DICT] [--answer FUNCTION] [--live NAMES] [--at FAULTS]"
-        arguments = Arguments("%crash explore", f"{usage} [-o NAME]")
+        arguments = Arguments("%crash explore", f"{usage} [--state DICT] [-o NAME]")
         arguments.add_argument("--check", metavar="FUNCTION", required=True)
         args = arguments.read(line)
         variables = self.user_namespace
         options: dict[str, Any] = {}
-        for option in ("check", "reset", "stand_ins", "answer"):
+        for option in ("check", "reset", "stand_ins", "answer", "state"):
             name = getattr(args, option)
             if not name:
                 continue

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from agents import planted_bugs
 from agents.planted_bugs import BUGS, clerk, payments, plain, transfer
+from support.stateful_agents import note_taker
 from support.tiers import EXHAUSTIVE
 
 from agentbook import Failure, crashlab, happened, workflow
@@ -114,3 +115,14 @@ def test_a_tool_of_another_library_takes_a_stand_in():
     )
     assert result, str(result)
     assert ("fake" in result.trials[1].run.output(), payments()) == (True, [])
+
+
+def test_each_trial_starts_with_the_state_and_its_check_can_read_it():
+    def noted_once(trial):
+        return trial.run.state["notes"] == ["start", "a"]
+
+    options = {"state": {"notes": ["start"]}, "stand_ins": {"mail": "sent"}, "at": "inside_tool:note"}
+    result = crashlab.explore(note_taker("note a"), "go", check=noted_once, **options)
+
+    assert result, str(result)
+    assert [trial.executed["note"] for trial in result.trials] == [1, 2, 2]

@@ -155,3 +155,27 @@ def test_crash_run_rejects_a_misspelled_tool_before_it_starts(kernel):
     code = f"problem = ''\ntry:\n    %crash {line}\nexcept Exception as error:\n    problem = str(error)"
     output(kernel.execute(code))
     assert "Agent holder has no tool 'pya'" in kernel.value("problem")
+
+
+ANALYST = """
+import agentbook
+
+class Scale:
+    def __init__(self):
+        self.apply, self.units = lambda price: 2 * price, {"cm", "mm", "km", "m"}
+
+code = ToolCall("python", {"code": "prices = list(map(scale.apply, prices))"})
+python = agentbook.python_tool(prices=[3, 4], scale=Scale(), approve=False)
+analyst = Agent("analyst", model=ScriptedModel([code, "done"]), tools=[python])
+"""
+
+
+def test_a_crashed_child_has_started_the_run_with_the_kernels_values(kernel):
+    output(kernel.execute(ANALYST))
+    output(kernel.execute("%crash inside_tool:python"))
+    cell = "%%turn analyst --run doubled --wait\nDouble them."
+    assert "was killed (SIGKILL) at inside_tool of python" in output(kernel.execute(cell))
+
+    assert kernel.execute(cell).answer == "done"
+
+    assert kernel.value("book.last_run, book.get('doubled').state['prices']") == "('doubled', [6, 8])"
