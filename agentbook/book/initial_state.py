@@ -41,10 +41,7 @@ class InitialState:
         if state is not None and not isinstance(state, Mapping):  # pyright: ignore[reportUnnecessaryIsInstance] - user code
             raise ConfigError(f"Invalid state={state!r:.80}: expected a dict of names and values.")
         if not isinstance(what, BaseAgent) or isinstance(what, RemoteAgent):
-            if state:
-                raise ConfigError(
-                    "state= needs an agent that is defined in Python. Pass a workflow or a handler its values as input."
-                )
+            refuse_state(state)
             return cls({})
         values = {**what.initial_values, **(state or {})}
         for name in values:
@@ -101,6 +98,14 @@ class InitialState:
         if run.initial_state == self.digest or run.status == "purged":
             return []
         return list(changes_between(await state_store.initial_values(connection, run.initial_state), self.values))
+
+
+def refuse_state(state: Mapping[str, object] | None) -> None:
+    """Raise `ConfigError` if there are values for a run that cannot have a state."""
+    if state is not None and len(state):
+        raise ConfigError(
+            "state= needs an agent that is defined in Python. Pass a workflow or a handler its values as input."
+        )
 
 
 def _part(name: str) -> str:

@@ -23,6 +23,7 @@ from agentbook.base.failpoints import substituted
 from agentbook.base.ids import check_name
 from agentbook.base.state.values import Pickler, StoredValue
 from agentbook.durable.calls.call_policy import OPTIONS, TOOL, Approve, CallPolicy, Reconcile, refusing_other_options
+from agentbook.durable.calls.call_state import StateScope
 from agentbook.durable.calls.effect_naming import Effect, Once, check_once, effect_of
 from agentbook.durable.calls.named.step_functions import call as call_function
 from agentbook.durable.calls.named.step_functions import (
@@ -236,6 +237,11 @@ class Tool(DeclaredTool, Generic[P, R]):
         """Call the function without journaling it. Raise ConfigError if that would bypass a safeguard."""
         if self.policy.once is not None:
             raise self._unchecked_key()
+        if self.policy.state and StateScope.innermost() is None:
+            raise ConfigError(
+                f"Tool {self.name} was not started: a direct call has no run, and so no variables and files. Give the "
+                "tool to an Agent, or call it in another tool that declares the state."
+            )
         if self.policy.approve is not False and Scope.innermost() is not None and not self._is_approved():
             raise ConfigError(
                 f"Tool {self.name} was not started: a direct call cannot ask for its approval. Give the tool itself to "

@@ -85,6 +85,11 @@ class ScratchBook:
         del stream
         return len(self._messages(subject))
 
+    async def subjects(self, stream: str, subject: str) -> dict[str, int]:
+        """Find no shared object, so that one that is needed is stored in memory."""
+        del stream, subject
+        return {}
+
     def _messages(self, subject: str) -> list[Stored]:
         written = [stored for stored in self._written if stored.subject == subject]
         return [*self._copied.get(subject, ()), *written]

@@ -24,6 +24,7 @@ from agentbook.base import codec
 from agentbook.base.codec.changed_classes import classes_in
 from agentbook.base.errors import ConfigError, MissingExtra, OperationRejected, ValueNotJournalable
 from agentbook.base.ids import row_of, text_token
+from agentbook.book.initial_state import refuse_state
 from agentbook.book.tries import CurrentCode
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.runs.snapshots import BATCH_LABEL, CODE_LABEL, Fork, RunSnapshot, Try
@@ -234,6 +235,7 @@ class Batch(Results):
         per_minute: float | None,
         keep_old: bool,
         append: bool,
+        state: Mapping[str, object] | None = None,
         parts: Mapping[str, object] | None = None,
         fork: Fork | None = None,
     ) -> None:
@@ -254,9 +256,10 @@ class Batch(Results):
         self.fork = fork
         self.code: CurrentCode | None = None
         if isinstance(what, BaseAgent) and not isinstance(what, RemoteAgent):
-            self.code = CurrentCode.of(what)
+            self.code = CurrentCode.of(what, state)
             self.provenance = self.code.provenance
         else:
+            refuse_state(state)
             self.provenance = provenance_of(what, entries=True, **(parts or {}))
         # A try holds its own provenance.
         self.labels = {BATCH_LABEL: name, CODE_LABEL: "try" if self.code else self.provenance.stored}

@@ -33,6 +33,11 @@ Once = Callable[..., Awaitable[Any]]
 
 _NO_SPANS = "book.evaluate() has no spans. Read the calls with book.get(ctx.attributes['run']).calls()."
 
+_HOW_TO_ALLOW = (
+    "\nAn evaluation approves nothing. To run a tool, declare it with approve=False, as in python_tool(approve=False), "
+    "and name it in live= if it has effects. To replace it, name it in pretend=."
+)
+
 _row: ContextVar[BatchRow] = ContextVar("row")
 
 
@@ -140,9 +145,10 @@ def _context_of_row(ctx: EvaluatorContext[Any, Any, Any], row: BatchRow) -> Eval
 def _warn_of_failures(batch: Batch, report: EvaluationReport[Any, Any, Any]) -> None:
     if report.failures:
         cause = report.failures[0].error_message.removeprefix("CaseNotCompleted: ").partition("\n")[0]
+        is_held = cause.startswith("wanted ") and not cause.startswith("wanted to ask")
         warn(
             f"The averages omit {len(report.failures)} of {len(batch.rows)} cases, which failed. See report.failures. "
-            f"The first: {cause:.200}"
+            f"The first: {cause:.200}{_HOW_TO_ALLOW if is_held else ''}"
         )
     unjudged = [case for case in report.cases if case.evaluator_failures]
     if unjudged:

@@ -19,7 +19,7 @@ from agentbook.base import codec
 from agentbook.base.errors import ConfigError, NotRecorded, OutcomeUnknown, ToolError
 from agentbook.book.recordings.exchanges import Exchange, add, read
 from agentbook.book.recordings.recorded_model import RecordedModel, Replies
-from agentbook.durable.calls.gate import Halt, NewCall, NewToolCall, Use
+from agentbook.durable.calls.gate import Halt, NewCall, NewStep, NewToolCall, Use
 from agentbook.models import Model, ModelReply, ModelRequest, ScriptedModel
 from agentbook.models.model import (
     FORCED,
@@ -46,7 +46,7 @@ def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: I
         recorded: If True, replay the file and call no model. ``AGENTBOOK_MODELS=recorded`` forces this, for tests and
             CI.
         tools: The names of agent tools whose results or errors are also replayed. These tools do not run, ask questions
-            or get compensated. All other tools run as usual.
+            or get compensated. All other tools run as usual. A tool that uses the run's state must run.
 
     Raises:
         ConfigError: The recording does not exist or has no such tool, or ``AGENTBOOK_MODELS`` is invalid.
@@ -123,6 +123,13 @@ def _recorded_result(replies: Replies, tools: frozenset[str], call: NewCall) -> 
     origin = call.origin
     if call.name not in tools or not isinstance(origin, ToolOrigin):
         return None
+    if _uses_state(call):
+        return Halt(
+            ConfigError(
+                f"Tool {call.name} uses the run's variables and files, whose changes a recording does not have. "
+                "Remove it from agentbook.record(tools=…), so that it runs."
+            )
+        )
     if isinstance(call, NewToolCall) and call.approval is not None:
         return None  # a call that needs approval passes the gate again once it is approved
     try:
@@ -136,6 +143,12 @@ def _recorded_result(replies: Replies, tools: frozenset[str], call: NewCall) -> 
         return Use(error=OutcomeUnknown(result.interrupted.cause), source=_SOURCE)
     with codec.untrusted():
         return Use(codec.decode(cast("JsonValue", result.output)), source=_SOURCE)
+
+
+def _uses_state(call: NewCall) -> bool:
+    if isinstance(call, NewStep) and call.role is not None:
+        return call.role.starts_from is not None
+    return call.starts_from is not None
 
 
 class _FromRecording:

@@ -128,8 +128,9 @@ class StateScope(Scope):
         # A replay skips a step inside the tool, and with it any change that the step has made.
         if scope is None or scope._output is None or scope._output is not CallOutput.current():
             raise NoState(
-                "call.state exists only in a running tool that declares it, and not in a step inside that tool. "
-                "Declare @tool(state_only=True) if it has no other effect, and otherwise @tool(replay=…, state=True)."
+                "call.state exists only in a running tool that declares it, and not in its steps, compensation or "
+                "reconciler. Declare @tool(state_only=True) if it has no other effect, and otherwise "
+                "@tool(replay=…, state=True)."
             )
         return scope
 

@@ -408,7 +408,7 @@ def tool_arguments(call: StepCall, tool: DeclaredTool) -> dict[str, object]:
 
 
 def refuse_guarded_compensation(undo: object) -> None:
-    """Raise ConfigError for a tool with a key or an approval, which would otherwise be refused in a rollback."""
+    """Raise ConfigError for a tool with a key, a state or an approval, which a rollback would refuse."""
     tool = tool_of(undo)
     if tool is None:
         return
@@ -417,6 +417,11 @@ def refuse_guarded_compensation(undo: object) -> None:
         raise ConfigError(
             f"Tool {name} has an effect key, so it cannot be a compensation, which may run twice. Pass "
             f"{name}.function, and make it idempotent."
+        )
+    if tool.policy.state:
+        raise ConfigError(
+            f"Tool {name} uses the run's variables and files, so it cannot be a compensation, which has none. Pass a "
+            "function that takes what it needs from the call's arguments and `result`."
         )
     if tool.policy.approve is not False:
         raise ConfigError(
