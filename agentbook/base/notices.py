@@ -160,6 +160,9 @@ def is_notice(text: str) -> bool:
 
 NOT_EXECUTED = "it may repeat another call"
 NOT_STORED = "its result cannot be stored"
+UNCHANGED = "No variable or file was changed."
+"""Ends the error of a call that uses the run's state."""
+
 RETURNED_BUT = "it returned, but "
 
 

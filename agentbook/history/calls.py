@@ -20,6 +20,7 @@ from agentbook.durable.journal.records import (
     Record,
     Replay,
     Resolution,
+    Role,
     StepValue,
     ToolIntent,
     ToolResult,
@@ -337,12 +338,18 @@ class Call:
     @property
     def uses_state(self) -> bool:
         """True if the call's tool or sub-agent has the run's variables and files."""
-        for event in self.events:
-            record = event.record
-            declared = record if isinstance(record, ToolIntent) else getattr(record, "role", None)
-            if declared is not None and declared.starts_from is not None:
-                return True
-        return False
+        declared = self._declaration()
+        return declared is not None and declared.starts_from is not None
+
+    @property
+    def runs_code(self) -> bool:
+        """True if the call's tool executes code that the model has written."""
+        declared = self._declaration()
+        return declared is not None and declared.runs_code
+
+    def _declaration(self) -> ToolIntent | Role | None:
+        record = self.start.record if self.start else None
+        return record if isinstance(record, ToolIntent) else getattr(record, "role", None)
 
     @property
     def error(self) -> ErrorInfo | None:

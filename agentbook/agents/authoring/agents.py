@@ -172,6 +172,7 @@ class BaseAgent(Declared):
             entry.policy.read_only,
             has_approval=bool(entry.policy.approve),
             uses_state=entry.policy.state,
+            runs_code=entry.runs_code,
         )
 
 

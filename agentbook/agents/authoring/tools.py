@@ -70,10 +70,13 @@ class Tool(DeclaredTool, Generic[P, R]):
         schema: The JSON Schema of the arguments.
         function: The undecorated function.
         policy: The options that say how a call is executed. They apply on every route, also in a step.
+        runs_code: True if the tool runs code that the model has written. Its approval may then hold for the rest of
+            the run, and an interrupted call asks again.
     """
 
     function: Callable[P, R]
     compensation: Compensation | None
+    runs_code = False
 
     @property
     def initial_values(self) -> Mapping[str, object]:
@@ -294,6 +297,7 @@ class Tool(DeclaredTool, Generic[P, R]):
             function=function_name(self.function),
             parameters=self.schema,
             effect=None if policy.once is None else self.effect,
+            runs_code=self.runs_code,
         )
 
     async def _run_contained(self, call: ToolCall) -> object:

@@ -17,6 +17,7 @@ from agentbook.base.optional_libraries import loaded_class
 
 BACKEND = f"module://{__package__}.matplotlib_backend"
 
+_FIGURE = "(The user sees a figure.)"
 _ROWS = 100
 _MOST_SHOWN = 21
 """One more than a call keeps, so that the call says that it has left some out."""
@@ -32,6 +33,9 @@ _TABLES = (
 shown: list[JsonValue] = []
 """The serialized values of the running call."""
 
+captions: list[tuple[str, str]] = []
+"""Its `Reply.captions`."""
+
 
 def display(*values: object) -> None:
     """Print values, and show the user those that are tables, figures or images."""
@@ -44,14 +48,15 @@ def display(*values: object) -> None:
 def present(value: Any) -> str:
     """Show a value to the user if it is a table, a figure or an image. Return the text for the model."""
     if any(isinstance(value, loaded_class(*table)) for table in _TABLES):
-        _show(value.head(_ROWS) if hasattr(value, "head") else value.slice(0, _ROWS))
-    elif isinstance(value, loaded_class("PIL.Image", "Image")):
-        _show(value)
-        return "(The user sees an image.)"
-    elif isinstance(value, (loaded_class("matplotlib.figure", "Figure"), loaded_class("matplotlib.axes", "Axes"))):
+        head = value.head(_ROWS) if hasattr(value, "head") else value.slice(0, _ROWS)
+        caption = f"(The table has {len(value):,} rows. The first {_ROWS} are recorded.)" if len(value) > _ROWS else ""
+        return _show(head, repr(value), caption)
+    if isinstance(value, loaded_class("PIL.Image", "Image")):
+        return _show(value, "(The user sees an image.)")
+    if isinstance(value, (loaded_class("matplotlib.figure", "Figure"), loaded_class("matplotlib.axes", "Axes"))):
         _show_figure(value.figure.figure)
         return ""
-    elif _is_part_of_figure(value):
+    if _is_part_of_figure(value):
         return ""
     return repr(value)
 
@@ -75,13 +80,17 @@ def _show_figure(figure: Any) -> None:
     picture = codec.encode(figure)
     if picture not in shown:
         shown.append(picture)
-        print("(The user sees a figure.)")  # noqa: T201
+        captions.append((_FIGURE, ""))
+        print(_FIGURE)  # noqa: T201
 
 
-def _show(value: object) -> None:
+def _show(value: object, text: str, caption: str = "") -> str:
+    """Show a value to the user, and return its `text` for the model."""
     if len(shown) < _MOST_SHOWN:
         with contextlib.suppress(ValueNotJournalable):  # such as a column of functions; the user still has its text
             shown.append(codec.encode(value))
+            captions.append((text, caption))
+    return text
 
 
 def is_scaffolding(value: object) -> bool:

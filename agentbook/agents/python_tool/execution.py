@@ -12,9 +12,10 @@ from agentbook.agents.python_tool.processes import Launch, Pool, Process, in_thr
 from agentbook.base import codec
 from agentbook.base.errors import ToolError
 from agentbook.base.ids import root_of
+from agentbook.base.notices import UNCHANGED
 from agentbook.base.state.values import Packed, StoredValue
 from agentbook.durable.calls.call_output import CallOutput
-from agentbook.durable.calls.call_state import UNCHANGED, StateScope
+from agentbook.durable.calls.call_state import StateScope
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.redaction import Redactor
 
@@ -39,13 +40,13 @@ async def execute(code: str, seconds: float | None) -> str:
     scope = StateScope.current()
     redactor = scope.writer.redactor
     printed, reply, packed = await _outcome(scope, code, seconds)
-    output = CallOutput.current()
-    if output is not None and printed:
-        output.write(_shortened(printed, _RESULT_CHARACTERS, redactor))
     ToolCall.show(*map(codec.Encoded, reply.shown))
     notes = [f"[{_shortened(note, _NOTE_CHARACTERS, redactor)}]" for note in reply.notes[:_MOST_NAMED]]
     if len(reply.notes) > _MOST_NAMED:
         notes.append(f"[The same goes for {len(reply.notes) - _MOST_NAMED} more variables.]")
+    output = CallOutput.current()
+    if output is not None:
+        output.write(_shortened(_for_the_user(printed, reply, notes), _RESULT_CHARACTERS, redactor))
     if reply.error is not None:
         kind, trace = reply.error
         texts = [_shortened(text, _ERROR_CHARACTERS, redactor).rstrip() for text in (printed, trace)]
@@ -57,6 +58,19 @@ async def execute(code: str, seconds: float | None) -> str:
     texts = [_shortened(text, _RESULT_CHARACTERS, redactor).rstrip() for text in (printed, reply.value)]
     summary = _summary(scope.values, packed, deleted)
     return "\n".join(filter(None, [*texts, summary, *notes])) or "[No output.]"
+
+
+def _for_the_user(printed: str, reply: Reply, notes: list[str]) -> str:
+    """Return the prints, the last value and the notes, without the texts of what the user sees as tables or images."""
+    text = printed
+    if reply.error is None:
+        for line in filter(None, [reply.value, *notes]):
+            if text and not text.endswith("\n"):
+                text += "\n"
+            text += f"{line}\n"
+    for for_model, caption in reply.captions:
+        text = text.replace(f"{for_model}\n", caption and f"{caption}\n", 1)
+    return text
 
 
 async def _outcome(scope: StateScope, code: str, seconds: float | None) -> tuple[str, Reply, dict[str, Packed]]:

@@ -131,6 +131,7 @@ class Interpreter:
         process = os.getpid()
         tree = None
         displays.shown.clear()
+        displays.captions.clear()
         try:
             with _as_main():
                 linecache.cache[CODE] = (len(code), None, code.splitlines(keepends=True), CODE)
@@ -147,6 +148,7 @@ class Interpreter:
             os._exit(0)  # the code has forked, and only one process may answer
         send(self._replies, Phase(type="finished"))
         reply.shown = list(displays.shown)
+        reply.captions = [(_text(text), caption) for text, caption in displays.captions]
         if tree is not None:
             _note_submodules(tree)
             reply.is_reusable = not leftovers.patches_a_library(tree, _variables)

@@ -63,6 +63,7 @@ class Reply(BaseModel):
         value: the `repr` of the last expression.
         error: the name of the exception and its traceback. If it is set, nothing has changed.
         shown: serialized values for the user.
+        captions: the texts that the model gets for those values, each with what the user reads in its place.
         notes: what the model should know about values that could not be loaded or kept.
         is_reusable: False if the code has left something in the process that a new one would not have.
     """
@@ -71,6 +72,7 @@ class Reply(BaseModel):
     value: str = ""
     error: tuple[str, str] | None = None
     shown: list[JsonValue] = []
+    captions: list[tuple[str, str]] = []
     packed: dict[str, StoredValue] = {}
     deleted: list[str] = []
     notes: list[str] = []

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from agentbook.base.errors import OutcomeUnknown, UsageError, ValueNotJournalable
-from agentbook.base.notices import RETURNED_BUT
+from agentbook.base.notices import RETURNED_BUT, UNCHANGED
 from agentbook.base.state import folders
 from agentbook.base.state.values import Objects, Packed, pack, unpack
 from agentbook.durable.calls.call_output import CallOutput
@@ -19,8 +19,6 @@ from agentbook.durable.journal import state_store
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import Changes
 from agentbook.durable.journal.state_fold import Values, changes_between
-
-UNCHANGED = "No variable or file was changed."
 
 
 class CallState(MutableMapping[str, Any]):

@@ -265,6 +265,7 @@ class PreparedCall:
         function: the name of the tool's function, if known.
         parameters: the JSON Schema of the input, if `run` takes all its arguments from the call that it receives.
         effect: applies the policy's `once` to an input.
+        runs_code: as `Tool.runs_code`.
     """
 
     call: ToolCall
@@ -277,6 +278,7 @@ class PreparedCall:
     function: str | None = None
     parameters: JsonValue = None
     effect: Callable[[JsonValue], Effect] | None = None
+    runs_code: bool = False
 
 
 def prepare_by_input(call: ToolCall, policy: CallPolicy, run: ToolFunction) -> PreparedCall:

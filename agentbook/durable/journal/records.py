@@ -165,6 +165,7 @@ class Role(Part, frozen=True):
         ms: the duration of a request in milliseconds.
         request: a digest of the requested model and of what was sent, by which a fork finds an equal request.
         starts_from: as in `ToolIntent`.
+        runs_code: as in `ToolIntent`.
     """
 
     kind: Literal["model", "tool", "prompt", "internal"]
@@ -178,6 +179,7 @@ class Role(Part, frozen=True):
     request: str | None = None
     code: CallCode | None = None
     starts_from: str | None = None
+    runs_code: bool = False
 
     @property
     def is_bookkeeping(self) -> bool:
@@ -341,6 +343,7 @@ class ToolIntent(Envelope, frozen=True):
     Attributes:
         requested: the digest of the model's input, if an approval has changed `input`.
         starts_from: the digest of the run's state, if the tool uses it.
+        runs_code: as `Tool.runs_code`, for views.
     """
 
     kind: Literal["tool.intent"] = "tool.intent"
@@ -359,6 +362,7 @@ class ToolIntent(Envelope, frozen=True):
     reconciles: bool = False
     code: CallCode | None = None
     starts_from: str | None = None
+    runs_code: bool = False
 
 
 class ToolPartial(Envelope, frozen=True):

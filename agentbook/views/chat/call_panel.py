@@ -18,7 +18,7 @@ from agentbook.history.model_requests import Request
 from agentbook.models.messages import UNKNOWN_CALL, AssistantMessage, Message, ToolMessage, UserMessage
 from agentbook.models.plain_values import as_text
 from agentbook.views import state, values, words
-from agentbook.views.chat.listings import listings_of, multiline_arguments
+from agentbook.views.chat.listings import listed_arguments, listings_of
 from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.values import LIVE, SAVED, DisplayLimits, note, text
 from agentbook.views.words import plural
@@ -96,7 +96,7 @@ class Panel:
 
     def _arguments(self, limits: DisplayLimits) -> str:
         stored = self.start.value
-        listed = multiline_arguments(self.call)
+        listed = listed_arguments(self.call)
         if not listed or not isinstance(stored, dict):
             return text(values.written(stored, limits.text))
         others = {name: value for name, value in stored.items() if name not in listed}

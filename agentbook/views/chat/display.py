@@ -236,9 +236,9 @@ def _html_listings(entry: Entry) -> str:
             shown += values.note(label)
         shown += f'<pre class="ab-listing" tabindex="0">{escape(text)}</pre>'
     if entry.output:
-        has_failed = entry.panel is not None and entry.panel.call.error is not None
-        kind = "ab-output ab-output-error" if has_failed else "ab-output"
-        shown += f'<pre class="{kind}" tabindex="0">{escape(entry.output)}</pre>'
+        shown += f'<pre class="ab-output" tabindex="0">{escape(entry.output)}</pre>'
+    if entry.listings and entry.error:
+        shown += f'<pre class="ab-output ab-output-error" tabindex="0">{escape(entry.error)}</pre>'
     return shown
 
 
@@ -298,7 +298,7 @@ def _called(entry: Entry, call: Call) -> str:
         row += '<span class="ab-spoken"> · </span>'
     meaning = words.ORIGINS[entry.origin or "ran"].meaning
     row += f'<span class="ab-how ab-{entry.tone}" title="{escape(meaning)}">{escape(how)}</span>'
-    if entry.error:
+    if entry.error and not entry.listings:
         row += f' <span class="ab-raised">{escape(entry.error)}</span>'
     return row
 
@@ -379,8 +379,9 @@ def _text_call(entry: Entry) -> Iterator[str]:
         if label:
             yield f"{label}:"
         yield from (f"│ {line}" for line in text.split("\n"))
-    if entry.output:
-        yield from (f"→ {line}" for line in entry.output.split("\n"))
+    output = "\n".join(filter(None, [entry.output, entry.error])) if entry.listings else ""
+    if output:
+        yield from (f"→ {line}" for line in output.split("\n"))
     elif entry.result is not None:
         yield f"→ {_one_line(entry.result)}"
     if entry.changed:

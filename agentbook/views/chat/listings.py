@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from pydantic import JsonValue
 
-from agentbook.history.calls import Call, Event
+from agentbook.base.notices import UNCHANGED
+from agentbook.history.calls import Call
 from agentbook.views.untrusted_text import prose, visible
 
 _MOST_LISTINGS = 4
-_CHARACTERS = 4_000
+_CHARACTERS = 10_000
 
 
-def multiline_arguments(call: Call) -> dict[str, str]:
-    """Return the arguments of a tool call that are strings of several lines."""
-    stored = _arguments(call)
-    found = [(name, value) for name, value in stored.items() if isinstance(value, str) and "\n" in value.strip()]
+def listed_arguments(call: Call) -> dict[str, str]:
+    """Return the arguments of a tool call that are strings of several lines, or code."""
+    strings = [(name, value) for name, value in _arguments(call).items() if isinstance(value, str)]
+    found = [(name, value) for name, value in strings if call.runs_code or "\n" in value.strip()]
     return dict(found[:_MOST_LISTINGS])
 
 
@@ -26,25 +27,40 @@ def _arguments(call: Call) -> dict[str, JsonValue]:
 
 
 def listings_of(call: Call, limit: int = _CHARACTERS) -> tuple[tuple[str, str], ...]:
-    """Return the label and the text of each of the `multiline_arguments`. A call's sole argument needs no label."""
+    """Return the label and the text of each of the `listed_arguments`. A call's sole argument needs no label."""
     has_labels = len(_arguments(call)) > 1
     listings: list[tuple[str, str]] = []
-    for name, text in multiline_arguments(call).items():
+    for name, text in listed_arguments(call).items():
         label = visible(name) if has_labels else ""
         listings.append((label, _lines(text, limit)))
     return tuple(listings)
 
 
-def output_of(end: Event) -> str:
-    """Return what a call has printed, and the string that it has returned or its error."""
-    result = end.value if isinstance(end.value, str) else ""
-    if end.error is not None and end.kind != "interrupted":
-        result = f"{end.error.type}: {end.error.message}"
+def output_of(call: Call) -> str:
+    """Return what a call has printed, and the string that it has returned."""
+    end = call.end
+    if end is None:
+        return ""
     printed = end.printed.strip("\n")
-    if printed in result:  # a model reads prints only if the tool returns them
-        printed = ""
-    return _lines(f"{printed}\n{result}", _CHARACTERS)
+    result = end.value if isinstance(end.value, str) else ""
+    was_executed = (call.source is None or call.is_copied) and not end.resolution
+    if call.runs_code and was_executed:
+        return _lines(printed)  # its result words the same output, and the changes, for the model
+    if printed in result:
+        return _lines(result)
+    return _lines(f"{printed}\n{result}")
 
 
-def _lines(text: str, limit: int) -> str:
+def error_of(call: Call) -> str | None:
+    """Return the error of a failed call, without what the call's output and the line of its changes say."""
+    end = call.end
+    if end is None or end.error is None or end.kind == "interrupted":
+        return None
+    message = end.error.message.removeprefix(end.printed).replace(UNCHANGED, "").strip()
+    if f"{end.error.type}:" not in message:  # a traceback ends with it
+        message = f"{end.error.type}: {message}"
+    return _lines(message)
+
+
+def _lines(text: str, limit: int = _CHARACTERS) -> str:
     return prose(text.replace("\r\n", "\n").strip("\n"), limit)

@@ -50,7 +50,7 @@ from agentbook.views.card import frame_of
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.latest_try import latest_try
-from agentbook.views.chat.listings import listings_of, multiline_arguments, output_of
+from agentbook.views.chat.listings import error_of, listed_arguments, listings_of, output_of
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, EntryKind, EntryTone, InputStatus
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import Timeline
@@ -491,9 +491,9 @@ class Transcript:
             child=call.child,
             past=event.turn in self._failed,
             call=_call_line(call),
-            error=None if listings else error,
+            error=error_of(call) if listings else error,
             listings=listings,
-            output=output_of(end) if end and listings else "",
+            output=output_of(call) if listings else "",
             changed=state.phrases_of(call),
             asked=call.name == FINAL_ANSWER and call.status in ("open", "completed"),
             panel=Panel(call, self._history.calls),
@@ -591,7 +591,7 @@ def _call_line(call: Call) -> str:
         return "model"
     if call.kind == "sleep":
         return f"{visible(call.position)}: timer for {words.instant(visible(str(call.input), 40))}"
-    elided = multiline_arguments(call)
+    elided = listed_arguments(call)
     if call.kind == "tool":
         arguments = call.start.value if call.start else None
         line = words.call(call.name, arguments, elided)
@@ -625,7 +625,7 @@ def _ending(call: Call, origin: Origin) -> tuple[EntryTone, str]:
         return "bad", "✗ failed"
     last = call.events[-1]
     parts: list[str] = []
-    if last.printed:
+    if last.printed and not listed_arguments(call):
         parts.append(f"printed {words.plural(len(last.printed.splitlines()), 'line')}")
     parts.append(_spent(last))
     if call.ms is not None:

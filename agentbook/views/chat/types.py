@@ -43,8 +43,8 @@ class Entry:
         asked: whether an `Ask` or a later entry already shows the same text.
         attachments: the HTML of the tables and images in a message or an answer.
         remark: a sentence below a call's row.
-        listings: the name and the text of each argument that has several lines. A sole argument has no name.
-        output: what a call with listings has printed, and the text that it has returned or raised.
+        listings: the name and the text of each argument that is code or has several lines. A sole argument has no name.
+        output: what a call with listings has printed, and the text that it has returned.
         changed: what a call has changed in the run's state.
         request: the request id of a steer or follow-up.
         panel: the details of a call or model request, which a live card loads on demand.

@@ -25,6 +25,7 @@ class ToolOutline(NamedTuple):
     read_only: bool = False
     has_approval: bool = False
     uses_state: bool = False
+    runs_code: bool = False
 
     @property
     def policy(self) -> str:
@@ -34,7 +35,8 @@ class ToolOutline(NamedTuple):
 
     @property
     def remarks(self) -> list[str]:
-        return ["uses state"] if self.uses_state else []
+        remarks = {"uses state": self.uses_state, "runs code without a sandbox": self.runs_code}
+        return [remark for remark, applies in remarks.items() if applies]
 
 
 class AgentOutline(NamedTuple):

@@ -2,11 +2,13 @@
 
 import re
 
+import pandas as pd
 import pytest
 from support import planned_agents
 from support.stateful_agents import note_taker
 
 import agentbook
+from agentbook import Agent, ScriptedModel, ToolCall
 from agentbook.views.timeline.slider import Past
 
 
@@ -67,3 +69,20 @@ def test_a_tool_that_uses_the_state_is_not_called_read_only():
 
     assert "note · safe · uses state" in str(agent.graph())
     assert "<code>note</code> safe · uses state" in agent._repr_html_()
+
+
+def test_the_python_tool_reads_like_cells_that_say_everything_once(book):
+    codes = ["print('rows')\nsmall = df[:2]\nsmall", "df", "len(df)", "n = 1", "print('before')\n1 / 0"]
+    model = ScriptedModel([*(ToolCall("python", {"code": code}) for code in codes), "done"])
+    table = pd.DataFrame({"day": range(500)})
+    analyst = Agent("analyst", model=model, tools=[agentbook.python_tool(df=table, approve=False)])
+    run = book.start(analyst, "go")
+    run.wait()
+
+    calls = [row for row in run.chat.rows if row.kind == "call"]
+    assert [row.listings for row in calls] == [(("", code),) for code in codes]
+    rows = "(The table has 500 rows. The first 100 are recorded.)"
+    assert [row.output for row in calls] == ["rows", rows, "500", "", "before"]
+    assert "<table>" in calls[0].panel.inline
+    assert re.fullmatch(r"(?s)Traceback.*ZeroDivisionError: division by zero", calls[-1].error)
+    assert "python · safe · uses state · runs code without a sandbox" in str(analyst.graph())

@@ -299,6 +299,8 @@ class DurableToolCall(DurableCall[ToolOutcome]):
             fields["source"] = self.use.source
         if self.policy.state:
             fields["starts_from"] = identity_of(self.writer.fold.run_state.values)
+        if prepared.runs_code:
+            fields["runs_code"] = True
         if self.policy.reconcile is not None:
             fields["reconciles"] = True
         if prepared.child:
