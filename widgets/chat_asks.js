@@ -152,13 +152,14 @@ export class Asks {
 
   /** @param {ab.Ask} ask @param {HTMLElement} answers */
   choices(ask, answers) {
-    const now = (label, message) => make("button", { type: "button", onclick: () => this.go(ask, answers, message) }, label);
+    const now = (label, message, kind) => make("button", { type: "button", class: kind, onclick: () => this.go(ask, answers, message) }, label);
     const later = (form) => make("button", { type: "button", class: form.privileged && "ab-privileged", onclick: () => this.form(ask, answers, form) }, form.label);
     const pretend = ask.pretend ? [later(PRETEND)] : [];
     if (ask.kind === "halt") answers.replaceChildren(later(HAPPENED), later(RUN_IT), later(FAILED));
     else if (ask.held) answers.replaceChildren(...pretend, later(STOP_HERE), later(DENY), later(FOR_REAL));
     else if (ask.kind === "approval") {
-      answers.replaceChildren(now("Approve", { type: "approve" }), later(DENY), ...(ask.fields ? [later(EDIT)] : []), ...pretend);
+      const forRun = ask.runs_code ? [now("Allow for the rest of this run", { type: "approve_for_run" }, "ab-privileged")] : [];
+      answers.replaceChildren(now("Approve", { type: "approve" }), ...forRun, later(DENY), ...(ask.fields ? [later(EDIT)] : []), ...pretend);
     } else if (ask.kind === "budget") answers.replaceChildren(later(RAISE));
     else if (ask.kind === "limit") answers.replaceChildren(later({ ...RAISE, ask: `New ${ask.subject}` }));
     else if (ask.kind === "suspended") answers.replaceChildren(now("Resume here", { type: "resume" }));

@@ -139,6 +139,7 @@ declare namespace ab {
     since: string;
     fields: FormField[] | null;
     pretend: boolean;
+    runs_code: boolean;
     held: Pieces | null;
     difference: string | null;
     html: string | null;

@@ -28,7 +28,7 @@ from agentbook.book import Book
 from agentbook.book.commands import operations
 from agentbook.book.reading import event_stream
 from agentbook.book.reading.outcome import until, until_done_or_asking
-from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, approval_id
+from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, approval_id, key_of_approval
 from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.snapshots import AGENT_STEP
 from agentbook.gateway import bodies, resources
@@ -215,7 +215,10 @@ class _Thread:
         elif entry.status == "resolved":
             payload = {"approved": entry.payload} if isinstance(entry.payload, bool) else entry.payload
             decided = bodies.ApprovalRequest.model_validate(payload)
-            await answer(decided.approved, reason=decided.reason)
+            if decided.for_run:
+                self._require("run")
+            decide = partial(operations.decide, by=self._caller.name, reason=decided.reason, for_run=decided.for_run)
+            await resources.execute(self._book, self.run, decide, id_, decided.approved)
         else:
             # Cancelling is also a client's only way to dismiss an interrupt that was answered elsewhere.
             try:
@@ -418,7 +421,7 @@ class _Chat:
             return
         value = codec.plain(cast("JsonValue", event.value))
         # An approval, its call and an adapter's record of its denial are one call for the client.
-        key = event.key.removeprefix(APPROVAL_PREFIX).removesuffix("/denied")
+        key = key_of_approval(event.key) or event.key.removesuffix("/denied")
         call = f"{self._prefix}{key.partition('.')[2]}:{event.attempt}"
         match event.kind:
             case "token" if self._speaker in (None, event.name):

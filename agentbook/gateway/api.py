@@ -245,6 +245,8 @@ async def approve_call(
 ) -> InputState:
     """Approve or deny a call. The first answer is final, and repeating it has no effect."""
     amendment = body.model_dump(include={"arguments", "value"}, exclude_unset=True)
+    if body.for_run:
+        amendment["for_run"] = True
     if amendment:
         require(caller, "run", run)
     result = await execute(

@@ -232,6 +232,8 @@ class ApprovalRequest(_Request):
     approved: bool
     reason: Remark | None = None
     """The reason for a denial, which the model receives."""
+    for_run: bool = False
+    """Also allow the tool for the rest of the run, if the approval `runs_code`. This needs the right `run`."""
 
 
 class CallDecision(ApprovalRequest):
@@ -328,6 +330,8 @@ class Pending(_Response):
     """The arguments of a halted call, or of a call to approve."""
     parameters: Any
     """JSON Schema of the arguments that an approval may change; null if it may change none."""
+    runs_code: bool
+    """Whether the call to approve runs code, so that its approval accepts `for_run`."""
     key: str
     """The idempotency key of a halted call, as passed to other services."""
     unknown: list[Pending]

@@ -68,6 +68,7 @@ _RIGHTS: dict[str, Right] = {
     "resume": "run",
     "retry": "run",
     "cancel": "run",
+    "approve_for_run": "run",
     "edit_arguments": "run",
     "pretend": "run",
     "edit": "run",

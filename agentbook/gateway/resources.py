@@ -212,6 +212,7 @@ def _pending(waiting: Waiting) -> Pending:
         input=codec.plain(cast("Any", waiting.input)),
         key=waiting.key,
         parameters=waiting.parameters,
+        runs_code=waiting.runs_code,
         unknown=[_pending(call) for call in waiting.unknown],
     )
 

@@ -298,6 +298,12 @@ class Call:
         return _STATUS.get(self.events[-1].kind, without_outcome)
 
     @property
+    def permission(self) -> str | None:
+        """The id of the approval that allowed the tool for the rest of the run, if the call ran without its own."""
+        record = self.events[0].record
+        return getattr(getattr(record, "role", record), "permission", None)
+
+    @property
     def is_copied(self) -> bool:
         """True if a fork or a try took the outcome from an earlier run. `source` then names that run's call."""
         return self.source is not None and "#" in self.source

@@ -48,6 +48,11 @@ class _Place(NamedTuple):
         return _Place(f"{self.position}/{name}", self.turn)
 
 
+def without_approval(position: str) -> str:
+    """Return the position of the call that an approval is about: ``2.1`` for ``2.1/approval`` or ``2.1/approval·2``."""
+    return re.sub(r"/approval(·\d+)?\Z", "", position)
+
+
 class Positions:
     """Assigns the positions of one run's calls, in the order of their first records."""
 

@@ -9,13 +9,19 @@ from typing import cast
 
 from agentbook.base.errors import AgentbookError, ResumeHalt, RunHalted
 from agentbook.base.ids import AGENT_STEP, root_of, run_of, subject_of
-from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, key_of_approval
+from agentbook.durable.journal.approval_requests import (
+    APPROVAL_PREFIX,
+    is_restart,
+    key_of_approval,
+    subject_of_approval,
+)
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting, by_position
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
+from agentbook.history.positions import without_approval
 from agentbook.history.run_history import History, call_tree
 from agentbook.jetstream.client.connection import Connection
 
@@ -85,12 +91,14 @@ def _can_be_pasted(position: str, run: str) -> bool:
 async def _keys_by_position(connection: Connection, run: str) -> dict[str, str]:
     keys: dict[str, str] = {}
     for call in await _read_calls(connection, run):
-        approved = key_of_approval(call.key)
+        # While a restart waits for its approval, the call's position leads to that approval.
+        approved = subject_of_approval(call.key) if call.status == "open" else key_of_approval(call.key)
         keys[call.position] = approved or call.key
         if approved is not None:
             # A call that waits for its approval has no record of its own yet. Its position is the one to show.
-            position = call.position.removesuffix("/approval")
-            keys[position] = keys.pop(position, approved)
+            position = without_approval(call.position)
+            known = keys.pop(position, approved)
+            keys[position] = approved if is_restart(call.key) else known
     return keys
 
 

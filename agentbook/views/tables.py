@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 from html import escape
+from itertools import groupby
 
 from agentbook.base.mixed_scripts import mixed_words
 from agentbook.base.notices import printable
-from agentbook.durable.journal.approval_requests import MIXED_SCRIPTS
+from agentbook.durable.journal.approval_requests import MIXED_SCRIPTS, code_in, escape_invisible, is_visible
 from agentbook.views.html import figure
 
 _FOLDED = 400
@@ -71,11 +72,28 @@ def approval(prompt: str) -> str:
 
 
 def _row(line: str) -> str:
+    code = code_in(line)
+    if code is not None:
+        lines = "".join(f"<div>{_code_line(text)}\n</div>" for text in code.removesuffix("\n").split("\n"))
+        return f'<div class="ab-approval-code">{lines}</div>'
     kind = "ab-argument ab-warning" if line.startswith(MIXED_SCRIPTS) else "ab-argument"
     if len(line) <= _FOLDED:
         return f'<div class="{kind}">{_marked(line)}</div>'
     ends = f"{escape(line[:160])} <i>… show all {len(line):,} characters …</i> {escape(line[-120:])}"
     return f'<details class="{kind}"><summary><span>{ends}</span></summary>{_marked(line)}</details>'
+
+
+def _code_line(line: str) -> str:
+    """Escape a line of code. Mark the escapes of invisible characters, because the code may hold the same text."""
+    shown = ""
+    for can_be_seen, characters in groupby(line, is_visible):
+        text = "".join(characters)
+        shown += (
+            _marked(text)
+            if can_be_seen
+            else f'<mark class="ab-mixed" title="An invisible character">{escape_invisible(text)}</mark>'
+        )
+    return shown
 
 
 def _marked(line: str) -> str:

@@ -19,7 +19,7 @@ from agentbook.base.errors import ConfigError, UsageError
 from agentbook.base.ids import call_key, outside_key, root_of, run_of
 from agentbook.base.state.values import StoredValue
 from agentbook.durable.calls.tool_call_types import ToolCall
-from agentbook.durable.journal.approval_requests import changed_arguments, key_of_approval
+from agentbook.durable.journal.approval_requests import changed_arguments, key_of_approval, subject_of_approval
 from agentbook.durable.journal.records import (
     Answer,
     Changes,
@@ -199,7 +199,9 @@ def original_of(histories: Sequence[History], point: Call | None, value: list[Js
     usable = _usable(calls, path)
     frozen = [frozen_call(call, calls) for call in usable]
 
-    approvals = {key_of_approval(event.record.id): event.record for event in events if isinstance(event.record, Answer)}
+    approvals = {
+        subject_of_approval(event.record.id): event.record for event in events if isinstance(event.record, Answer)
+    }
     for call, copy in zip(usable, frozen, strict=True):
         copy.changes = changed_arguments(approvals.get(call.key))
 

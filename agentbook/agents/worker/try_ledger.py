@@ -19,7 +19,7 @@ from agentbook.agents.worker.originals import Original, OriginalCall, Signature,
 from agentbook.base import codec
 from agentbook.base.ids import CELL_REQUEST, root_of
 from agentbook.base.state.values import StoredValue
-from agentbook.durable.journal.approval_requests import SUPPLIED, call_text, changed_arguments, key_of_approval
+from agentbook.durable.journal.approval_requests import SUPPLIED, call_text, changed_arguments, subject_of_approval
 from agentbook.durable.journal.records import Answer, CallCode, EffectKey, ErrorInfo, InputPlaced, Question, Stopped
 from agentbook.durable.journal.state_fold import values_in
 from agentbook.history.calls import Call
@@ -356,7 +356,7 @@ class LedgerBuilder:
         self._add([item for item in made if item.kind in EFFECTS and not item.call.source], calls)
 
     def _add(self, made: Sequence[MadeCall], calls: Sequence[Call]) -> None:
-        approvals = {key_of_approval(call.key): call for call in calls if call.kind == "question"}
+        approvals = {subject_of_approval(call.key): call for call in calls if call.kind == "question"}
         last_replies = {(item.call.run, item.call.key): item.call for item in made if item.kind == "reply"}
         for item in made:
             call = item.call

@@ -412,13 +412,19 @@ async def decide(
     reason: str | None = None,
     arguments: object = None,
     value: object = NOT_GIVEN,
+    for_run: bool = False,
 ) -> Result[Input]:
-    """Approve or deny a call. An approval may change `arguments`, or supply the `value`."""
+    """Approve or deny a call. An approval may change `arguments`, supply the `value`, or hold `for_run`."""
+    if for_run and (not approved or arguments is not None or value is not NOT_GIVEN):
+        raise UsageError("Cannot allow a tool for the rest of the run together with a denial, arguments or a value.")
     if [not approved, arguments is not None, value is not NOT_GIVEN].count(True) > 1:
         raise UsageError("Specify only one of: other arguments (the call runs), a value (it does not), and a denial.")
     decision = approved
     text = "approved" if approved else "denied"
-    if value is not NOT_GIVEN:
+    if for_run:
+        decision = answers.Amendment("for_run", True)
+        text = "approved, and allowed for the rest of this run"
+    elif value is not NOT_GIVEN:
         decision = answers.Amendment("value", value)
         text = f"the call does not run, and returns {value!r:.200}"
     elif arguments is not None and not isinstance(arguments, Mapping):

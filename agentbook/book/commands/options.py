@@ -144,10 +144,11 @@ class TypedApproval(Options):
 
     arguments: str | None = _option("The arguments to change, as a JSON object.", "JSON")
     value: str | None = _option("Do not run the call: this is its result, JSON or text.")
+    for_run: bool = Field(default=False, description="Also allow this tool, which runs code, for the rest of the run.")
     by: str | None = _option("Who decided, if that is not you.", "NAME")
 
     def keywords(self) -> dict[str, Any]:
-        return {"by": self.by} | _parsed(self, "arguments", "value")
+        return {"by": self.by, "for_run": self.for_run} | _parsed(self, "arguments", "value")
 
 
 def _parsed(options: Options, *names: str) -> dict[str, Any]:

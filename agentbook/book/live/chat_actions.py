@@ -54,6 +54,8 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
             await operations.decide(
                 book.core, run.id, subject, decision == "approve", by=by, reason=text.strip() or None
             )
+        case "approve_for_run":
+            await operations.decide(book.core, run.id, subject, True, by=by, for_run=True)
         case "edit_arguments":
             await operations.decide(book.core, run.id, subject, True, by=by, arguments=_edited_arguments(message))
         case "pretend":

@@ -13,7 +13,7 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.book.proofs.verification import FORMAT, MAX_BYTES
-from agentbook.durable.journal.approval_requests import key_of_approval, verdict
+from agentbook.durable.journal.approval_requests import key_of_approval, subject_of_approval, verdict
 from agentbook.durable.journal.records import Answer, ErrorInfo, InputPlaced, Question, StepValue
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
@@ -50,6 +50,8 @@ def of_call(call: Call, run: RunSnapshot, compensated: Collection[int]) -> bytes
         fields |= {"by": end.record.by, "reason": getattr(end.record, "reason", None)}
     if start and isinstance(start.record, Question):
         fields |= _approval_fields(call, start.record)
+    if call.permission is not None:
+        fields["permission"] = subject_of_approval(call.permission)
     if call.source is not None:
         fields["status"] = "not_executed"  # a reader that checks only the status must not take it for an effect
     return _encode(run, fields)

@@ -43,6 +43,7 @@ class Statement(BaseModel):
     name: str
     position: str | None = None
     key: str | None = None
+    permission: str | None = None
     status: str
     started: str | None = None
     ended: str | None = None

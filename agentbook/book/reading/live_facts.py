@@ -176,6 +176,7 @@ async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
         since=waiting.since,
         fields=tuple(views.forms.argument_fields(arguments, waiting.parameters)) or None,
         pretend=arguments is not None,
+        runs_code=waiting.runs_code,
     )
     if run.fork is None:
         if EARLIER_TRY in title:

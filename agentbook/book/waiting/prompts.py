@@ -16,7 +16,7 @@ from agentbook.book.reading.outcome import summary
 from agentbook.book.runtime.core import Core
 from agentbook.book.waiting.front_end import KernelCell, Terminal, one_prompt_at_a_time
 from agentbook.book.waiting.waiting_reasons import for_this_book
-from agentbook.durable.journal.approval_requests import call_in, key_of_approval
+from agentbook.durable.journal.approval_requests import call_in, subject_of_approval
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import ASKING, Waiting, waiting_in
 from agentbook.history.stored_calls import with_positions
@@ -43,7 +43,7 @@ async def ask_user(core: Core, run: str, question: str, front_end: Terminal | Ke
 
 
 async def _ask(core: Core, run: str, question: str, front_end: Terminal | KernelCell) -> None:
-    item = await _once_open(core, run, key_of_approval(question) or question)
+    item = await _once_open(core, run, subject_of_approval(question) or question)
     asked = f"run {run} needs your input: {summary(item, _LONGEST_QUESTION)}"
     command = for_this_book(core, item.command)
     if not front_end.can_prompt:
@@ -68,7 +68,8 @@ async def _once_open(core: Core, run: str, subject: str) -> Waiting:
 async def _prompt(core: Core, item: Waiting, front_end: Terminal | KernelCell) -> None:
     prompt = "Your answer: "
     if item.kind == "approval":
-        prompt = f"Approve {sentence(redacted(call_in(item.prompt)), 80)}? [y, n, or n REASON] "
+        choices = "y, all (for the rest of this run), n" if item.runs_code else "y, n"
+        prompt = f"Approve {sentence(redacted(call_in(item.prompt)), 80)}? [{choices}, or n REASON] "
     while front_end.can_prompt:
         line = await front_end.read_line(PREFIX + prompt)
         try:
@@ -89,6 +90,9 @@ async def _submit(core: Core, item: Waiting, line: str) -> bool:
         return True
     if line.lower() in ("y", "yes"):
         await operations.decide(core, item.run, item.subject, True)
+        return True
+    if line.lower() == "all" and item.runs_code:
+        await operations.decide(core, item.run, item.subject, True, for_run=True)
         return True
     denial = _DENIAL.fullmatch(line)
     if denial is not None:

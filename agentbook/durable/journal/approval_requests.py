@@ -4,6 +4,10 @@ An approval is a question with the id ``approve:{key}`` and a digest of the tool
 one call never approves another. Its answer is true, false, ``{"arguments": changes}`` or ``{"value": result}``. An
 intent holds the approved arguments, and is matched by the requested ones. `durable/calls/positional/approvals.py` asks
 for approvals.
+
+A tool that runs code has two more rules, which `decide_code_call` applies on every route. The answer
+``{"for_run": true}`` is also a **permission** for the tool's later calls in this journal. An interrupted call needs a
+**restart approval**, ``approve:{key}·again-{n}``, each time before it starts again.
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ import json
 import re
 from collections.abc import Iterator
 from functools import lru_cache
-from typing import Literal, cast
+from typing import Literal, NamedTuple, cast
 
 from pydantic import JsonValue
 
@@ -32,6 +36,15 @@ SUPPLIED = "supplied"
 MIXED_SCRIPTS = "Warning: a word in mixed scripts can imitate another: "
 """The start of the line that `with_warning` adds to a prompt."""
 
+FOR_RUN: JsonValue = {"for_run": True}
+"""The answer that approves a call, and permits its tool for the rest of the run."""
+
+INTERRUPTED = "It was interrupted, so its code may have partly run. Effects outside the run's state may repeat."
+"""The reason of a restart approval."""
+
+_AGAIN = "·again-"
+_RESTART = re.compile(rf"{_AGAIN}\d+\Z")
+
 _LINE = 200
 
 _BLANK = re.compile(
@@ -44,10 +57,69 @@ def approval_id(key: str) -> str:
     return APPROVAL_PREFIX + key
 
 
-def key_of_approval(question: str) -> str | None:
+def subject_of_approval(question: str) -> str | None:
+    """Return the name under which the user answers an approval: its call's key, with the number of a restart."""
     if not question.startswith(APPROVAL_PREFIX):
         return None
     return question.removeprefix(APPROVAL_PREFIX)
+
+
+def key_of_approval(question: str) -> str | None:
+    subject = subject_of_approval(question)
+    return subject and _RESTART.sub("", subject)
+
+
+def is_restart(question: str) -> bool:
+    return question.startswith(APPROVAL_PREFIX) and _RESTART.search(question) is not None
+
+
+def restart_approvals(facts: Facts, key: str) -> list[str]:
+    """Return the ids of the restart approvals that a call has asked for, in order."""
+    asked: list[str] = []
+    while _restart_id(key, len(asked) + 1) in facts.questions:
+        asked.append(_restart_id(key, len(asked) + 1))
+    return asked
+
+
+def _restart_id(key: str, number: int) -> str:
+    return f"{approval_id(key)}{_AGAIN}{number}"
+
+
+class CodeDecision(NamedTuple):
+    """What replaces the approval of a call that runs code. Without either field, the call asks as any other does.
+
+    Attributes:
+        restart: the id of the restart approval that decides. It may not have been asked yet.
+        permission: the id of the approval whose answer has permitted the tool.
+    """
+
+    restart: str | None = None
+    permission: str | None = None
+
+
+def decide_code_call(facts: Facts, key: str, tool: str, interrupted: int | None, since: int = 0) -> CodeDecision:
+    """Decide about a call of a tool that runs code and requires an approval.
+
+    Args:
+        interrupted: set if the call was interrupted. The approvals up to this sequence have been used.
+        since: the sequence at which the current try started, if the journal holds several.
+    """
+    if interrupted is None:
+        return CodeDecision(permission=_permission(facts, tool, since))
+    asked = restart_approvals(facts, key)
+    if asked:
+        answer = facts.answers.get(asked[-1])
+        if answer is None or answer.seq > interrupted or verdict(answer.value) == "denied":
+            return CodeDecision(restart=asked[-1])
+    return CodeDecision(restart=_restart_id(key, len(asked) + 1))
+
+
+def _permission(facts: Facts, tool: str, since: int) -> str | None:
+    for id_, answer in facts.answers.items():
+        is_own = answer.source is None and answer.seq > since
+        if is_own and answer.value == FOR_RUN and facts.questions[id_].code_tool == tool:
+            return id_
+    return None
 
 
 def approval_digest(name: str, value: JsonValue) -> str:
@@ -64,7 +136,7 @@ def approval_question(facts: Facts, key: str, name: str, value: JsonValue) -> Qu
 def verdict(value: JsonValue) -> Literal["approved", "supplied", "denied"]:
     """Classify the answer to an approval. Only ``approved`` lets the call run."""
     fields = list(value) if isinstance(value, dict) else None
-    if value is True or fields == ["arguments"]:
+    if value is True or value == FOR_RUN or fields == ["arguments"]:
         return "approved"
     if fields == ["value"]:
         return "supplied"
@@ -73,7 +145,7 @@ def verdict(value: JsonValue) -> Literal["approved", "supplied", "denied"]:
 
 def changed_arguments(answer: Answer | None) -> dict[str, JsonValue]:
     """Return the arguments that an approval replaces, by name."""
-    if answer is None or answer.value is True or verdict(answer.value) != "approved":
+    if answer is None or answer.value in (True, FOR_RUN) or verdict(answer.value) != "approved":
         return {}
     return cast("dict[str, dict[str, JsonValue]]", codec.decode(answer.value))["arguments"]
 
@@ -89,10 +161,11 @@ def supplied_value(answer: Answer) -> object:
 
 
 def denial(facts: Facts, key: str, name: str, value: JsonValue) -> Answer | None:
-    answer = facts.answers.get(approval_id(key))
+    restarts = restart_approvals(facts, key)
+    answer = facts.answers.get(restarts[-1] if restarts else approval_id(key))
     if answer is None or verdict(answer.value) != "denied":
         return None
-    if approval_question(facts, key, name, value) is None:
+    if not restarts and approval_question(facts, key, name, value) is None:
         return None
     return answer
 
@@ -104,19 +177,21 @@ def denial_of(facts: Facts, intent: ToolIntent) -> Answer | None:
 def approvals_under(facts: Facts, prefix: str) -> Iterator[tuple[str, str | None]]:
     for id_, question in facts.questions.items():
         key = key_of_approval(id_)
-        if key is not None and key.startswith(prefix):
+        if key is not None and key.startswith(prefix) and not is_restart(id_):
             yield key, question.digest
 
 
 def approval_prompt(name: str, value: JsonValue, reason: str = "") -> str:
     """Return the prompt of an approval request, which shows every argument in full.
 
-    A short call takes one line. A longer one has a line for the reason and for each argument, with long values last.
-    Line breaks and invisible characters are escaped, so a value can neither forge a line nor hide one.
+    A short call takes one line. A longer one, or one with lines of code, has a line for the reason and for each
+    argument, with long values last. Line breaks and invisible characters are escaped, so a value can neither forge a
+    line nor hide one.
     """
     question = f"May {call_text(name, value)} run?"
     details = [reason] if reason else []
-    if len(question) > _LINE:
+    code = value.get("code") if isinstance(value, dict) else None
+    if len(question) > _LINE or (isinstance(code, str) and "\n" in code):
         question = f"May {name} run with these arguments?"
         details += argument_lines(value)
     elif reason and len(reason) <= _LINE:
@@ -140,6 +215,18 @@ def with_warning(prompt: str) -> str:
 def without_warning(prompt: str) -> str:
     recorded, _, last = prompt.rpartition("\n  ")
     return recorded if last.startswith(MIXED_SCRIPTS) else prompt
+
+
+def code_in(line: str) -> str | None:
+    """Return the argument ``code`` if a line of an `approval_prompt` holds it, and it has several lines."""
+    name, _, value = line.strip().partition("=")
+    if name != "code" or not value.startswith('"'):
+        return None
+    try:
+        code: str = json.loads(value)
+    except ValueError:
+        return None  # redaction has replaced a part of an escape
+    return code if "\n" in code else None
 
 
 def call_in(prompt: str) -> str:

@@ -15,7 +15,14 @@ from itertools import pairwise
 
 from agentbook.base import codec
 from agentbook.base.notices import one_message
-from agentbook.durable.journal.approval_requests import approval_digest, changed_arguments, verdict
+from agentbook.durable.journal.approval_requests import (
+    FOR_RUN,
+    approval_digest,
+    changed_arguments,
+    is_restart,
+    key_of_approval,
+    verdict,
+)
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import (
     FENCING,
@@ -654,6 +661,33 @@ def approvals(records: Sequence[Record]) -> Iterator[Violation]:
                     yield _violation(rule, "it was denied", denied[record.intent], record)
 
 
+def code_approvals(records: Sequence[Record]) -> Iterator[Violation]:
+    """Check that a call's permission was given for its tool, and that a restart waits for its approval."""
+    tools: dict[str, str | None] = {}
+    permitted: dict[str, str | None] = {}
+    refused: dict[str | None, Question] = {}  # by key, the restart approvals that are open or denied
+    keys: dict[int, str] = {}
+    for record in records:
+        match record:
+            case Question():
+                tools[record.id] = record.code_tool
+                if is_restart(record.id):
+                    refused[key_of_approval(record.id)] = record
+            case Answer() if verdict(record.value) == "approved":
+                if is_restart(record.id):
+                    refused.pop(key_of_approval(record.id), None)
+                if record.value == FOR_RUN and record.source is None:
+                    permitted[record.id] = tools.get(record.id)
+            case ToolIntent():
+                keys[record.seq] = record.key
+                if record.permission is not None and permitted.get(record.permission) != record.name:
+                    text = f"no earlier answer permits {record.name}"
+                    yield _violation("no call runs without its approval", text, record)
+            case ToolResult(reused=None, error=None, interrupted=None) if keys.get(record.intent, "") in refused:
+                text = "its restart was not approved"
+                yield _violation("no call runs without its approval", text, refused[keys[record.intent]], record)
+
+
 def repetitions(records: Sequence[Record]) -> Iterator[Violation]:
     """Check that a model repeats an unsafe tool call whose outcome is unknown only with the user's approval.
 
@@ -737,5 +771,6 @@ _RULES: tuple[Callable[[Sequence[Record]], Iterable[Violation]], ...] = (
     undos,
     resolutions,
     approvals,
+    code_approvals,
     repetitions,
 )

@@ -344,6 +344,7 @@ class ToolIntent(Envelope, frozen=True):
         requested: the digest of the model's input, if an approval has changed `input`.
         starts_from: the digest of the run's state, if the tool uses it.
         runs_code: as `Tool.runs_code`, for views.
+        permission: the id of an earlier approval, if its answer has permitted the tool for the rest of the run.
     """
 
     kind: Literal["tool.intent"] = "tool.intent"
@@ -363,6 +364,7 @@ class ToolIntent(Envelope, frozen=True):
     code: CallCode | None = None
     starts_from: str | None = None
     runs_code: bool = False
+    permission: str | None = None
 
 
 class ToolPartial(Envelope, frozen=True):
@@ -653,6 +655,8 @@ class Question(_Named, frozen=True):
         repeats: for an approval, the keys of the earlier calls that this call may repeat.
         input: for an approval, the call's arguments. None if the answer can only be yes or no.
         parameters: for an approval, the JSON Schema of the arguments. None if they cannot be changed.
+        code_tool: for an approval, the name of the tool if it runs code. The answer may then permit that tool.
+        held: True if such an approval has a reason besides the tool's own rule, so that no permission replaces it.
         after: see `StepAttempt`.
         content: in the stored record only, the reference to a large `prompt`.
     """
@@ -666,6 +670,8 @@ class Question(_Named, frozen=True):
     repeats: list[str] = Field(default_factory=list[str])
     input: JsonValue = None
     parameters: JsonValue = None
+    code_tool: str | None = None
+    held: bool = False
     until: str | None = None
     after: list[int] = Field(default_factory=_no_numbers)
 

@@ -191,6 +191,15 @@ def open_before(past: Fold, attempt: int) -> list[PastCall]:
     return [call for call in past.earlier_calls(attempt) if call.intent is not None and call.open]
 
 
+def was_interrupted(past: Fold, key: str) -> bool:
+    """Return whether the latest start of a safe call, in any attempt of this turn, has no known outcome."""
+    for call in reversed(past.intents.values()):
+        intent = call.intent
+        if intent is not None and intent.key == key and intent.source is None:
+            return intent.replay == "safe" and (call.result is None or call.result.interrupted is not None)
+    return False
+
+
 def resolved_before(past: Fold, attempt: int) -> list[PastCall]:
     """Return the resolved calls of earlier attempts. A new attempt records each resolution as the result."""
     return [

@@ -10,6 +10,7 @@ from typing import cast
 from pydantic import JsonValue
 
 from agentbook.base.errors import AgentbookError, Failure, PayloadTooLarge, ToolError, ValueNotJournalable
+from agentbook.durable.journal.approval_requests import is_restart
 from agentbook.durable.journal.error_locations import with_cell_numbers
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import PastCall
@@ -111,6 +112,8 @@ def denial_text(answer: Answer) -> str:
     text = f"{answer.by or 'the user'} denied it"
     if answer.reason:
         text += f": {answer.reason}"
+    if is_restart(answer.id):
+        text = f"the call was interrupted, so its code may have partly run. It was not run again, because {text}"
     return shortened(text)
 
 

@@ -51,6 +51,13 @@ class Editable(NamedTuple):
     parameters: JsonValue
 
 
+class CodeApproval(NamedTuple):
+    """The fields of a `Question` about a call that runs code."""
+
+    code_tool: str
+    held: bool
+
+
 class NamedRecords:
     """Writes a run's named records under one claim. Safe for concurrent tasks."""
 
@@ -200,6 +207,7 @@ class NamedRecords:
         metadata: Metadata | None = None,
         repeats: Sequence[str] = (),
         editable: Editable | None = None,
+        code: CodeApproval | None = None,
     ) -> Question:
         """Return the recorded question, or record this one. For an approval, `digest` is the digest of the call."""
         # A question from the run's code is always written to completion, so it cannot be pending. Checking for a
@@ -213,6 +221,8 @@ class NamedRecords:
             fields |= _present(digest=digest, repeats=list(repeats) or None)
             if editable is not None:
                 fields |= editable._asdict()
+            if code is not None:
+                fields |= code._asdict()
             return await self.writer.append(Question.model_validate(fields), what=f"the question {id}")
 
     async def store_answer(

@@ -21,7 +21,7 @@ from agentbook.base.notices import how_to_answer
 from agentbook.durable.calls.named.step_functions import check_name
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
 from agentbook.durable.journal import resolutions
-from agentbook.durable.journal.approval_requests import key_of_approval, verdict
+from agentbook.durable.journal.approval_requests import approval_id, key_of_approval, subject_of_approval, verdict
 from agentbook.durable.journal.effect_ledger import has_holder
 from agentbook.durable.journal.records import Question, Resolution, StepRuling, timestamp
 from agentbook.durable.journal.redaction import Redactor
@@ -38,12 +38,12 @@ from agentbook.jetstream.client.messages import Message
 
 
 class Amendment(NamedTuple):
-    """An answer to an approval beyond yes and no: changed ``arguments``, or the ``value`` that replaces the call.
+    """An answer to an approval beyond yes and no: changed ``arguments``, a ``value`` for the call, or ``for_run``.
 
     It has its own type, so that a caller who may only answer questions cannot send it as JSON.
     """
 
-    field: Literal["arguments", "value"]
+    field: Literal["arguments", "value", "for_run"]
     content: object
 
 
@@ -95,9 +95,21 @@ async def answer(
         reason=reason,
         redactor=redactor,
     )
-    if created:
-        return stored
-    return await _first_answer(connection, question, stored, value, redactor)
+    if not created:
+        return await _first_answer(connection, question, stored, value, redactor)
+    if amendment is not None and amendment.field == "for_run":
+        for other in await _covered_by(connection, snapshot, question):
+            with contextlib.suppress(OperationRejected, RunEnded):  # it was decided in the meantime
+                await answer(connection, run, other, True, by=by, reason=reason, redactor=redactor)
+    return stored
+
+
+async def _covered_by(connection: Connection, run: RunSnapshot, question: str) -> list[str]:
+    """Return the other open approvals that a permission would have replaced, had it been given before them."""
+    questions = (await facts_asking(connection, run, question)).questions
+    tool = questions[question].code_tool
+    others = [questions[id_] for id_ in await questions_of(connection, run) if id_ in questions and id_ != question]
+    return [other.id for other in others if other.code_tool == tool and not other.held]
 
 
 async def keep(
@@ -168,12 +180,8 @@ async def _find_question_id(connection: Connection, run: RunSnapshot, asked: str
     """
     if run.ended:
         return asked
-    call = key_of_approval(asked)
-    if call is not None:
-        # Accept a step name in place of its key. An ambiguous name is rejected later, with the list of keys.
-        approvals = filter(key_of_approval, await questions_of(connection, run))
-        named = [candidate for candidate in approvals if candidate.endswith((f".@{call}", f"/{call}"))]
-        return named[0] if len(named) == 1 else asked
+    if key_of_approval(asked) is not None:
+        return await _find_approval_id(connection, run, asked)
     facts = await facts_asking(connection, run, asked)
     for later in reversed(facts.questions.values()):
         if later.asked != asked or later.id in facts.answers or later.id in facts.closed:
@@ -186,6 +194,24 @@ async def _find_question_id(connection: Connection, run: RunSnapshot, asked: str
         if asked in facts.questions and later.branch == facts.questions[asked].branch and asked not in asked_by(run):
             raise UsageError(f"Question {asked!r} of run {run.run} has been replaced. {instead}")
     return asked
+
+
+async def _find_approval_id(connection: Connection, run: RunSnapshot, asked: str) -> str:
+    call = key_of_approval(asked)
+    named: list[str] = []
+    for candidate in await questions_of(connection, run):
+        key = key_of_approval(candidate) or ""
+        if key == call and candidate != asked and asked in (await facts_asking(connection, run, asked)).answers:
+            # A client may be repeating its answer after the very crash that interrupted the call.
+            raise UsageError(
+                f"Call {call} was approved, then interrupted, and now asks whether it may run again. "
+                f"{how_to_answer(run.run, candidate)}"
+            )
+        # Accept a step name in place of its key. An ambiguous name is rejected later, with the list of keys.
+        is_named = key.endswith((f".@{call}", f"/{call}")) or key == call
+        if is_named and asked in (candidate, approval_id(call or "")):
+            named.append(candidate)
+    return named[0] if len(named) == 1 else asked
 
 
 async def _check_answer(
@@ -232,13 +258,17 @@ def _not_asked(run: str, question: str, open_ids: list[str]) -> NotFound:
     if key is None:
         detail = f"Open questions: {', '.join(open_ids)}" if open_ids else "It has no open questions."
         return NotFound(f"Run {run} has not asked {question!r}. {detail}")
-    calls = [call for call in map(key_of_approval, open_ids) if call is not None]
+    calls = [call for call in map(subject_of_approval, open_ids) if call is not None]
     detail = f"Pending approvals: {', '.join(calls)}" if calls else "It has no pending approvals."
     return NotFound(f"Run {run} has not requested approval for {key!r}. {detail}")
 
 
 def _amendment_error(asked: Question, amendment: Amendment, redactor: Redactor) -> str:
     """Return why an approval cannot take an amendment, or an empty string."""
+    if amendment.field == "for_run":
+        if asked.code_tool is None:
+            return "only a tool that runs code can be allowed for the rest of the run. Approve this call alone."
+        return ""
     if asked.input is None:
         return "it has started before, or is not a journaled tool call or step. Approve it as it is, or deny it."
     if amendment.field == "value":

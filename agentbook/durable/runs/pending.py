@@ -17,7 +17,12 @@ from agentbook.base import codec
 from agentbook.base.errors import FormatVersion, JournalError, ResumeHalt, RunEnded, RunNotFound
 from agentbook.base.ids import root_of, run_of
 from agentbook.base.notices import one_message
-from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, key_of_approval, with_warning
+from agentbook.durable.journal.approval_requests import (
+    APPROVAL_PREFIX,
+    key_of_approval,
+    subject_of_approval,
+    with_warning,
+)
 from agentbook.durable.journal.block_steps import Tries
 from agentbook.durable.journal.effect_ledger import read_key
 from agentbook.durable.journal.error_locations import describe_origin
@@ -69,6 +74,7 @@ class Waiting:
             because they prevent a retry.
         mismatch: the call that replay rejected, for an ``error``.
         position: the position of the halted call, or of the call to approve, such as ``2.1``. Otherwise "".
+        runs_code: True if the call to approve runs code, so that `Run.approve` accepts ``for_run=True``.
     """
 
     kind: WaitingKind
@@ -89,6 +95,7 @@ class Waiting:
     mismatch: Mismatch | None = None
     parameters: JsonValue = None
     position: str = ""
+    runs_code: bool = False
 
     @property
     def label(self) -> str:
@@ -361,7 +368,7 @@ async def facts_asking(connection: Connection, run: RunSnapshot, id_: str) -> Fa
 
 def _question(run: str, question: Question) -> Waiting:
     until = question.until or ""
-    key = key_of_approval(question.id)
+    key = subject_of_approval(question.id)
     if key is not None:
         code, command = _how_to_decide(run, key)
         return Waiting(
@@ -377,6 +384,7 @@ def _question(run: str, question: Question) -> Waiting:
             until=until,
             input=codec.plain(question.input),
             parameters=question.parameters,
+            runs_code=question.code_tool is not None,
         )
     code = f"book.get({run!r}).answer({question.id!r}, …)"
     command = f"{_shell('answer', run, question.id)} VALUE"

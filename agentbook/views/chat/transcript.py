@@ -18,7 +18,7 @@ from pydantic_core import from_json
 
 from agentbook.base.codec.arrow_and_images import RichPart, outline
 from agentbook.base.usage import read_usage
-from agentbook.durable.journal.approval_requests import key_of_approval, without_warning
+from agentbook.durable.journal.approval_requests import code_in, key_of_approval, without_warning
 from agentbook.durable.journal.block_steps import SENT
 from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.payloads import is_blob
@@ -164,7 +164,7 @@ def _asked_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry,
     if not asks:
         return entries
     marked = list(entries)
-    titles = [prose(without_warning(ask.title)) if ask.kind == "approval" else ask.title for ask in asks]
+    titles = [_approval_text(without_warning(ask.title)) if ask.kind == "approval" else ask.title for ask in asks]
     halts = any(ask.kind not in ("question", "approval") for ask in asks)
     for at in reversed(range(len(entries))):
         entry = entries[at]
@@ -367,9 +367,11 @@ class Transcript:
     def _other(self, event: Event) -> Entry | None:
         record = event.record
         match record:
+            case Question() if key_of_approval(record.id) is not None:
+                text = _approval_text(record.prompt)
+                return self._entry(event, "question", self._speaker(event), text, how="asks for approval")
             case Question():
-                asks = "asks for approval" if key_of_approval(record.id) is not None else "asks"
-                return self._entry(event, "question", self._speaker(event), prose(record.prompt), how=asks)
+                return self._entry(event, "question", self._speaker(event), prose(record.prompt), how="asks")
             case Answer() if key_of_approval(record.id) is None:
                 text = words.yes_or_no(record.value) or written(record.value)
                 return self._entry(event, "person", _sender(record.by), text, how="answer")
@@ -572,6 +574,16 @@ def _turn_title(event: Event) -> str:
     if attempt > 1:
         return f"turn {turn} · attempt {attempt}"
     return f"turn {turn}"
+
+
+def _approval_text(prompt: str) -> str:
+    """Return an approval's prompt with only the length of its code, which the request and the call's row show."""
+    question, *details = prompt.split("\n")
+    for at, line in enumerate(details):
+        code = code_in(line)
+        if code is not None:
+            details[at] = f"  code: {words.plural(len(code.splitlines()), 'line')}"
+    return prose("\n".join([question, *details]))
 
 
 def _sender(by: str | None) -> str:

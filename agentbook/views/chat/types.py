@@ -115,6 +115,7 @@ class Ask:
         since: when the wait began. It identifies a halt, because a run can halt on the same subject again.
         fields: the arguments that an approval may change.
         pretend: whether an approval may supply the call's result.
+        runs_code: whether an approval may allow its tool for the rest of the run.
         held: for a call that a fork holds, the text that replaces `title`; empty if `title` is shown.
         difference: for a call that a try holds, the HTML that compares it with an earlier call.
         html: the `title` of an approval or a mismatch, with one element for each line.
@@ -130,6 +131,7 @@ class Ask:
     since: str = ""
     fields: tuple[FormField, ...] | None = None
     pretend: bool = False
+    runs_code: bool = False
     held: Pieces | None = None
     difference: str | None = None
     html: str | None = None

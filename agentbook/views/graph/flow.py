@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from agentbook.durable.journal.records import SagaCompensated, SagaFailed
 from agentbook.history.calls import PROMPT, Call, Event
+from agentbook.history.positions import without_approval
 from agentbook.views import words
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.untrusted_text import sentence, visible
@@ -168,9 +169,9 @@ class _Reader:
     def _path(self, call: Call) -> tuple[_Branch, ...]:
         outer = self._path(call.within) if call.within else ()
         position = call.own_position
-        is_approval = call.kind == "question" and position.endswith("/approval")
+        is_approval = call.kind == "question" and position != without_approval(position)
         if is_approval:
-            position = position.removesuffix("/approval")
+            position = without_approval(position)
             approved = self._history.call_at(position)
             if approved is not None:
                 return self._path(approved)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from agentbook.base.ids import root_of
 from agentbook.base.usage import is_auxiliary
-from agentbook.durable.journal.approval_requests import key_of_approval
+from agentbook.durable.journal.approval_requests import key_of_approval, subject_of_approval
 from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.records import (
     TERMINAL,
@@ -29,6 +29,7 @@ from agentbook.durable.journal.records import (
     Timer,
 )
 from agentbook.history.calls import Call, Origin
+from agentbook.history.positions import without_approval
 from agentbook.models.model import RECORDED
 from agentbook.views import words
 from agentbook.views.run_head import AT_WORK, paused
@@ -173,6 +174,8 @@ def _notes(call: Call) -> Iterator[Mark]:
     source = words.source(call)
     if source and "from an earlier try" not in call.origins.values():  # that origin names its source
         yield Mark(source)
+    if call.permission is not None:
+        yield Mark(words.PERMITTED)
     for event in call.events:
         record = event.record
         if event.resolution:
@@ -228,13 +231,13 @@ def _show_progress(row: Row, call: Call, line: Line) -> None:
 
 
 def _how_to_answer(question: Call) -> str:
-    key = key_of_approval(question.key)
+    key = subject_of_approval(question.key)
     run = root_of(question.run)
     if key is None:
         return visible(shlex.join(["agentbook", "answer", run, question.key, "VALUE"]), 400)
     if len(str(question.input)) > _QUOTED:
         return "agentbook pending"  # which shows the arguments that the row leaves out, and then the command
-    position = question.position.removesuffix("/approval")
+    position = without_approval(question.position)
     # A step's name may be taken by another call, and a sub-agent's own timeline does not count from the root.
     is_unambiguous = question.run == run and "@" not in key
     reference = position if is_unambiguous else key

@@ -24,6 +24,7 @@ from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.journal_port import JournalPort
 from agentbook.durable.calls.tool_call_types import Answers, PreparedCall, SubmittedAnswer, ToolCall
 from agentbook.durable.journal import approval_requests, replay_by_position
+from agentbook.durable.journal.approval_requests import CodeDecision
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import Answer
 from agentbook.durable.journal.repeated_calls import RepeatCheck
@@ -38,7 +39,7 @@ from agentbook.durable.journal.replay_by_position import (
     Unresolved,
 )
 from agentbook.durable.journal.state_fold import identity_of
-from agentbook.durable.journal.workflow_records import Editable, NamedRecords
+from agentbook.durable.journal.workflow_records import CodeApproval, Editable, NamedRecords
 
 REFUSED = (
     "an earlier call may already have done this work. Do not call this tool again. Tell the user that it must be "
@@ -53,11 +54,16 @@ class Admitted:
     Attributes:
         intent: the intent that its result belongs to; None if one must be written first.
         use: the outcome to record without running the tool, if an interceptor supplied one.
+        permission: as in `ToolIntent`.
+        restart: the answer to its restart approval. It is recorded only as the call starts, because no other record
+            shows that a call has started again: a recorded answer is therefore a used one.
     """
 
     key: str
     intent: int | None
     use: Use | None
+    permission: str | None = None
+    restart: Answer | None = None
 
 
 Settled = Admitted | Recorded | Interrupted | Unresolved | Resolved | Reuse | DeniedCall
@@ -99,6 +105,7 @@ class Approvals:
                 isinstance(match, RunNow)
                 and callable(prepared.policy.approve)
                 and not self._is_asked(prepared, match.key)
+                and not prepared.runs_code  # it may have passed by a permission, and not by its rule
             ):
                 # The rule is evaluated only once, so its result must survive the pause.
                 await self._ask(prepared, match.key)
@@ -112,12 +119,18 @@ class Approvals:
     ) -> Settled | QuestionPending:
         key = match.key
         intent = match.intent if isinstance(match, RunAgain) else None
+        code = self._decide_code_call(prepared, key)
+        if code.restart is not None:
+            is_asked = code.restart in self._named.facts.questions
+            if is_asked or await _required_approval(prepared) is not None:
+                await self._ask_to_restart(prepared, key, code.restart)
+                return await self._apply_answer(prepared, key, intent, code.restart)
         if self._is_asked(prepared, key):
-            return await self._apply_answer(prepared, key, intent)
+            return await self._apply_answer(prepared, key, intent, approval_requests.approval_id(key))
         approval = None
         repeat_check = None
         if intent is None:  # an intent proves that the tool's own rule has already passed the call
-            if prepared.policy.approve is not False:
+            if prepared.policy.approve is not False and code.permission is None:
                 approval = await _required_approval(prepared)
             has_no_effect = prepared.policy.replay == "safe" and not prepared.durable
             if prepared.policy.on_unknown != "tell_model" and not has_no_effect:
@@ -127,8 +140,10 @@ class Approvals:
             later = [other.call for at, other in batch.places if at > position]
             call = replace(call, siblings=[(other.name, other.input) for other in later])
         decision = await self._journal.admit(call)
-        if not isinstance(decision, AskApproval):
-            return _admitted(key, intent, decision)
+        if isinstance(decision, Execute):
+            return Admitted(key, intent, None, code.permission)
+        if isinstance(decision, Use):
+            return Admitted(key, intent, decision)
         if intent is None:
             duplicate = await self._done_before(prepared)
             if duplicate is not None:
@@ -136,12 +151,21 @@ class Approvals:
         await self._ask(prepared, key, decision.reason, decision.repeats)
         return await self._pass_gate(position, prepared, match, batch)
 
-    async def _apply_answer(self, prepared: PreparedCall, key: str, intent: int | None) -> Settled | QuestionPending:
-        """Decide about a call whose approval has been requested."""
-        question = self._named.facts.questions[approval_requests.approval_id(key)]
+    def _decide_code_call(self, prepared: PreparedCall, key: str) -> CodeDecision:
+        if not _asks_for_code(prepared):
+            return CodeDecision()
+        fold = self._named.writer.fold
+        interrupted = fold.upto if replay_by_position.was_interrupted(fold, key) else None
+        return approval_requests.decide_code_call(fold.facts, key, prepared.call.name, interrupted)
+
+    async def _apply_answer(
+        self, prepared: PreparedCall, key: str, intent: int | None, id_: str
+    ) -> Settled | QuestionPending:
+        """Decide about a call whose approval `id_` has been requested."""
+        question = self._named.facts.questions[id_]
         if question.repeats and prepared.policy.on_unknown == "refuse":
             await self._named.store_answer(question.id, False, "agentbook", REFUSED)
-        answer = await self._answer(key)
+        answer = await self._answer(id_)
         if answer is None:
             return QuestionPending(question.run, question.id, question.prompt)
         verdict = approval_requests.verdict(answer.value)
@@ -156,7 +180,8 @@ class Approvals:
                 f"Call {key} of {call.name} needs an approval ({decision.reason}), but the tool's own rule has already "
                 "answered that question. The call was not started. Use run.retry() to start the turn again."
             )
-        return _admitted(key, intent, decision)
+        use = decision if isinstance(decision, Use) else None
+        return Admitted(key, intent, use, restart=answer if approval_requests.is_restart(id_) else None)
 
     async def _done_before(self, prepared: PreparedCall) -> effect_keys.Duplicate | None:
         if prepared.effect is None or self._journal.services.holds:
@@ -193,16 +218,33 @@ class Approvals:
             digest=approval_requests.approval_digest(name, value),
             repeats=repeats,
             editable=editable,
+            code=CodeApproval(name, held=bool(reason)) if _asks_for_code(prepared) else None,
         )
 
-    async def _answer(self, key: str) -> Answer | None:
-        id_ = approval_requests.approval_id(key)
+    async def _ask_to_restart(self, prepared: PreparedCall, key: str, id_: str) -> None:
+        name = prepared.call.name
+        requested = recorded_input(self._journal.writer, prepared.call)
+        value = approval_requests.approved_input(self._named.facts, key, requested)
+        await self._named.put_question(
+            id_,
+            approval_requests.approval_prompt(name, value, approval_requests.INTERRUPTED),
+            approval_requests.APPROVAL_SCHEMA,
+            digest=approval_requests.approval_digest(name, value),
+            code=CodeApproval(name, held=True),
+        )
+
+    async def record_restart(self, answer: Answer) -> None:
+        await self._named.store_answer(answer.id, answer.value, answer.by, answer.reason)
+
+    async def _answer(self, id_: str) -> Answer | None:
         known = self._named.facts.answers.get(id_)
         if known is not None:
             return known
         submitted = await self._journal.services.answers(id_)
         if submitted is None:
             return None
+        if approval_requests.is_restart(id_) and approval_requests.verdict(submitted.value) == "approved":
+            return Answer(id=id_, value=submitted.value, by=submitted.by, reason=submitted.reason)  # `Admitted.restart`
         return await self._named.store_answer(id_, submitted.value, submitted.by, submitted.reason)
 
 
@@ -230,10 +272,8 @@ def _for_gate(
     )
 
 
-def _admitted(key: str, intent: int | None, decision: Execute | Use) -> Admitted:
-    if isinstance(decision, Use):
-        return Admitted(key, intent, decision)
-    return Admitted(key, intent, None)
+def _asks_for_code(prepared: PreparedCall) -> bool:
+    return prepared.runs_code and prepared.policy.approve is not False
 
 
 def recorded_input(writer: Writer, call: ToolCall) -> JsonValue:

@@ -229,7 +229,9 @@ class DurableToolCall(DurableCall[ToolOutcome]):
                 if intent is None:
                     intent = await self.write_intent()
                 return await self._store(denied_result(self._position, intent, denial), "resolved")
-            case Admitted(_, intent, use):
+            case Admitted(_, intent, use, restart=restart):
+                if restart is not None:
+                    await self._runner.approvals.record_restart(restart)
                 if use is not None:
                     self._answer_with(use)
                 if intent is not None:
@@ -297,6 +299,8 @@ class DurableToolCall(DurableCall[ToolOutcome]):
             fields["requested"] = codec.digest(requested)
         if self.use is not None:
             fields["source"] = self.use.source
+        elif isinstance(self._decision, Admitted) and self._decision.permission is not None:
+            fields["permission"] = self._decision.permission
         if self.policy.state:
             fields["starts_from"] = identity_of(self.writer.fold.run_state.values)
         if prepared.runs_code:
