@@ -6,7 +6,7 @@ from playwright.sync_api import expect
 
 AGENTS = r'''
 from IPython.display import HTML
-from agentbook import Agent, ScriptedModel, ToolCall, tool
+from agentbook import Agent, ScriptedModel, ToolCall, python_tool, tool
 %load_ext agentbook
 book = %agentbook up --durability process
 
@@ -20,6 +20,13 @@ def transfer(memo: str, to: str, cents: int, note: str) -> str:
 call = ToolCall("transfer", {"memo": "rent$%", "to": "billing@p\u0430ypal.com", "cents": 990000, "note": "$ Привет"})
 run = book.start(Agent("payer", model=ScriptedModel([call, "Done."]), tools=[transfer]), "Pay the rent.", run_id="rent")
 asked = run.pending(120)
+
+CODE = (
+    "paid = [cents for cents in (590, 1200, 0) if cents]\n\nfor cents in paid:\n"
+    '    print(f"<b>{cents}</b> cents are paid, and this line is long enough to wrap in a narrow card")  # \u202e\n'
+)
+cells = ScriptedModel([ToolCall("python", {"code": CODE}), ToolCall("python", {"code": "sum(paid)"}), "It is 1790."])
+analyst = Agent("analyst", model=cells, tools=[python_tool()])
 '''
 VIEWS = {
     "card": "book.get('rent')",
@@ -51,3 +58,25 @@ def test_mathjax_leaves_an_approval_alone_and_a_mixed_word_is_marked(open_cells,
         assert page.violations(outputs["card"].locator(".ab-ask:visible")) == []
         for name, output in outputs.items():
             shoot(output, f"approval-{name}-{theme.lower()}-{width}")
+
+
+def test_code_is_shown_in_lines_and_one_click_allows_it_for_the_run(open_cells, shoot):
+    page = open_cells("book.start(analyst, 'Add up the orders.')")
+    page.run_all()
+    card = page.cells.nth(1).locator(".jp-OutputArea")
+    lines = card.locator(".ab-approval-code:visible > div")
+    expect(lines).to_have_count(4)
+    expect(lines.last).to_contain_text('print(f"<b>{cents}</b> cents')
+    expect(lines.last.locator("mark")).to_have_text("\\u202e")
+    page.command("application:toggle-left-area")
+    for theme, width in (("Dark", 480), ("Light", 1300)):
+        page.theme(theme)
+        page.page.set_viewport_size({"width": width, "height": 950})
+        assert page.violations(card.locator(".ab-ask:visible")) == []
+        shoot(card, f"approval-code-{theme.lower()}-{width}")
+
+    card.get_by_role("button", name="Allow for the rest of this run").press("Enter")
+
+    expect(card).to_contain_text("It is 1790.")
+    expect(card).to_contain_text("code: 4 lines")
+    shoot(card, "approval-code-answered")

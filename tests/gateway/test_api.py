@@ -9,6 +9,7 @@ import pydantic_ai
 import pytest
 from pydantic_ai.models.test import TestModel
 from support import api_agents
+from support.code_agents import coder
 from support.deadlines import DEADLINE
 from support.reasons import raises_reason
 
@@ -200,6 +201,19 @@ def test_changing_an_approval_needs_the_right_to_run(http, gateway):
     assert refusal(as_answer) == (422, "wrong_answer")
     assert refusal(http.post(asked["path"], json={"approved": True, "arguments": {"no": 1}})) == (422, "wrong_answer")
     assert http.post(asked["path"], json=supplied).json()["content"] == {"value": None}
+
+
+def test_allowing_code_for_a_run_needs_the_right_to_run(http, gateway):
+    gateway.book.start(coder("code a", "code b"), "go", run_id="allowed")
+    (asked,) = settled(http, "allowed")["pending"]
+    talker = gateway.client(gateway.issue("permitter", "talk"))
+    permission = {"approved": True, "for_run": True}
+    assert asked["runs_code"]
+    assert talker.post(asked["path"], json=permission).status_code == 403
+    as_answer = talker.post(f"/runs/allowed/answers/approve:{asked['subject']}", json={"value": {"for_run": True}})
+    assert refusal(as_answer) == (422, "wrong_answer")
+    assert http.post(asked["path"], json=permission).status_code == 200
+    assert settled(http, "allowed")["output"] == "ran a; ran b"
 
 
 def test_non_object_body_error_lists_the_fields(http):

@@ -96,6 +96,9 @@ greeted = book.start(greeter, EVIL)
 halted = book.start(fails, EVIL)
 asking = book.start(sender, EVIL)
 done.wait(), greeted.wait(), asking.pending(DEADLINE), book.start(questions, EVIL).pending(DEADLINE)
+program = ScriptedModel([ToolCall("python", {"code": f"{EVIL}\\n{EVIL}"})])
+coding = book.start(Agent("coder", model=program, tools=[agentbook.python_tool()]), "go")
+coding.pending(DEADLINE)
 keeper = Agent("keeper", model=ScriptedModel([ToolCall("keep", {"text": f"{EVIL}\\n{EVIL}"}), "ok"]), tools=[keep])
 kept = book.start(keeper, "go", state={LINE: pd.DataFrame({LINE + "?": [1]})})
 kept.wait()
@@ -145,6 +148,7 @@ VIEWS = [
     ("", "display(forgery, forgery.chat)", [SNAPSHOT, PANELS[1], SLIDER]),
     ("RecordedState", "display(kept.state, forgery.state)", []),
     ("RunCard", "RunCard(asking)", [SNAPSHOT, *TABS]),
+    ("", "display(coding, coding.chat)", [SNAPSHOT]),
     ("", "second_try('held', approved=False)", [SNAPSHOT]),
     ("", "second_try('approved', approved=True)", [SNAPSHOT]),
     ("CellRun", "async with book.run(NAME) as block:\n    await block.step(LINE, lambda: EVIL)\nblock", [SNAPSHOT]),

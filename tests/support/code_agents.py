@@ -1,6 +1,6 @@
 """A planned agent (`planned_agents.py`) with a tool that says it runs code, and needs an approval."""
 
-import os
+from pathlib import Path
 
 from agentbook import Tool, ToolCall
 from support.planned_agents import log, planned_agent
@@ -17,8 +17,8 @@ def code(text: str) -> str:
     """Run code."""
     log.append(f"code {text}")
     ToolCall.state["ran"] = [*ToolCall.state.get("ran", ()), text]
-    if os.path.isabs(text):  # other processes count their executions in that file
-        with open(text, "a") as file:
+    if Path(text).is_absolute():  # other processes count their executions in that file
+        with Path(text).open("a") as file:
             file.write("x")
     return f"ran {text}"
 
