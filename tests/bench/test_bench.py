@@ -9,7 +9,7 @@ from support.deadlines import DEADLINE
 
 import bench.__main__ as command
 from bench import agents, compare
-from bench.workloads import Figures, batch, calls, timeline, tries, w1, w3, w5_new, w7, w8, w9, w10, w12, w14
+from bench.workloads import Figures, batch, calls, state, timeline, tries, w1, w3, w5_new, w7, w8, w9, w10, w12, w14
 
 
 def test_a_conversation_stores_each_result_once(tmp_path) -> None:
@@ -34,6 +34,7 @@ def test_a_resumed_run_repeats_nothing(tmp_path) -> None:
         (batch, {"small": 10, "large": 20, "rounds": 1}),
         (w14, {"rounds": 1}),
         (tries, {"turns": [2], "rounds": 1}),
+        (state, {"rows": 100, "rounds": 0}),
     ],
 )
 def test_a_workload_has_figures(tmp_path, workload, sizes) -> None:

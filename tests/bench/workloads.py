@@ -15,6 +15,7 @@ from statistics import mean, median
 
 from bench.front_end import cell_latencies, lags, timeline_latencies
 from bench.processes import Bench, Peer
+from bench.state import state_figures
 from bench.tries import try_seconds
 from bench.volume import batch_seconds, calls_seconds
 
@@ -305,6 +306,20 @@ def tries(folder: Path, turns: Sequence[int], rounds: int) -> dict[str, Figures]
     return found
 
 
+def state(folder: Path, rows: int, rounds: int) -> dict[str, Figures]:
+    """A table in a run's state, beside writing it as Parquet, and a small Python call beside a plain tool."""
+    measured = state_figures(folder, rows, rounds)
+    parquet = median(measured["parquet"])
+    found = {"state_parquet": Figures("s to write the table", measured["parquet"])}
+    units = {"start": "s to start", "first": "s a first call", "python": "s a call", "own": "s a call"}
+    for name, unit in units.items():
+        found[f"state_{name}"] = Figures(unit, measured[name], median(measured[name]) / parquet, "Parquet")
+    stored = measured["column"]
+    found["state_column"] = Figures("bytes stored", stored, median(stored) / (8 * rows), "the column")
+    added = [(small - plain) * 1000 for small, plain in zip(measured["small"], measured["plain"], strict=True)]
+    return found | {"state_small": Figures("ms over a plain tool", added)}
+
+
 def calls(folder: Path, runs: int, rounds: int) -> dict[str, Figures]:
     """The rate of `book.calls()`, over that of two loops over the runs."""
     seconds = calls_seconds(folder, runs, rounds)
@@ -367,6 +382,7 @@ WORKLOADS = {
         w14,
         fork,
         tries,
+        state,
         timeline,
         calls,
         batch,
@@ -391,6 +407,7 @@ QUICK: dict[str, dict] = {
     "calls": {"runs": 1000, "rounds": 1},
     "fork": {"calls": 200, "rounds": 1},
     "tries": {"turns": (3, 46), "rounds": 3},
+    "state": {"rows": 100_000, "rounds": 1},
     "timeline": {"calls": 2000, "records": 1000, "rounds": 1},
 }
 
@@ -414,5 +431,6 @@ FULL: dict[str, dict] = {
     "batch": {"small": 200, "large": 2000, "rounds": 3},
     "fork": {"calls": 200, "rounds": 5},
     "tries": {"turns": (3, 46), "rounds": 15},
+    "state": {"rows": 1_000_000, "rounds": 5},
     "timeline": {"calls": 10_000, "records": 1000, "rounds": 3},
 }

@@ -205,7 +205,7 @@ def _fingerprint(value: object) -> pickling.Fingerprint | None:
 
 
 def _pack(name: str, value: object, known: Collection[str]) -> Packed:
-    # Without this check, the codec would store a figure as its picture, and an instance without its class.
+    # Without this check, the codec would store an instance without its class.
     if pickling.fingerprint(value).has_own_classes:
         return pack_as_pickle(name, value, pickling.Pickler, known)
     return pack(name, value, pickling.Pickler, known)

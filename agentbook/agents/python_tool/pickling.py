@@ -15,8 +15,10 @@ import itertools
 import sys
 import types
 from collections import defaultdict
+from dataclasses import dataclass, field
+from datetime import date
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import Any, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import cloudpickle
@@ -41,6 +43,8 @@ _class_ids: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 _ATTRIBUTES = ("__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__", "__annotations__")
 _CACHED_FUNCTION = type(functools.cache(len))
+_MANY_CELLS = 1000
+_IMMUTABLE = (str, int, float, bool, date, type(None))
 
 
 class Pickler(cloudpickle.Pickler):
@@ -86,7 +90,7 @@ class Pickler(cloudpickle.Pickler):
         if kind is types.FunctionType and obj.__globals__ is vars(main):
             self._own_cells.update(map(id, obj.__closure__ or ()))
             return _reduce_own_function(obj)
-        reduced = super().reducer_override(obj)
+        reduced = cast("Any", super().reducer_override(obj))
         if reduced is NotImplemented:
             return reduced
         if kind is types.FunctionType:
@@ -186,12 +190,15 @@ def pickle_class(cls: type) -> bytes:
     return file.getvalue()
 
 
-class Fingerprint(NamedTuple):
+@dataclass(frozen=True)
+class Fingerprint:
     """Tells whether an object has changed within one process. The flags are those of `Pickler`."""
 
     digest: bytes
     has_definitions: bool
     has_own_classes: bool
+    cells: object = field(compare=False, repr=False)
+    """Keeps the objects whose addresses were hashed, so that no other object gets one of those."""
 
 
 class _Hash:
@@ -200,9 +207,25 @@ class _Hash:
         self.write = self.sha256.update
 
 
+class _FingerprintPickler(Pickler):
+    """Replaces a long column of immutable objects, such as the strings of pandas 2, with their addresses."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.cells: list[list[object]] = []
+
+    def reducer_override(self, obj: Any) -> Any:
+        if type(obj) is loaded_class("numpy", "ndarray") and obj.dtype == object and obj.size > _MANY_CELLS:
+            cells = obj.ravel().tolist()
+            if set(map(type, cells)) <= {*_IMMUTABLE, loaded_class("pandas.api.typing", "NAType")}:
+                self.cells.append(cells)
+                return tuple, ([obj.tobytes(), obj.shape, obj.flags.writeable],)
+        return super().reducer_override(obj)
+
+
 def fingerprint(value: object) -> Fingerprint:
     """Hash a value without copying its buffers. Raises whatever pickling it raises."""
     file = _Hash()
-    pickler = Pickler(file, protocol=5, buffer_callback=lambda buffer: file.write(buffer.raw()))
+    pickler = _FingerprintPickler(file, protocol=5, buffer_callback=lambda buffer: file.write(buffer.raw()))
     pickler.dump(value)
-    return Fingerprint(file.sha256.digest(), pickler.has_definitions, pickler.has_own_classes)
+    return Fingerprint(file.sha256.digest(), pickler.has_definitions, pickler.has_own_classes, pickler.cells)

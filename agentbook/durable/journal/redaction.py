@@ -80,6 +80,7 @@ _ENDING_FIELDS = _ERROR_FIELDS | {"output"}
 _BINARY = ("bytes", "bytearray", "numpy.array", "arrow.ipc")
 
 _BLOCK = 2**20
+_IS_ALPHANUMERIC = bytes(bytes([byte]).isalnum() for byte in range(256))
 _LONGEST_SPELLING = 64
 """An upper bound for the bytes of one character, however it is escaped."""
 
@@ -162,12 +163,15 @@ class Redactor:
             return None
         secrets = self._secrets
         overlap = _LONGEST_SPELLING * max(map(len, secrets))
+        shortest_word = b"\1" * min(secret.shortest_probe for secret in secrets.values())
         for data in pieces:
             # In blocks, so that a chance match of a probe costs little, and other threads can run in between.
             for start in range(0, len(data), _BLOCK):
                 block = data[start : start + _BLOCK + overlap]
+                # Most columns have no word that is as long as a probe, and one pass shows that for all probes.
+                has_words = shortest_word in block.translate(_IS_ALPHANUMERIC)
                 for secret in secrets.values():
-                    if secret.is_in(block):
+                    if (has_words and secret.is_in_utf8(block)) or secret.is_in_utf32(block):
                         return secret.name
         return None
 
@@ -434,19 +438,22 @@ class _Secret:
         self._probes = [_longest_word(text) for text in self._plain]
         for word in (_longest_word(text)[:32] for text in self._base64):
             self._probes += [word[: len(word) // 2], word[len(word) // 2 :]]
+        self.shortest_probe = min(map(len, self._probes))
 
     def may_be_in(self, text: str) -> bool:
         return any(map(text.__contains__, self._probes))
 
-    def is_in(self, data: bytes) -> bool:
-        """Search binary data, which is decoded only if it contains a probe."""
-        texts: list[str] = []
-        if any(probe.encode() in data for probe in self._probes):
-            texts.append(data.decode("utf-8", "surrogateescape"))
-        # numpy's strings have four bytes for each character, and may start at any offset.
-        if self._probes[0].encode("utf-32-le").rstrip(b"\0") in data:
-            texts += [(data[offset:] + bytes(3)).decode("utf-32-le", "replace") for offset in range(4)]
-        return any(map(self._pattern.search, texts)) if texts else False
+    def is_in_utf8(self, data: bytes) -> bool:
+        if not any(probe.encode() in data for probe in self._probes):
+            return False
+        return self._pattern.search(data.decode("utf-8", "surrogateescape")) is not None
+
+    def is_in_utf32(self, data: bytes) -> bool:
+        """Search the strings of a numpy array, which may start at any offset."""
+        if self._probes[0].encode("utf-32-le").rstrip(b"\0") not in data:
+            return False
+        texts = ((data[offset:] + bytes(3)).decode("utf-32-le", "replace") for offset in range(4))
+        return any(map(self._pattern.search, texts))
 
     def replaced(self, text: str, by: Callable[[re.Match[str]], str] | None = None) -> str:
         if not self.may_be_in(text):

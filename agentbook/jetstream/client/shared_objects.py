@@ -7,10 +7,13 @@ announcement stores older objects again, and one that sees no announcement can r
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import math
 import secrets
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import nullcontext
 
 from agentbook.base.concurrency import for_each
 from agentbook.base.failpoints import failpoint
@@ -21,7 +24,15 @@ from agentbook.jetstream.client.streams import PAYLOADS
 AT_ONCE = 16
 """How many objects are stored, fetched or deleted concurrently."""
 
-_CHUNK = 128 * 1024
+_CHUNK = 512 * 1024
+"""The server syncs each message, so large chunks are faster. A server with a low `max_payload` gets smaller ones."""
+
+_CHUNKS_AT_ONCE = 4
+"""How many chunks of large objects are in flight. Records of other runs wait behind them."""
+
+_PAGE = 2**20
+"""The bytes of one read. The server drops a client for which it has to buffer 64 MB, and `AT_ONCE` reads add up."""
+
 _DIGESTS_PER_MESSAGE = 1000
 _READS = 3
 _REPLACE = {"Nats-Rollup": "sub"}
@@ -34,6 +45,7 @@ class SharedObjects:
         self._connection = connection
         self._objects = f"$O.{connection.names.bucket}.C.shared"
         self._uses = f"$O.{connection.names.bucket}.C.use"
+        self._chunk_slots = asyncio.Semaphore(_CHUNKS_AT_ONCE)
 
     async def keep(self, owner: str, digests: Collection[str], read: Callable[[str], Awaitable[bytes]]) -> None:
         """Keep objects until their owner is released. `read` returns the content of one that must be stored.
@@ -61,13 +73,21 @@ class SharedObjects:
 
     async def _is_complete(self, digest: str) -> bool:
         chunks = await self._connection.subjects(PAYLOADS, f"{self._objects}.{digest}.>")
-        return bool(chunks) and len(chunks) == _place_of(next(iter(chunks)))[0]
+        found = Counter(_place_of(subject)[0] for subject in chunks)
+        return any(count == present for count, present in found.items())
 
     async def _put(self, digest: str, data: bytes) -> None:
-        count = math.ceil(len(data) / _CHUNK) or 1
-        for index in range(count):
-            chunk = data[index * _CHUNK : (index + 1) * _CHUNK]
-            await self._connection.publish_decided(f"{self._objects}.{digest}.{count}.{index}", chunk, headers=_REPLACE)
+        count = math.ceil(len(data) / min(_CHUNK, self._connection.max_payload // 2)) or 1
+        size = math.ceil(len(data) / count)  # so a subject has one content, whichever server limit the writer had
+
+        async def put(index: int) -> None:
+            subject = f"{self._objects}.{digest}.{count}.{index}"
+            async with self._chunk_slots if count > 1 else nullcontext():
+                await self._connection.publish_decided(
+                    subject, data[index * size : (index + 1) * size], headers=_REPLACE
+                )
+
+        await for_each(range(count), _CHUNKS_AT_ONCE, put)
 
     async def get(self, digest: str) -> bytes | None:
         """Return an object's content, or None if it is missing or damaged."""
@@ -76,14 +96,18 @@ class SharedObjects:
             last = await self._connection.last(PAYLOADS, subject)
             if last is None:
                 return None
+            if _place_of(last.subject)[0] == 1 and hashlib.sha256(last.data).hexdigest() == digest:
+                return last.data
+            copies: dict[int, dict[int, bytes]] = defaultdict(dict)  # by their numbers of chunks
+            async for stored in self._connection.read(PAYLOADS, subject, size=_PAGE):
+                count, index = _place_of(stored.subject)
+                copies[count][index] = stored.data
             count, index = _place_of(last.subject)
-            chunks = {index: last.data}
-            if count > 1:
-                async for stored in self._connection.read(PAYLOADS, subject):
-                    chunks[_place_of(stored.subject)[1]] = stored.data
-            data = b"".join(chunks[index] for index in sorted(chunks))
-            if hashlib.sha256(data).hexdigest() == digest:
-                return data
+            copies[count][index] = last.data
+            for chunks in copies.values():
+                data = await asyncio.to_thread(_joined, chunks, digest)
+                if data is not None:
+                    return data
         return None
 
     async def release(self, owner: str, *, upto: int | None = None) -> None:
@@ -138,6 +162,11 @@ class SharedObjects:
     async def _latest(self, kind: str) -> dict[str, Stored]:
         messages = self._connection.read(PAYLOADS, f"{self._uses}.{kind}.*")
         return {stored.subject.rpartition(".")[2]: stored._replace(data=b"") async for stored in messages}
+
+
+def _joined(chunks: dict[int, bytes], digest: str) -> bytes | None:
+    data = b"".join(chunks[index] for index in sorted(chunks))
+    return data if hashlib.sha256(data).hexdigest() == digest else None
 
 
 def _place_of(subject: str) -> tuple[int, int]:

@@ -1,6 +1,7 @@
 """A run's variables and files follow its journal: only a recorded return changes them."""
 
 import asyncio
+import os
 import threading
 
 import pytest
@@ -23,6 +24,8 @@ from agentbook import (
     tool,
     workflow,
 )
+from agentbook.base.state.values import digest_of
+from agentbook.jetstream.client.shared_objects import SharedObjects
 
 
 @pytest.fixture
@@ -263,3 +266,16 @@ def test_a_workflow_refuses_the_state(book):
         with pytest.raises(agentbook.AgentbookError, match="run's variables and files"):
             book.start(flow, "go").wait(DEADLINE)
     assert finished(book, planned_agent()).state == {}
+
+
+def test_an_object_of_several_chunks_is_read_back(book):
+    shared = SharedObjects(book.core.connection)
+    data = os.urandom(1_300_001)
+    digest = digest_of(data)
+
+    async def read(_):
+        return data
+
+    book.core.service.call(lambda: shared.keep("owner", [digest], read))
+    assert book.core.service.call(lambda: shared.get(digest)) == data
+    book.core.service.call(lambda: shared.release("owner"))
