@@ -11,8 +11,8 @@ import contextvars
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from concurrent import futures
-from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar, cast
@@ -36,6 +36,7 @@ from agentbook.adapters.deferred import DeferredCalls
 from agentbook.adapters.session.approvals import SessionApprovals
 from agentbook.adapters.session.invocation import Invocation
 from agentbook.adapters.session.requests import ModelRequests, SessionRecording
+from agentbook.adapters.session.state import SessionState
 from agentbook.adapters.session.steps import SessionSteps, Work
 from agentbook.adapters.session.tools import SessionTools
 from agentbook.adapters.turns import (
@@ -55,6 +56,7 @@ from agentbook.adapters.unstored_state import (
     warn_lost_type,
 )
 from agentbook.adapters.waits import UserWaits
+from agentbook.agents.authoring.tools import Tool
 from agentbook.agents.worker.event_loops import within_run
 from agentbook.agents.worker.forks import ForkInterceptor, detached_context, refuse_in_fork
 from agentbook.agents.worker.turn import Turn
@@ -72,6 +74,7 @@ from agentbook.base.wrappers import reducers, register_wrapper
 from agentbook.book.book import Book, current, current_or_open, open_books
 from agentbook.book.cells.block_display import show_block
 from agentbook.book.cells.run_blocks import CellRun, visit
+from agentbook.book.initial_state import InitialState, check_state
 from agentbook.book.waiting.enclosing_runs import CellBlock, enclosing_run, entering_other_run
 from agentbook.durable.calls.approval_edits import schema_of, with_changes, with_note
 from agentbook.durable.calls.call_policy import refusing_other_options
@@ -112,6 +115,7 @@ __all__ = [
     "CredentialFinder",
     "DeferredCalls",
     "DepsSnapshot",
+    "InitialState",
     "InvocationCheck",
     "MissingExtra",
     "OnUnknown",
@@ -127,6 +131,7 @@ __all__ = [
     "as_json",
     "check_once",
     "check_run_id",
+    "check_state",
     "credentials_of",
     "current_or_open",
     "detached_context",
@@ -183,7 +188,11 @@ class AgentSession:
         waits: its waits for the user, which an interrupt can end.
     """
 
-    def __init__(self, run: CellBlock | WorkflowRuntime, agent: str, *, owns_run: bool) -> None:
+    _follows_edits = False
+
+    def __init__(
+        self, run: CellBlock | WorkflowRuntime, agent: str, *, owns_run: bool, state: InitialState | None = None
+    ) -> None:
         self.run_id = run.id
         self.agent = agent
         self.shares_run = False
@@ -207,7 +216,8 @@ class AgentSession:
         self._invocation = Invocation(self._steps, agent, owns_run=owns_run)
         self._requests = ModelRequests(self._steps, agent)
         self._recording = SessionRecording(self._steps)
-        self._approvals = SessionApprovals(self._steps, self._requests)
+        self._state = SessionState(self._steps, state, follows_edits=self._follows_edits)
+        self._approvals = SessionApprovals(self._steps, self._requests, self._state)
         self._tools = SessionTools(self._steps, self._recording)
 
     @staticmethod
@@ -228,6 +238,12 @@ class AgentSession:
         return "step" if within else None
 
     @staticmethod
+    def current() -> AgentSession | None:
+        """Return the innermost session around the caller."""
+        scope = _SessionScope.innermost()
+        return scope.session if scope else None
+
+    @staticmethod
     def stable_id() -> str | None:
         """Return a new id that is the same in each replay of the caller's workflow; None outside of workflows."""
         run = enclosing_run()
@@ -237,13 +253,16 @@ class AgentSession:
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, agent: str, run_id: str | None = None, *, book: Book | None = None) -> AsyncGenerator[Self]:
+    async def open(
+        cls, agent: str, run_id: str | None = None, *, book: Book | None = None, state: InitialState | None = None
+    ) -> AsyncGenerator[Self]:
         """Open a session in the run `run_id`, or else in the caller's workflow or block.
 
         A run with an id is held only while the session is open. A second caller waits.
 
         Args:
             book: by default the open book; if there is none, `agentbook.open` is called.
+            state: the variables and files with which the run `run_id` starts.
 
         Raises:
             ConfigError: there is neither an id nor an enclosing run.
@@ -251,8 +270,8 @@ class AgentSession:
         if run_id is not None and cls.location(run_id) == "own":
             if book is None:
                 book = current() if open_books else await asyncio.to_thread(current_or_open)
-            async with visit(book, run_id, agent) as run:
-                session = cls(run, agent, owns_run=True)
+            async with visit(book, run_id, agent, state) as run:
+                session = cls(run, agent, owns_run=True, state=state)
                 try:
                     with session._entered():
                         yield session
@@ -262,7 +281,7 @@ class AgentSession:
         run = enclosing_run()
         if run is None:
             raise ConfigError(f"Agent {agent!r} has no run: pass a run id, or call it in a run, outside of its steps.")
-        session = cls(run, agent, owns_run=False)
+        session = cls(run, agent, owns_run=False, state=state)
         with session._entered():
             yield session
 
@@ -277,7 +296,9 @@ class AgentSession:
 
     @classmethod
     @contextmanager
-    def open_sync(cls, agent: str, run_id: str, *, book: Book | None = None) -> Generator[Self]:
+    def open_sync(
+        cls, agent: str, run_id: str, *, book: Book | None = None, state: InitialState | None = None
+    ) -> Generator[Self]:
         """Like `open`, for synchronous code. The session gets an event loop in a thread of its own."""
         refuse_in_fork(f"enter run {run_id}", run_id)  # the thread does not inherit the caller's context
         remember_user_line()
@@ -287,7 +308,7 @@ class AgentSession:
         async def admitted() -> AsyncGenerator[Self]:
             inherit_user_line(caller)
             await asyncio.create_task(admit_run(run_id), context=caller)
-            async with cls.open(agent, run_id, book=book) as session:
+            async with cls.open(agent, run_id, book=book, state=state) as session:
                 yield session
 
         with entered_in_thread(admitted(), f"session {run_id}") as session:
@@ -389,6 +410,8 @@ class AgentSession:
         if not (self.owns_run and name == as_steps.OWN):
             self._names.scope = f"{name}/"
         self.shares_run = not (self.owns_run or self._parent or self._run.journal.services.tally())
+        has_own_run = not (self.shares_run or self._parent or self._run.services.prefix)
+        self._state.begin(name, has_own_run=has_own_run, owns_run=self.owns_run)
         await self._steps.on_run_loop(self._requests.load)
 
     async def _begin_child(self, place: str, agent: str, fingerprint: str) -> str:
@@ -479,13 +502,44 @@ class AgentSession:
         turn_code = self._run.journal.services.code
         if turn_code is not None and code is not None:
             turn_code.declare(call.name, code)
-        name = self._names.peek(what)
-        if await self._approvals.is_needed(name, call):
-            denial = await self.approval(call)
-            if denial is not None:
-                return AdapterResult(error=ToolError("Denied", denial))
-        self._names.take(what)
-        return await self._tools.call(name, call, work, made_by)
+        if call.policy.state and call.key is None:
+            call = replace(call, key=what)  # it has another step if it runs again from another state
+        async with self.in_order(call):
+            await self._state.before_call(call)
+            name = self._names.peek(what)
+            if await self._approvals.is_needed(name, call):
+                denial = await self.approval(call)
+                if denial is not None:
+                    return AdapterResult(error=ToolError("Denied", denial))
+            self._names.take(what)
+            result = await self._tools.call(name, call, work, made_by)
+            await self._state.note_outcome(name, call)
+            return result
+
+    def in_order(self, call: AdapterCall) -> AbstractAsyncContextManager[None]:
+        """Return a block that the calls which use the run's state enter one at a time, in the order of their arrival.
+
+        `tool` enters it too. Enter it earlier, by position, if a hook or an approval could let a later call overtake.
+
+        Raises:
+            ConfigError: as `check_state`.
+        """
+        return self._state.in_order(call)
+
+    def check_state(self, tool: str) -> None:
+        """Raise ConfigError if a tool cannot use the run's state, because the run is not this agent's alone."""
+        self._state.check(tool)
+
+    def description_of(self, tool: Tool[..., Any]) -> str:
+        """Return a tool's description for the model. Raise ConfigError if the run lacks one of its variables."""
+        self.check_state(tool.name)
+        missing = sorted(tool.initial_values.keys() - self._state.initial.keys())
+        if missing:
+            raise ConfigError(
+                f"Run {self.run_id} has started without the variable {missing[0]} of tool {tool.name}. Start a run "
+                f"with another id, and give the tool to the agent itself, or pass state={{{missing[0]!r}: …}}."
+            )
+        return tool.description_for(self._state.initial)
 
     @contextmanager
     def revealing_unknown(self, *errors: type[Exception]) -> Generator[None]:
@@ -498,6 +552,7 @@ class AgentSession:
 
     async def approval(self, call: AdapterCall, reason: str = "") -> str | None:
         """Wait for the user's decision about a call. Return None if it is approved, or else the text for the model."""
+        await self._state.before_call(call)
         return await self._approvals.ask(call, reason)
 
     def was_asked(self, call: AdapterCall) -> bool:
@@ -584,6 +639,8 @@ class AgentSession:
                 self._run.execution.unmatched.match(step)
 
         await self._steps.on_run_loop(match)
+        if name is None:
+            self._state.resume()
 
     def fingerprint(self, value: object) -> str:
         """Return the digest of a value as the journal would hold it, so that it is the same in a redacted replay."""
@@ -592,6 +649,8 @@ class AgentSession:
     async def check_replayed(self, instead: AdapterCall | None = None) -> None:
         """Raise `StepMismatch` if the loop has not reached a recorded unsafe call. `instead` is its next call."""
         await self._steps.on_run_loop(self._tools.check_replayed, instead)
+        if instead is None:
+            await self._state.settle()
 
     async def ask(self, name: str, prompt: str, *, timeout: float | None = None) -> JsonValue:
         """Wait for the answer to a question. Raises `TimeoutError` after `timeout` seconds, in each replay too."""

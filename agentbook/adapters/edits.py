@@ -12,6 +12,7 @@ from agentbook.adapters import as_steps
 from agentbook.adapters.api import AgentSession
 from agentbook.adapters.calls import AdapterCall
 from agentbook.adapters.session import repetitions
+from agentbook.adapters.session.state import SessionState
 from agentbook.adapters.session.steps import SessionSteps
 from agentbook.agents.worker.cell_run import HeldCell
 from agentbook.agents.worker.copying import copier_of
@@ -34,9 +35,11 @@ _SAME = "/same"
 class EditableSession(AgentSession):
     """A session whose loop may have changed since the journal was written."""
 
+    _follows_edits = True
+
     def earlier_executions(self) -> EarlierExecutions:
         """Return a new account of the recorded calls, for one execution of the loop."""
-        return EarlierExecutions(self, self._steps, self._requests.recorded)
+        return EarlierExecutions(self, self._steps, self._requests.recorded, self._state)
 
 
 class EarlierExecutions:
@@ -49,13 +52,16 @@ class EarlierExecutions:
         is_partial: set it if the loop has resumed from its own checkpoint. It then continues the latest try.
     """
 
-    def __init__(self, session: AgentSession, steps: SessionSteps, replies: Mapping[int, StepValue]) -> None:
+    def __init__(
+        self, session: AgentSession, steps: SessionSteps, replies: Mapping[int, StepValue], state: SessionState
+    ) -> None:
         self.unmatched: dict[str, EarlierEffect] = {}
         self.is_partial = False
         self._prompt = ""
         self._session = session
         self._steps = steps
         self._replies = replies
+        self._state = state
         self._names = steps.names
         self._run = steps.run
         self._done_keys: set[str | None] = set()
@@ -178,15 +184,20 @@ class EarlierExecutions:
         return name not in facts.steps
 
     def visit_call(self, call: AdapterCall, code: object) -> bool:
-        """Note that the loop makes a call. Return True if outcomes of a read-only tool's old code were passed over."""
+        """Note that the loop makes a call. Return True if outcomes of old code or of another state were passed over."""
         session = self._session
         step = session.name_of(call)
-        is_edited = False
-        while call.policy.read_only and session.owns_run and self._is_of_other_code(self._names.peek(step), code):
+        is_edited = self._state.has_diverged
+        may_rerun = call.policy.read_only and session.owns_run
+        while self._state.is_outdated(call) or (may_rerun and self._is_of_other_code(self._names.peek(step), code)):
             self._names.take(step)
             is_edited = True
         self._visit(self._names.local(self._names.peek(step)))
         return is_edited
+
+    def resume_state(self, steps: Iterable[str] | None = None) -> None:
+        """Start with the state that some calls have left, or all recorded ones, whose results the loop has."""
+        self._state.resume(steps)
 
     def _is_of_other_code(self, name: str, code: object) -> bool:
         step = self._run.facts.steps.get(name)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import sys
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
 
 from pydantic import JsonValue
@@ -16,7 +18,8 @@ from agentbook.agents.worker.turn_inputs import TurnInputs
 from agentbook.base import codec
 from agentbook.base.codec.annotations import output_type_error
 from agentbook.base.errors import AgentbookError, AnswerStopped, ConfigError, HaltSignal, InputsQueued, RunEnded
-from agentbook.base.ids import check_name
+from agentbook.base.ids import check_name, root_of
+from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.calls.step_identity import is_serializable
 from agentbook.durable.journal.records import Overrun, Stopped
 from agentbook.durable.journal.redaction import Redactor
@@ -53,6 +56,14 @@ class UnrecordedRequest(RunEnded):
     """A model request was not sent, because its run has ended. `digest` identifies the request."""
 
     digest = ""
+
+
+@dataclass(eq=False)
+class WithoutState(Scope):
+    """Encloses a started agent whose tools may not use the state. `reason` ends the message of their refusal."""
+
+    run: str
+    reason: str
 
 
 class SessionAgent(WrappedAgent):
@@ -127,7 +138,7 @@ class SessionAgent(WrappedAgent):
                 return
         limit = (turn.task.snapshot.step.loop or LoopBounds()).max_iterations  # an operator may have raised it
         try:
-            with run.code():
+            with run.code(), self._state_scope(turn.run):
                 request = ConversationTurn(turn.task.input, history, messages, limit)
                 if turn.task.stop or original_stop(await turn.journal()):
                     request = request._replace(stopped=await record_stop(turn))
@@ -145,6 +156,15 @@ class SessionAgent(WrappedAgent):
             answer = as_json(answer)
         turn.state.set({"history": history, "answer": codec.encode(answer, "answer")})
         await _end_turn(turn, inputs, answer)
+
+    def _state_scope(self, run: str) -> AbstractContextManager[object]:
+        if run == root_of(run) or self.uses_state:
+            return nullcontext()
+        return WithoutState(
+            run,
+            f"the run that calls agent {self.name} does not know that, and has not passed its own. Give the tool to "
+            "the agent itself, or declare FunctionAgent(…, uses_state=True).",
+        )
 
     async def _load_state(self, turn: Turn) -> dict[str, Any] | None:
         checkpoint = await turn.load_checkpoint()

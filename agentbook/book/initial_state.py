@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 
 from agentbook.agents.authoring import BaseAgent
-from agentbook.agents.authoring.agents import RemoteAgent
+from agentbook.agents.authoring.agents import RemoteAgent, initial_values_of
+from agentbook.agents.authoring.tools import Tool
 from agentbook.base.errors import ConfigError
 from agentbook.base.state import folders
-from agentbook.base.state.values import Packed, digest_of, pack
+from agentbook.base.state.values import Packed, Pickler, digest_of, pack
 from agentbook.durable.journal import state_store
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.redaction import Redactor
@@ -38,15 +39,27 @@ class InitialState:
             ConfigError: `state` is not a dict, or `what` is not an agent that is defined in Python.
             ValueNotJournalable: A value cannot be serialized.
         """
-        if state is not None and not isinstance(state, Mapping):  # pyright: ignore[reportUnnecessaryIsInstance] - user code
-            raise ConfigError(f"Invalid state={state!r:.80}: expected a dict of names and values.")
+        check_state(state)
         if not isinstance(what, BaseAgent) or isinstance(what, RemoteAgent):
             refuse_state(state)
             return cls({})
-        values = {**what.initial_values, **(state or {})}
+        return cls.of_values({**what.initial_values, **(state or {})}, what.pickler)
+
+    @classmethod
+    def of_tools(
+        cls, agent: str, tools: Sequence[Tool[..., object]], state: Mapping[str, object] | None
+    ) -> InitialState | None:
+        """Like `of`, for an agent that no book starts. Return None if there is neither a value nor ``state=``."""
+        values = {**initial_values_of(agent, tools), **(state or {})}
+        if state is None and not values:
+            return None
+        return cls.of_values(values, next(filter(None, (entry.pickler for entry in tools)), None))
+
+    @classmethod
+    def of_values(cls, values: Mapping[str, object], pickler: Pickler | None) -> InitialState:
         for name in values:
             folders.check_name(name)
-        return cls({name: pack(name, value, what.pickler) for name, value in values.items()})
+        return cls({name: pack(name, value, pickler) for name, value in values.items()})
 
     @cached_property
     def values(self) -> Values:
@@ -83,16 +96,20 @@ class InitialState:
 
     async def warn_if_unused(self, connection: Connection, run: RunSnapshot) -> None:
         """Warn that an existing run keeps its own values, if some of these differ."""
-        names = [name for name in await self._other_names(connection, run) if name in self._packed]
+        advice = "start a run with another id, or pass cell= instead of run_id="
+        if run.origin is not None and run.origin.turn:
+            advice = "run its %%turn cell again"
+        self.warn_of_changes(run.run, await self._other_names(connection, run), advice)
+
+    def warn_of_changes(self, run: str, changed: Iterable[str], advice: str) -> None:
+        """Warn that a run does not use those of these values whose names are in `changed`."""
+        names = [name for name in changed if name in self._packed]
         if not names:
             return
         listed = ", ".join(names[:_MOST_NAMED])
         if len(names) > _MOST_NAMED:
             listed += f" and {len(names) - _MOST_NAMED} more"
-        advice = "start a run with another id, or pass cell= instead of run_id="
-        if run.origin is not None and run.origin.turn:
-            advice = "run its %%turn cell again"
-        warn(f"Run {run.run} keeps its own state, and does not use your changed {listed}. To use that, {advice}.")
+        warn(f"Run {run} keeps its own state, and does not use your changed {listed}. To use that, {advice}.")
 
     async def _other_names(self, connection: Connection, run: RunSnapshot) -> list[str]:
         if run.initial_state == self.digest or run.status == "purged":
@@ -106,6 +123,12 @@ def refuse_state(state: Mapping[str, object] | None) -> None:
         raise ConfigError(
             "state= needs an agent that is defined in Python. Pass a workflow or a handler its values as input."
         )
+
+
+def check_state(state: object) -> None:
+    """Raise `ConfigError` unless the argument ``state=`` is a dict or None."""
+    if state is not None and not isinstance(state, Mapping):
+        raise ConfigError(f"Invalid state={state!r:.80}: expected a dict of names and values.")
 
 
 def _part(name: str) -> str:

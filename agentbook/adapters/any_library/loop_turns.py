@@ -36,6 +36,7 @@ class LoopTurn:
         state: ``recorded`` until this execution makes the request, or resumes at a call of its reply.
         previous: the turn whose tool calls the request answers.
         results: by position, the calls of the reply that this execution has made; None while in flight.
+        queued: the positions of the calls that have queued for the run's state, or that no call waits for any more.
         keys: by position, the end of each call's idempotency key, if the call is safe.
         offered: the names of the tools in the request.
         inherited_results: the ids of the calls whose results the request has from an earlier execution.
@@ -51,6 +52,7 @@ class LoopTurn:
     previous: LoopTurn | None = field(default=None, repr=False)
     results: dict[int, AdapterResult | None] = field(default_factory=dict[int, AdapterResult | None])
     keys: dict[int | str, str] = field(default_factory=dict[int | str, str])
+    queued: set[int] = field(default_factory=set[int])
     offered: Collection[str] = ()
     inherited_results: Collection[str | None] = ()
     is_requested: bool = False

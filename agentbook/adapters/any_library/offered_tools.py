@@ -43,6 +43,7 @@ class ToolRule:
     Attributes:
         parameters: the schema of the arguments that an approval may change.
         code: the user's function.
+        tool: the `agentbook.Tool`, if there is one.
         key_arguments: as for `AdapterCall`. It is set on the copy of the rule that belongs to one call.
     """
 
@@ -50,6 +51,7 @@ class ToolRule:
     policy: ToolPolicy
     parameters: Any = field(default=None, compare=False)
     code: Any = field(default=None, compare=False)
+    tool: Tool[..., Any] | None = field(default=None, compare=False)
     key_arguments: Callable[..., Mapping[str, object]] | None = field(default=None, compare=False)
 
     def __post_init__(self) -> None:
@@ -57,7 +59,7 @@ class ToolRule:
 
     def __reduce__(self) -> tuple[object, ...]:
         # Registers the name in a crash laboratory's child.
-        return ToolRule, (self.name, self.policy, self.parameters, self.code)
+        return ToolRule, (self.name, self.policy, self.parameters, self.code, self.tool)
 
     @property
     def is_outdated(self) -> bool:
@@ -77,6 +79,12 @@ def _live_rules() -> list[ToolRule]:
 def journaled_names() -> set[str]:
     """Return the names of the tools whose wrappers still exist. Running a tool's ``def`` again drops its wrapper."""
     return {rule.name for rule in _live_rules()}
+
+
+def uses_state(name: str, *, certainly: bool = False) -> bool:
+    """Return True if a wrapper with this name uses the run's state or, if `certainly`, if all of them do."""
+    answers = {rule.policy.state for rule in _live_rules() if rule.name == name}
+    return answers == {True} if certainly else True in answers
 
 
 def function_of(tool: object) -> Callable[..., Any] | None:
@@ -143,6 +151,12 @@ class OfferedTools:
             )
         if self._session.is_fork:
             _refuse_outdated(offered)
+
+    def check_state(self, request: WireRequest) -> None:
+        """Raise ConfigError if a request offers a tool that needs a state which the session does not have."""
+        for name in request.client_tools:
+            if name not in self._ignored and uses_state(name, certainly=True):
+                self._session.check_state(name)
 
     def note_call(self, name: str) -> None:
         """Note that the loop has reached a tool's wrapper."""

@@ -18,12 +18,12 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 
-from agentbook import Budget, ConfigError, LoopBounds, ProviderModel, RetryPolicy
+from agentbook import Budget, ConfigError, LoopBounds, ProviderModel, RetryPolicy, Tool
 from agentbook.adapters import api
 from agentbook.adapters.api import OnUnknown, Replay, SessionAgent
 from agentbook.adapters.pydantic_ai.durable import Durable
 from agentbook.adapters.pydantic_ai.messages import has_library_content, history_of, history_of_stopped, prompt_of
-from agentbook.adapters.pydantic_ai.tools import function_tools, metadata_of
+from agentbook.adapters.pydantic_ai.tools import declared_tools, function_tools, metadata_of, uses_state
 from agentbook.models.interop import MAX_RESULT_CHARACTERS, content_of, readable, secrets_of, truncated
 
 _OPTIONS = (
@@ -156,8 +156,20 @@ class PydanticAgent(SessionAgent):
         return "\n\n".join(part for part in _instructions(self.agent) if isinstance(part, str))
 
     @property
+    def _toolsets(self) -> list[Any]:
+        return [*self.agent.toolsets, *self._options.get("toolsets", ())]
+
+    @property
+    def declared_tools(self) -> Sequence[Tool[..., object]]:
+        return declared_tools(self._toolsets)
+
+    @property
+    def uses_state(self) -> bool:
+        return any(uses_state(metadata_of(tool.function, tool.metadata)) for tool in function_tools(self._toolsets))
+
+    @property
     def read_only(self) -> bool:
-        toolsets = [*self.agent.toolsets, *self._options.get("toolsets", ())]
+        toolsets = self._toolsets
         if any(map(inspect.isroutine, _outputs(self._output_type))):
             return False
         return all(isinstance(toolset, FunctionToolset) and not toolset.tools for toolset in toolsets)
@@ -183,7 +195,7 @@ class PydanticAgent(SessionAgent):
     @property
     def behavior(self) -> dict[str, object]:
         parts = self.made_of
-        toolsets = [*self.agent.toolsets, *self._options.get("toolsets", ())]
+        toolsets = self._toolsets
         capabilities = [self.agent.root_capability, *self._options.get("capabilities", ())]
         tools = function_tools(toolsets)
         options = {name: value for name, value in self._options.items() if name not in _NAMED_PARTS}

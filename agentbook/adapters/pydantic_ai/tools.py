@@ -16,7 +16,7 @@ from functools import lru_cache
 from typing import Any, Self, cast
 
 from pydantic import TypeAdapter, ValidationError
-from pydantic_ai import ModelRetry, RunContext, Tool, ToolFailed, ToolReturn, UserError
+from pydantic_ai import ModelRetry, RunContext, Tool, ToolDefinition, ToolFailed, ToolReturn, UserError
 from pydantic_ai.durable_exec import JSON_CODEC, CallToolResult
 from pydantic_ai.exceptions import RunCancelled, ToolRetryError
 from pydantic_ai.messages import CapabilityEvent, CustomEvent, ToolReturnPart
@@ -31,6 +31,8 @@ from agentbook.models.interop import content_of
 
 UNNAMED_SERVER = "mcp-server"
 """The start of the id that the adapter gives to an MCP server without one."""
+
+_NEEDS_APPROVAL = "agentbook_approve"
 
 _INTERRUPTED = re.compile(
     r"Timed out after [\d.]+( seconds|s waiting for )|Request '[\w/]+' timed out|Connection closed$"
@@ -161,7 +163,28 @@ def metadata_of(function: object, metadata: dict[str, Any] | None) -> dict[str, 
         return metadata
     declared = function.policy.as_tool_options()
     metadata = metadata or {}
+    # The library's own approval would put the call behind the later calls of its reply.
+    if function.policy.state and declared.get("approve") is True:
+        metadata = metadata | {_NEEDS_APPROVAL: declared.pop("approve")}
     return metadata | {"agentbook": declared | metadata.get("agentbook", {})}
+
+
+def uses_state(metadata: Mapping[str, Any] | None) -> bool:
+    match metadata:
+        case {"agentbook": {"state": True} | {"state_only": True}}:
+            return True
+        case _:
+            return False
+
+
+def needs_approval(tool: ToolDefinition | None) -> bool:
+    """Return True if the step of a tool must ask for an approval."""
+    return tool is not None and _NEEDS_APPROVAL in (tool.metadata or {})
+
+
+def declared_tools(toolsets: Iterable[object]) -> list[agentbook.Tool[..., object]]:
+    functions: list[Any] = [tool.function for tool in function_tools(toolsets)]
+    return [function for function in functions if issubclass(type(function), agentbook.Tool)]
 
 
 def _with_declared_options(tool: Any) -> Any:
@@ -172,9 +195,28 @@ def _with_declared_options(tool: Any) -> Any:
         return tool
     tool_def = replace(tool.tool_def, metadata=metadata_of(declared, tool.tool_def.metadata))
     api.ToolPolicy().for_tool(tool_def.name, tool_def.metadata)  # refuses an option before the model sees the tool
+    if declared.runs_code:
+        return _running_code(replace(tool, tool_def=tool_def), declared, schema)
     is_async = inspect.iscoroutinefunction(declared.function)
     schema = replace(schema, function=declared.function, is_async=is_async)
     return replace(tool, tool_def=tool_def, call_func=schema.call, is_async=is_async)
+
+
+def _running_code(tool: Any, declared: agentbook.Tool[..., Any], schema: Any) -> Any:
+    """Describe the run's variables to the model, and tell it about the errors of its code."""
+
+    async def call(**arguments: object) -> object:
+        loop = cast("RunningCall", RunningCall.innermost()).loop
+        try:
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(declared.function(**arguments), loop))
+        except ToolError as error:
+            raise ToolFailed(error.message) from error
+
+    session = api.AgentSession.current()
+    description = declared.description if session is None else session.description_of(declared)
+    tool_def = replace(tool.tool_def, description=tool.tool_def.description or description)
+    schema = replace(schema, function=call, is_async=True)
+    return replace(tool, tool_def=tool_def, call_func=schema.call, is_async=True)
 
 
 class _Revealing(WrapperToolset[Any]):
@@ -247,7 +289,7 @@ def stand_ins(ctx: RunContext[Any], names: set[str], unapproved: Collection[str]
         raise ToolFailed("The call did not take effect, and the tool is no longer available.")
 
     toolsets = ctx.agent.toolsets if ctx.agent else ()
-    declared = {tool.name: tool.metadata for tool in function_tools(toolsets)}
+    declared = {tool.name: metadata_of(tool.function, tool.metadata) for tool in function_tools(toolsets)}
     tools = [Tool[Any].from_schema(unavailable, name, None, {"type": "object"}) for name in sorted(names)]
     for tool in tools:
         tool.metadata = declared.get(tool.name)
@@ -334,7 +376,7 @@ def dump_tool_result(result: Any, codec: Any) -> AdapterResult:
         case {"message": message}:
             return AdapterResult(None, ToolError(dumped["kind"].title().replace("_", ""), message), payload)
         case _:
-            return AdapterResult(f"({dumped['kind'].replace('_', ' ')})", payload=payload)
+            return AdapterResult(f"({dumped['kind'].replace('_', ' ')})", payload=payload, is_deferred=True)
 
 
 def load_tool_result(stored: AdapterResult, codec: Any) -> Any:

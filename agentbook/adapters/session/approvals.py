@@ -13,6 +13,7 @@ from agentbook.adapters.calls import (
 )
 from agentbook.adapters.session import repetitions
 from agentbook.adapters.session.requests import ModelRequests
+from agentbook.adapters.session.state import SessionState
 from agentbook.adapters.session.steps import SessionSteps
 from agentbook.base.errors import (
     OperationRejected,
@@ -34,14 +35,17 @@ from agentbook.models.plain_values import as_json
 class SessionApprovals:
     """Asks the user about a call if the library requires that, if a fork holds it, or if it may repeat another."""
 
-    def __init__(self, steps: SessionSteps, requests: ModelRequests) -> None:
+    def __init__(self, steps: SessionSteps, requests: ModelRequests, state: SessionState) -> None:
+        self._state = state
         self._steps = steps
         self._names = steps.names
         self._run = steps.run
         self._requests = requests
         # A library may ask about a call before it passes the call to `tool`, which must get the same answer.
         self._denials: dict[str, str | None] = {}
-        self._unasked: set[str] = set()  # the calls that a fork was going to answer when the library asked
+        self._unasked: dict[
+            str, str
+        ] = {}  # the library's reasons, for the calls that a fork might answer when it asked
 
     async def is_needed(self, name: str, call: AdapterCall) -> bool:
         """Return True if a call must pass `ask`. Refuse a new unsafe call that the model has replied without."""
@@ -65,8 +69,9 @@ class SessionApprovals:
             return self._denials[name]
         id_ = approval_id(self._run.step_key(name))
         question = self._run.facts.questions.get(id_)
-        if not question and isinstance(await self._steps.on_run_loop(intercepted, self._run, name, call), gate.Use):
-            self._unasked.add(name)  # the call will not run. `tool` checks that again, with the final arguments
+        reason = reason or self._unasked.get(name, "")
+        if not question and await self._may_be_copied(name, call):
+            self._unasked[name] = reason  # `tool` checks that again, with the final arguments and state
             return None
         repetition = None if question else await self._steps.on_run_loop(self._repetition, call)
         repeats = repetition.repeats if repetition else ()
@@ -83,10 +88,16 @@ class SessionApprovals:
                 denial = as_steps.check_approved(self._run.journal.writer, name, call, question, is_latest=is_latest)
         if denial is not None and not self._run.checks.ended:
             result = stored_result(AdapterResult(error=ToolError("Denied", denial)))
-            work = as_tool(call, partial(asyncio.sleep, 0, result))
+            work = as_tool(self._run, call, partial(asyncio.sleep, 0, result))
             await self._steps.perform(f"{name}/denied", work, decision=as_steps.YES)
         self._denials[name] = denial
         return denial
+
+    async def _may_be_copied(self, name: str, call: AdapterCall) -> bool:
+        if call.policy.state and not self._state.is_callers_turn:
+            # The earlier calls of its reply have yet to leave the state by which a fork or a try identifies it.
+            return self._run.journal.services.copies is not None
+        return isinstance(await self._steps.on_run_loop(intercepted, self._run, name, call), gate.Use)
 
     def was_asked(self, call: AdapterCall) -> bool:
         name = self._names.peek_call(call)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, cast
@@ -118,17 +118,26 @@ class SessionSteps:
         self._in_flight: dict[asyncio.Task[Any], asyncio.Event] = {}
         self._closed = False
 
-    async def perform(self, name: str, work: WithRole[[], Any], policy: CallPolicy = SAFE, **fields: Any) -> Any:
+    async def perform(
+        self,
+        name: str,
+        work: WithRole[[], Any],
+        policy: CallPolicy = SAFE,
+        *,
+        recorded: Mapping[str, object] | None = None,
+        **fields: Any,
+    ) -> Any:
         """Run the step with the full name `name`. Replay matches it by that alone, ignoring its arguments.
 
         Args:
+            recorded: further fields of a safe step's record.
             fields: further fields of its `StepCall`.
         """
         bound = replace(work, function=on_loop(self.loop, work.function), role=self._with_code(work.role, policy))
         fields.setdefault("pinned_before", self.replied_seq)
         call = named_step(name, digest(name), bound)._replace(policy=policy, **fields)
         try:
-            _, value = await self.perform_call(lambda: call)
+            _, value = await self.perform_call(lambda: call, recorded)
         except Exception as error:  # not a cancellation, which delivers no outcome
             self.has_failed = not isinstance(error, ToolError)
             raise
@@ -141,11 +150,15 @@ class SessionSteps:
         recorded = code.for_model() if role.kind == "model" else code.for_tool(role.name, read_only=policy.read_only)
         return role.model_copy(update={"code": recorded})
 
-    async def perform_call(self, make: Callable[[], StepCall]) -> tuple[str, object]:
+    async def perform_call(
+        self, make: Callable[[], StepCall], recorded: Mapping[str, object] | None = None
+    ) -> tuple[str, object]:
         """Run the step that `make` builds on the run's loop. Return its name in the journal, and its value."""
 
         async def perform() -> tuple[str, object]:
             call = self.run.match(make())
+            if recorded:
+                call = call.with_metadata(**recorded)
             return call.name, await self.run.runner.perform(call)
 
         task = cast("asyncio.Task[Any]", asyncio.current_task())
@@ -189,6 +202,14 @@ class SessionSteps:
                 # Not detached: tools use what the caller holds open, such as the connection to an MCP server.
                 return await self.block.make(partial(method, *args, **kwargs), can_detach=False)
             return await method(*args, **kwargs)
+
+    async def run_loop(self) -> asyncio.AbstractEventLoop:
+        """Return the event loop to which the run's connection belongs."""
+
+        async def running() -> asyncio.AbstractEventLoop:
+            return asyncio.get_running_loop()
+
+        return await self.on_run_loop(running)
 
     async def close(self) -> None:
         """Start no further step, cancel the safe ones in flight, and wait for the unsafe ones."""

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -25,10 +26,12 @@ from agentbook.base.errors import (
     JournalError,
     OutcomeUnknown,
     ToolError,
+    UsageError,
 )
 from agentbook.base.failpoints import substituted
 from agentbook.durable.calls import mismatches
 from agentbook.durable.calls.call_policy import CallPolicy, Reconcile
+from agentbook.durable.calls.call_state import StateScope
 from agentbook.durable.calls.named import step_functions
 from agentbook.durable.calls.provenance import Provenance
 from agentbook.durable.calls.reconcilers import fence_argument
@@ -72,7 +75,9 @@ class SessionTools:
             work = partial(as_steps.without_key, error)
         call = as_steps.as_approved(call, decision)
         origin = self._recording.origin_of(call)
-        described = replace(as_tool(call, partial(self._call_tool, name, call, work)), origin=origin)
+        run_loop = await self._steps.run_loop() if call.policy.state else self._steps.loop
+        function = partial(self._call_tool, name, call, work, run_loop)
+        described = replace(as_tool(self._run, call, function), origin=origin)
         result = await self._report_failure(name, described, call.policy)
         if result is None:
             result = await self._tool_step(name, call, described, decision=decision, effect=effect, made_by=made_by)
@@ -84,6 +89,8 @@ class SessionTools:
             self._undelivered[name] = call.turn
         if policy.reconcile is not None:
             policy = policy._replace(reconcile=on_loop(self._steps.loop, partial(self._reconcile, name, call)))
+        if policy.state and policy.replay == "safe":  # it has no intent that says from which state it has started
+            fields["recorded"] = {"role": work.role}
         try:
             stored = await self._steps.perform(name, work, policy, **fields)
         except Exception as error:  # not a cancellation, which delivers no outcome
@@ -110,7 +117,9 @@ class SessionTools:
     def _decision(self, name: str) -> Answer | None:
         return self._run.facts.answers.get(approval_id(self._run.step_key(name)))
 
-    async def _call_tool(self, name: str, call: AdapterCall, work: Work[AdapterResult]) -> object:
+    async def _call_tool(
+        self, name: str, call: AdapterCall, work: Work[AdapterResult], run_loop: asyncio.AbstractEventLoop
+    ) -> object:
         def report_late(value: object) -> None:
             if call.policy.replay != "unsafe":
                 return
@@ -125,13 +134,25 @@ class SessionTools:
             key = self._run.steps.key(self._names.scope + call.key)
         changes = changed_arguments(self._decision(name))
         revealing_unknown = self.revealing_unknown if call.policy.replay == "unsafe" else None
+        state = None
+        if call.policy.state:
+            state = cast("StateScope", await on_loop(run_loop, StateScope.open)(self._run.journal.writer))
         try:
-            with RunningCall(key, report_late, changes, revealing_unknown):
-                return stored_result(await work())
+            with state or nullcontext(), RunningCall(key, report_late, changes, revealing_unknown, state, run_loop):
+                result = await work()
         except Exception as error:
+            if isinstance(error, ToolError) and call.tool is not None and call.tool.runs_code:
+                return stored_result(AdapterResult(error=error))  # the model's own code has failed
             if (call.policy.replay, call.policy.on_unknown) == ("unsafe", "halt") and classify(error) == "failed":
                 raise OutcomeUnknown(f"{call.name} raised {type(error).__name__}: {error}") from error
             raise
+        if state is not None and result.error is None and not result.is_deferred:
+            store = partial(state.store_changes, may_not_repeat=call.policy.replay == "unsafe")
+            try:
+                await on_loop(run_loop, store)()
+            except UsageError as error:  # the model may keep another value instead
+                result = AdapterResult(error=ToolError(type(error).__name__, str(error)))
+        return stored_result(result)
 
     @contextmanager
     def revealing_unknown(self, *errors: type[Exception]) -> Generator[None]:

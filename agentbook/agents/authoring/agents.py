@@ -107,15 +107,7 @@ class BaseAgent(Declared):
     @property
     def initial_values(self) -> Mapping[str, object]:
         """The variables that its tools add to the state of each new run. Raises `ConfigError` if two disagree."""
-        values: dict[str, object] = {}
-        for entry in self.declared_tools:
-            for name, value in entry.initial_values.items():
-                if values.setdefault(name, value) is not value:
-                    raise ConfigError(
-                        f"Agent {self.name} has two different variables named {name}. Its tools and sub-agents share "
-                        "one state, so rename one."
-                    )
-        return values
+        return initial_values_of(self.name, self.declared_tools)
 
     @property
     def pickler(self) -> Pickler | None:
@@ -174,6 +166,19 @@ class BaseAgent(Declared):
             uses_state=entry.policy.state,
             runs_code=entry.runs_code,
         )
+
+
+def initial_values_of(agent: str, tools: Sequence[Tool[..., object]]) -> dict[str, object]:
+    """Return the variables of an agent's tools. Raises `ConfigError` if two disagree."""
+    values: dict[str, object] = {}
+    for entry in tools:
+        for name, value in entry.initial_values.items():
+            if values.setdefault(name, value) is not value:
+                raise ConfigError(
+                    f"Agent {agent} has two different variables named {name}. Its tools and sub-agents share one "
+                    "state, so rename one."
+                )
+    return values
 
 
 class WrappedAgent(BaseAgent):

@@ -22,7 +22,15 @@ from agentbook.base.errors import ConfigError, InvalidInput, OutcomeUnknown
 from agentbook.base.failpoints import substituted
 from agentbook.base.ids import check_name
 from agentbook.base.state.values import Pickler, StoredValue
-from agentbook.durable.calls.call_policy import OPTIONS, TOOL, Approve, CallPolicy, Reconcile, refusing_other_options
+from agentbook.durable.calls.call_policy import (
+    NOT_STATE_ONLY,
+    OPTIONS,
+    TOOL,
+    Approve,
+    CallPolicy,
+    Reconcile,
+    refusing_other_options,
+)
 from agentbook.durable.calls.call_state import StateScope
 from agentbook.durable.calls.effect_naming import Effect, Once, check_once, effect_of
 from agentbook.durable.calls.named.step_functions import call as call_function
@@ -434,7 +442,7 @@ def tool(
     if function is not None and not callable(function):
         raise ConfigError(f"@tool must decorate a function, not {function!r}.")
     if state_only and (replay == "unsafe" or compensate is not None or once is not None):
-        raise ConfigError("A tool with other effects needs state=True instead of state_only=True.")
+        raise ConfigError(NOT_STATE_ONLY)
     if state_only:
         state = read_only = True
     if replay is None and read_only:

@@ -22,6 +22,7 @@ from agentbook.agents.worker.forks import RunScope, refuse_in_fork
 from agentbook.base.errors import ConfigError, HeldElsewhere, JournalError, ResumeHalt, RollingBack, RunHalted
 from agentbook.base.ids import check_run_id
 from agentbook.base.notices import notify
+from agentbook.book.initial_state import InitialState
 from agentbook.book.reading.outcome import outcome_of
 from agentbook.book.run import Run
 from agentbook.book.runtime.core import Core
@@ -241,7 +242,13 @@ async def handle_event(
 
 @asynccontextmanager
 async def in_block(
-    book: Book, run_id: str, *, takeover: bool = False, wait: bool = True, agent: str | None = None
+    book: Book,
+    run_id: str,
+    *,
+    takeover: bool = False,
+    wait: bool = True,
+    agent: str | None = None,
+    initial: InitialState | None = None,
 ) -> AsyncGenerator[CellBlock]:
     book.core.check_executes("A book.run() block")
     run = check_run_id(run_id)
@@ -251,7 +258,7 @@ async def in_block(
     cell, block = await _when_free(
         book.core,
         run,
-        lambda: book.core.cells.begin_block(run, here(), takeover=takeover, agent=agent),
+        lambda: book.core.cells.begin_block(run, here(), takeover=takeover, agent=agent, initial=initial),
         f"book.run({run!r}, takeover=True)",
         wait=wait,
     )
@@ -316,14 +323,14 @@ async def _halts_by_position(core: Core, run: str) -> AsyncGenerator[None]:
 
 
 @asynccontextmanager
-async def visit(book: Book, run: str, agent: str) -> AsyncGenerator[CellBlock]:
+async def visit(book: Book, run: str, agent: str, initial: InitialState | None) -> AsyncGenerator[CellBlock]:
     """Like `Book.run`, but admit one caller in this process at a time, and release the run afterwards."""
-    async with entering_other_run(run), _visit(book, run, agent) as entered:
+    async with entering_other_run(run), _visit(book, run, agent, initial) as entered:
         yield entered
 
 
 @asynccontextmanager
-async def _visit(book: Book, run: str, agent: str) -> AsyncGenerator[CellBlock]:
+async def _visit(book: Book, run: str, agent: str, initial: InitialState | None) -> AsyncGenerator[CellBlock]:
     visits = book.core.cells.visits
     own = Future[None]()
     own.set_running_or_notify_cancel()  # so that a waiter cannot cancel it
@@ -340,7 +347,7 @@ async def _visit(book: Book, run: str, agent: str) -> AsyncGenerator[CellBlock]:
     was_held = run in book.core.cells.held
     active_task.set(None)  # this is a separate run, even inside a workflow
     try:
-        async with in_block(book, run, agent=agent) as entered:
+        async with in_block(book, run, agent=agent, initial=initial) as entered:
             yield entered
     finally:
         if was_held or book.core.user.closing:

@@ -14,6 +14,7 @@ from agentbook.agents.worker.cell_run import EndedCell, HeldCell, claim_cell, en
 from agentbook.agents.worker.event_loops import Loops
 from agentbook.base.errors import Committed, Fenced, RunEnded, Stale
 from agentbook.base.settings import Settings
+from agentbook.book.initial_state import InitialState
 from agentbook.book.proofs.seals import seal_ended
 from agentbook.book.runtime.notebook_origin import warn_if_foreign
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
@@ -67,6 +68,7 @@ class Cells:
         takeover: bool = False,
         origin: Origin | None = None,
         agent: str | None = None,
+        initial: InitialState | None = None,
     ) -> HeldCell | EndedCell:
         async with self._entering.setdefault(run, asyncio.Lock()):
             held = self.held.get(run)
@@ -75,13 +77,13 @@ class Cells:
             if held is not None:
                 await held.stopped()
             self.held.pop(run, None)
-            return await self._entered(run, title, takeover, origin, agent)
+            return await self._entered(run, title, takeover, origin, agent, initial)
 
     async def begin_block(
-        self, run: str, origin: Origin | None, *, takeover: bool, agent: str | None
+        self, run: str, origin: Origin | None, *, takeover: bool, agent: str | None, initial: InitialState | None
     ) -> tuple[HeldCell | EndedCell, CodeExecution]:
         """Enter a run at the start of a `book.run` block. The block will retry steps that failed earlier."""
-        cell = await self.enter(run, takeover=takeover, origin=origin, agent=agent)
+        cell = await self.enter(run, takeover=takeover, origin=origin, agent=agent, initial=initial)
         self.refused.pop(run, None)
         if isinstance(cell, HeldCell):
             cell.finished = False
@@ -93,13 +95,21 @@ class Cells:
         return cell, cell.runtime.new_try()
 
     async def _entered(
-        self, run: str, title: str | None, takeover: bool, origin: Origin | None, agent: str | None
+        self,
+        run: str,
+        title: str | None,
+        takeover: bool,
+        origin: Origin | None,
+        agent: str | None,
+        initial: InitialState | None,
     ) -> HeldCell | EndedCell:
         loops = self._loops
         while True:
             first = first_of_cell(
                 run, book=loops.book, created=now_of(loops.user), title=title, origin=origin, agent=agent
             )
+            if initial is not None and await storage.load(loops.user, run) is None:
+                first = first.model_copy(update={"initial_state": await initial.store(loops.user, run, loops.redactor)})
             snapshot = (await acquire(loops.user, first, takeover=takeover)).snapshot
             warn_if_foreign(snapshot, origin)
             if snapshot.ended:

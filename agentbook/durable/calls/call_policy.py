@@ -142,6 +142,8 @@ class CallPolicy(NamedTuple):
 
 OPTIONS = frozenset(CallPolicy._fields)
 
+NOT_STATE_ONLY = "A tool with other effects needs state=True instead of state_only=True."
+
 
 def _how_to_drop(option: str, default: object) -> str:
     if option in _ONLY_STEPS or option in _NO_STATE:

@@ -132,6 +132,17 @@ class StateScope(Scope):
             )
         return scope
 
+    @contextmanager
+    def elsewhere(self) -> Generator[None]:
+        """Enclose the tool's function in a thread or task that has not inherited the call's scopes."""
+        assert self._output is not None, "a call is running"
+        self._output.enter()
+        try:
+            with self:
+                yield
+        finally:
+            self._output.leave()
+
     async def store_changes(self, *, may_not_repeat: bool) -> None:
         """Store the values that the tool has changed, and list them for the record of its result.
 

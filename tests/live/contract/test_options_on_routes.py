@@ -24,6 +24,7 @@ from agentbook import (
     Agent,
     ConfigError,
     Failure,
+    FunctionAgent,
     PydanticAgent,
     RunHalted,
     ScriptedModel,
@@ -62,12 +63,15 @@ class Bank:
         self.hangs = False
         self.rolls_back = False
         self.calls_twice = False
+        self.keeps_receipt = False
         shop.banks[self.order] = self
 
         async def pay(order: int) -> str:
             """Pay an order."""
             assert order == self.order
             self.payments += 1
+            if self.keeps_receipt:
+                ToolCall.state["receipt"] = order
             if self.error is not None:
                 raise self.error
             if self.hangs:
@@ -231,6 +235,13 @@ def of_pydantic_ai(bank, options):
 
 
 def in_block(bank, pay):
+    if bank.keeps_receipt:  # a block in a workflow has no state
+
+        async def loop(_):
+            return await pay(order=bank.order)
+
+        return bank.book.start(FunctionAgent(loop, name=bank.name()), "Pay.")
+
     async def call(*_):
         async with journaled():
             await pay(order=bank.order)
@@ -244,6 +255,7 @@ def on_journaled_tools(bank, options):
         "replay": {"safe": ["pay"]},
         "read_only": {"read_only": ["pay"]},
         "approve": {"approve": ["pay"]},
+        "state": {"state": ["pay"]},
         "reconcile": {"reconcile": {"pay": value}},
         "once": {"once": {"pay": value}},
     }
@@ -399,6 +411,11 @@ def check_once(bank, start):
     assert (results, bank.payments) == (["Done.", "Done."], 1)
 
 
+def check_state(bank, start):
+    bank.keeps_receipt = True
+    assert dict(start(state=True).state) == {"receipt": bank.order}
+
+
 def check_compensate(bank, start):
     bank.rolls_back = True
     refunds = []
@@ -429,8 +446,8 @@ def check_failed_on(bank, start):
 
 # The table. A route named `on_…` or `in_metadata` takes the options as its own keywords. The others get a `Tool`.
 
-OF_TOOL = {"replay", "read_only", "timeout", "on_unknown", "approve", "reconcile", "once", "compensate"}
-OF_STEP = OPTIONS - {"approve", "compensate"}
+OF_TOOL = {"replay", "read_only", "timeout", "on_unknown", "approve", "reconcile", "once", "compensate", "state"}
+OF_STEP = OPTIONS - {"approve", "compensate", "state"}
 OF_LIBRARY = OF_TOOL - {"timeout", "compensate"}
 
 APPLIES = {
@@ -439,17 +456,17 @@ APPLIES = {
     on_sub_agent: set(),
     on_run_agent: {"repeat"},
     on_step: OF_STEP,
-    as_step: OF_TOOL - {"approve", "compensate"},
-    as_task: OF_TOOL - {"approve", "compensate"},
+    as_step: OF_TOOL - {"approve", "compensate", "state"},
+    as_task: OF_TOOL - {"approve", "compensate", "state"},
     on_saga_step: OF_STEP - {"read_only", "on_unknown"},
-    as_saga_step: OF_TOOL - {"approve"},
+    as_saga_step: OF_TOOL - {"approve", "state"},
     in_metadata: OF_LIBRARY - {"approve"},
     of_pydantic_ai: OF_LIBRARY - {"approve"},
     on_journaled_tools: OF_LIBRARY,
     of_journaled_tools: OF_LIBRARY,
     on_mcp_tools: {"replay", "timeout", "approve", "once"},
     on_handler_call: {"replay", "on_unknown", "approve", "reconcile", "once"},
-    as_handler_call: OF_TOOL - {"compensate"},
+    as_handler_call: OF_TOOL - {"compensate", "state"},
     on_bridge: {"replay", "on_unknown", "approve", "once"},
 }
 
