@@ -57,6 +57,10 @@ NOTEBOOKS ?= 100
 edited-notebooks: setup ## Edit, run, steer, kill and purge at random in NOTEBOOKS notebooks. SEED repeats one.
 	EDITED_NOTEBOOKS=$(NOTEBOOKS) SEED=$(SEED) $(PYTEST) --dist load --timeout 600 $(ARGS) tests/crash/test_edited_notebooks.py
 
+PLANS ?= 100
+state-histories: setup ## Kill, stall and fork at every call of PLANS generated changes of a run's state. SEED repeats one.
+	STATE_HISTORIES=$(PLANS) SEED=$(SEED) $(PYTEST) --dist load --timeout 600 $(ARGS) tests/crash/test_state_histories.py
+
 pydantic-ai-kills: setup ## Kill a Pydantic AI agent 200 times at random, in scripts and on workers.
 	$(MODULE) crash.pydantic_ai_kills $(ARGS)
 

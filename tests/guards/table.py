@@ -1,4 +1,4 @@
-"""The mutations of `make guards`: the fence, claims, event acceptance, the restart limit, replay, the gate and tries.
+"""The mutations of `make guards`: the fence, claims, events, the restart limit, replay, the gate, tries and state.
 
 Each entry quotes source text, and must follow when that text changes. So other rules have only `pytest.mark.rule`.
 """
@@ -433,5 +433,26 @@ GUARDS = (
         "if not is_in_flight or ",
         "if True or ",
         "live/book/test_tries.py::test_a_running_try_is_replaced_after_its_unsafe_call_and_starts_no_other",
+    ),
+    Guard(
+        "state: a call equals only calls that start from an equal state",
+        "agents/worker/originals.py",
+        "tool_input if starts_from is None else [tool_input, starts_from]",
+        "tool_input",
+        "crash/test_state_histories.py::test_a_short_plan_has_its_states_after_a_fault_at_every_call",
+    ),
+    Guard(
+        "state: calls that use it run one at a time",
+        "durable/calls/positional/tool_batch.py",
+        "None if prepared.policy.state else position",
+        "position",
+        "crash/test_state_histories.py::test_a_short_plan_has_its_states_after_a_fault_at_every_call",
+    ),
+    Guard(
+        "state: a memo keeps it",
+        "durable/journal/fold_cache.py",
+        "None if fold.run_state == NO_STATE else",
+        "None if True else",
+        "crash/test_state_histories.py::test_a_short_plan_has_its_states_after_a_fault_at_every_call",
     ),
 )
