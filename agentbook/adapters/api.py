@@ -508,11 +508,11 @@ class AgentSession:
             await self._state.before_call(call)
             name = self._names.peek(what)
             if await self._approvals.is_needed(name, call):
-                denial = await self.approval(call)
+                denial = await self._approvals.ask(call)
                 if denial is not None:
                     return AdapterResult(error=ToolError("Denied", denial))
             self._names.take(what)
-            result = await self._tools.call(name, call, work, made_by)
+            result = await self._tools.call(name, call, work, made_by, self._approvals.permission_of(name))
             await self._state.note_outcome(name, call)
             return result
 
@@ -553,7 +553,7 @@ class AgentSession:
     async def approval(self, call: AdapterCall, reason: str = "") -> str | None:
         """Wait for the user's decision about a call. Return None if it is approved, or else the text for the model."""
         await self._state.before_call(call)
-        return await self._approvals.ask(call, reason)
+        return await self._approvals.require(call, reason)
 
     def was_asked(self, call: AdapterCall) -> bool:
         """Return True if a call has an approval request or a denial. Pass it to `tool`, even if its tool is gone."""

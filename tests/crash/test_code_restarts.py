@@ -4,12 +4,11 @@ from dataclasses import replace
 
 import pytest
 from support import planned_agents
-from support.code_agents import coder
+from support.code_agents import coder, pydantic_coder
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 
 from agentbook import UsageError, crashlab
-from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.crashlab import Fault
 
 
@@ -19,7 +18,7 @@ def book(new_book):
     return new_book()
 
 
-@pytest.fixture(params=[coder], ids=["Agent"])
+@pytest.fixture(params=[coder, pydantic_coder], ids=["Agent", "Pydantic AI"])
 def agent(request):
     return request.param
 
@@ -33,15 +32,15 @@ def asked(run):
 def killed(book, agent, tmp_path, request):
     """A run whose process was killed in its second call, under a permission. The file counts that call's executions."""
     counter = tmp_path / "executions"
-    planned = agent("code a", f"code {counter}")
+    planned = agent("code a", f"code {counter}", "mail b")
 
-    def work(kill_at=0, failpoint="inside_tool", **settings):
+    def work(kill_at=0, failpoint="inside_tool", start=None, **settings):
         fault = Fault(failpoint, "crash", nth=kill_at) if kill_at else None
-        return crashlab.holder(planned, settings=replace(book.settings, **settings), fault=fault)
+        first_run = {"start": start, "input": "go", "conversation": "stop" in request.node.name} if start else {}
+        return crashlab.holder(planned, settings=replace(book.settings, **settings), fault=fault, **first_run)
 
-    with work(kill_at=2) as victim:
-        snapshot = first_snapshot(planned, "r", "go", book=book.core.id, conversation="stop" in request.node.name)
-        book.core.service.call(book._starter.create, snapshot)
+    with work(kill_at=2, start="r") as victim:
+        wait_until(lambda: book.pending())
         run = book.get("r")
         run.approve(asked(run).subject, for_run=True)
         assert victim.wait(DEADLINE) == -9
@@ -101,8 +100,8 @@ def test_an_interrupted_call_that_is_not_approved_does_not_run_again(killed, dec
             assert "may have partly run. It was not run again, because ada denied it" in run.wait()
         elif decision == "stop":
             run.stop()
-            wait_until(lambda: run.calls().find("2.1").error)
-            assert "may have partly run" in run.calls().find("2.1").error.message
+            wait_until(lambda: "your turn" in str(run.timeline))
+            assert run.calls().find("2.1/approval").output is False
         else:
             run.cancel()
             wait_until(lambda: run.status == "cancelled")

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from agentbook import Tool, ToolCall
-from support.planned_agents import log, planned_agent
+from support.planned_agents import log, planned_agent, planned_pydantic_agent
 
 
 class CodeTool(Tool):
@@ -13,13 +13,17 @@ class CodeTool(Tool):
         return code_tool, (self.policy.approve,)
 
 
-def code(text: str) -> str:
+def _count(counter: Path) -> None:
+    with counter.open("a") as file:
+        file.write("x")
+
+
+async def code(text: str) -> str:
     """Run code."""
     log.append(f"code {text}")
     ToolCall.state["ran"] = [*ToolCall.state.get("ran", ()), text]
     if Path(text).is_absolute():  # other processes count their executions in that file
-        with Path(text).open("a") as file:
-            file.write("x")
+        _count(Path(text))
     return f"ran {text}"
 
 
@@ -29,3 +33,7 @@ def code_tool(approve=True):
 
 def coder(*plan: str, approve=True, mail_approves=False, **options):
     return planned_agent(*plan, more=[code_tool(approve)], approve=mail_approves, **options)
+
+
+def pydantic_coder(*plan: str, approve=True, mail_approves=False):
+    return planned_pydantic_agent(*plan, more=[code_tool(approve)], approve=mail_approves)

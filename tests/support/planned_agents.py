@@ -112,7 +112,7 @@ async def pydantic_stream(messages, info):
             yield {index: DeltaToolCall(part.tool_name, part.args_as_json_str())}
 
 
-def planned_pydantic_agent(*plan: str, style="", mail=mail, read=read, **mail_options):
+def planned_pydantic_agent(*plan: str, style="", mail=mail, read=read, more=(), **mail_options):
     import pydantic_ai
     from pydantic_ai.models.function import FunctionModel
 
@@ -120,6 +120,7 @@ def planned_pydantic_agent(*plan: str, style="", mail=mail, read=read, **mail_op
     tools = [
         pydantic_ai.Tool(mail, name="mail", metadata={"agentbook": mail_options}, requires_approval=asks),
         pydantic_ai.Tool(read, name="read", metadata={"agentbook": {"read_only": True}}),
+        *more,
     ]
     model = FunctionModel(pydantic_model, stream_function=pydantic_stream)
     return pydantic_ai.Agent(model, name="clerk", tools=tools, instructions=f"{style}|{','.join(plan)}")

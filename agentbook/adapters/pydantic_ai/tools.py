@@ -33,6 +33,7 @@ UNNAMED_SERVER = "mcp-server"
 """The start of the id that the adapter gives to an MCP server without one."""
 
 _NEEDS_APPROVAL = "agentbook_approve"
+_RUNS_CODE = "agentbook_runs_code"
 
 _INTERRUPTED = re.compile(
     r"Timed out after [\d.]+( seconds|s waiting for )|Request '[\w/]+' timed out|Connection closed$"
@@ -163,6 +164,8 @@ def metadata_of(function: object, metadata: dict[str, Any] | None) -> dict[str, 
         return metadata
     declared = function.policy.as_tool_options()
     metadata = metadata or {}
+    if function.runs_code:
+        metadata = metadata | {_RUNS_CODE: True}
     # The library's own approval would put the call behind the later calls of its reply.
     if function.policy.state and declared.get("approve") is True:
         metadata = metadata | {_NEEDS_APPROVAL: declared.pop("approve")}
@@ -180,6 +183,10 @@ def uses_state(metadata: Mapping[str, Any] | None) -> bool:
 def needs_approval(tool: ToolDefinition | None) -> bool:
     """Return True if the step of a tool must ask for an approval."""
     return tool is not None and _NEEDS_APPROVAL in (tool.metadata or {})
+
+
+def runs_code(tool: ToolDefinition | None) -> bool:
+    return tool is not None and _RUNS_CODE in (tool.metadata or {})
 
 
 def declared_tools(toolsets: Iterable[object]) -> list[agentbook.Tool[..., object]]:

@@ -23,12 +23,19 @@ from agentbook.base.errors import (
 from agentbook.durable.calls import gate
 from agentbook.durable.calls.positional.approvals import REFUSED
 from agentbook.durable.journal.approval_requests import (
+    INTERRUPTED,
+    CodeDecision,
     approval_id,
     approval_prompt,
+    approved_input,
+    decide_code_call,
+    restart_approvals,
     verdict,
 )
+from agentbook.durable.journal.block_steps import Tries
 from agentbook.durable.journal.records import Question
 from agentbook.durable.journal.tool_results import denial_text
+from agentbook.durable.journal.workflow_records import CodeApproval
 from agentbook.models.plain_values import as_json
 
 
@@ -43,9 +50,10 @@ class SessionApprovals:
         self._requests = requests
         # A library may ask about a call before it passes the call to `tool`, which must get the same answer.
         self._denials: dict[str, str | None] = {}
-        self._unasked: dict[
-            str, str
-        ] = {}  # the library's reasons, for the calls that a fork might answer when it asked
+        # The library's reasons, for the calls that a fork might answer when it asked.
+        self._unasked: dict[str, str] = {}
+        self._code_calls: set[str] = set()  # the calls that run code, and whose tools require an approval
+        self._permissions: dict[str, str] = {}
 
     async def is_needed(self, name: str, call: AdapterCall) -> bool:
         """Return True if a call must pass `ask`. Refuse a new unsafe call that the model has replied without."""
@@ -61,37 +69,87 @@ class SessionApprovals:
     def _is_latest(self, call: AdapterCall) -> bool:
         return call.is_open or call.turn >= self._requests.last_recorded
 
+    async def require(self, call: AdapterCall, reason: str) -> str | None:
+        """Ask about a call because its own tool requires that. Returns as `ask`."""
+        if call.runs_code:
+            self._code_calls.add(self._names.peek_call(call))
+        return await self.ask(call, reason)
+
     async def ask(self, call: AdapterCall, reason: str = "") -> str | None:
         """Wait for the decision about a call. Return None if it is approved, or else the text for the model."""
         name = self._names.peek_call(call)
-        refuses = call.policy.on_unknown == "refuse"
         if name in self._denials:
             return self._denials[name]
-        id_ = approval_id(self._run.step_key(name))
-        question = self._run.facts.questions.get(id_)
+        question = self._question(name)
         reason = reason or self._unasked.get(name, "")
         if not question and await self._may_be_copied(name, call):
             self._unasked[name] = reason  # `tool` checks that again, with the final arguments and state
             return None
-        repetition = None if question else await self._steps.on_run_loop(self._repetition, call)
-        repeats = repetition.repeats if repetition else ()
-        if question is None and (f"{name}/denied" in self._run.facts.steps or (repeats and refuses)):
-            denial = f"agentbook denied it: {REFUSED}"
-        else:
-            if repetition:
-                reason = f"{reason} {repetition.reason}".strip()
-            prompt = question.prompt if question else approval_prompt(call.name, as_json(call.input), reason)
-            answer = await self._steps.ask(id_, prompt, bool, repeats=repeats, editable=as_steps.editable(call))
-            denial = denial_text(answer) if verdict(answer.value) == "denied" else None
-            if question is not None and verdict(answer.value) == "approved":
-                is_latest = self._is_latest(call)
-                denial = as_steps.check_approved(self._run.journal.writer, name, call, question, is_latest=is_latest)
+        denial = None
+        if question is not None or not (name in self._run.facts.started_code or self._restarts(name)):
+            denial = await self._ask_to_start(name, call, reason)
+        if denial is None:
+            denial = await self._ask_to_restart(name, call)
         if denial is not None and not self._run.checks.ended:
             result = stored_result(AdapterResult(error=ToolError("Denied", denial)))
             work = as_tool(self._run, call, partial(asyncio.sleep, 0, result))
             await self._steps.perform(f"{name}/denied", work, decision=as_steps.YES)
         self._denials[name] = denial
         return denial
+
+    async def _ask_to_start(self, name: str, call: AdapterCall, reason: str) -> str | None:
+        question = self._question(name)
+        repetition = None if question else await self._steps.on_run_loop(self._repetition, call)
+        repeats = repetition.repeats if repetition else ()
+        refuses = call.policy.on_unknown == "refuse"
+        if question is None and (f"{name}/denied" in self._run.facts.steps or (repeats and refuses)):
+            return f"agentbook denied it: {REFUSED}"
+        if repetition:
+            reason = f"{reason} {repetition.reason}".strip()
+        elif question is None:
+            permission = self._decide_code_call(name, call).permission
+            if permission is not None:
+                self._permissions[name] = permission
+                return None
+        id_ = approval_id(self._run.step_key(name))
+        prompt = question.prompt if question else approval_prompt(call.name, as_json(call.input), reason)
+        code = CodeApproval(call.name, held=repetition is not None) if name in self._code_calls else None
+        answer = await self._steps.ask(id_, prompt, bool, repeats=repeats, editable=as_steps.editable(call), code=code)
+        if verdict(answer.value) == "denied":
+            return denial_text(answer)
+        if question is None or verdict(answer.value) != "approved":
+            return None
+        return as_steps.check_approved(self._run.journal.writer, name, call, question, is_latest=self._is_latest(call))
+
+    async def _ask_to_restart(self, name: str, call: AdapterCall) -> str | None:
+        """Replay the approvals of a call's earlier restarts, and ask for another if it was interrupted since."""
+        facts = self._run.facts
+        prompts = {id_: facts.questions[id_].prompt for id_ in self._restarts(name)}
+        due = self._decide_code_call(name, call).restart
+        if due is not None:
+            value = approved_input(facts, self._run.step_key(name), as_json(call.input))
+            prompts.setdefault(due, approval_prompt(call.name, value, INTERRUPTED))
+        for id_, prompt in prompts.items():
+            answer = await self._steps.ask(id_, prompt, bool, code=CodeApproval(call.name, held=True))
+            if verdict(answer.value) == "denied":
+                return denial_text(answer)
+        return None
+
+    def _decide_code_call(self, name: str, call: AdapterCall) -> CodeDecision:
+        if name not in self._code_calls:
+            return CodeDecision()
+        facts = self._run.facts
+        started = facts.started_code.get(name)
+        latest_try = Tries(facts.records()).latest(name.rpartition("/")[0])
+        since = latest_try.seq if latest_try else 0
+        return decide_code_call(facts, self._run.step_key(name), call.name, started.seq if started else None, since)
+
+    def _restarts(self, name: str) -> list[str]:
+        return restart_approvals(self._run.facts, self._run.step_key(name))
+
+    def permission_of(self, name: str) -> str | None:
+        """Return the id of the approval that has let a call pass without its own, as `ToolIntent.permission`."""
+        return self._permissions.get(name)
 
     async def _may_be_copied(self, name: str, call: AdapterCall) -> bool:
         if call.policy.state and not self._state.is_callers_turn:
@@ -101,7 +159,8 @@ class SessionApprovals:
 
     def was_asked(self, call: AdapterCall) -> bool:
         name = self._names.peek_call(call)
-        return self._question(name) is not None or f"{name}/denied" in self._run.facts.steps
+        is_asked = self._question(name) is not None or bool(self._restarts(name))
+        return is_asked or f"{name}/denied" in self._run.facts.steps
 
     def was_approved(self, call: AdapterCall) -> bool:
         name = self._names.peek_call(call)

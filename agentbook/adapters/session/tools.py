@@ -64,7 +64,12 @@ class SessionTools:
         self._changed_calls: set[str] = set()  # interrupted calls to which a hook passes other arguments now
 
     async def call(
-        self, name: str, call: AdapterCall, work: Work[AdapterResult], made_by: Provenance | None
+        self,
+        name: str,
+        call: AdapterCall,
+        work: Work[AdapterResult],
+        made_by: Provenance | None,
+        permission: str | None,
     ) -> AdapterResult:
         """Return the result of a call that needs no further approval. `name` is the full name of its step."""
         decision = self._decision(name)
@@ -78,6 +83,8 @@ class SessionTools:
         run_loop = await self._steps.run_loop() if call.policy.state else self._steps.loop
         function = partial(self._call_tool, name, call, work, run_loop)
         described = replace(as_tool(self._run, call, function), origin=origin)
+        if permission is not None:
+            described = replace(described, role=described.role.model_copy(update={"permission": permission}))
         result = await self._report_failure(name, described, call.policy)
         if result is None:
             result = await self._tool_step(name, call, described, decision=decision, effect=effect, made_by=made_by)

@@ -166,6 +166,7 @@ class Role(Part, frozen=True):
         request: a digest of the requested model and of what was sent, by which a fork finds an equal request.
         starts_from: as in `ToolIntent`.
         runs_code: as in `ToolIntent`.
+        permission: as in `ToolIntent`.
     """
 
     kind: Literal["model", "tool", "prompt", "internal"]
@@ -180,6 +181,7 @@ class Role(Part, frozen=True):
     code: CallCode | None = None
     starts_from: str | None = None
     runs_code: bool = False
+    permission: str | None = None
 
     @property
     def is_bookkeeping(self) -> bool:
@@ -512,7 +514,7 @@ class StepAttempt(_StepRecord, frozen=True):
 
 
 class StepStarted(Envelope, frozen=True):
-    """A safe step that represents a tool call has started. Informational: replay ignores it."""
+    """A safe step that represents a tool call has started. Replay ignores it, unless the tool runs code."""
 
     kind: Literal["step.started"] = "step.started"
     name: str

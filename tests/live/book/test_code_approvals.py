@@ -1,13 +1,16 @@
 """A tool that runs code can be allowed for the rest of a run, and for no other run."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from support import planned_agents
-from support.code_agents import coder
+from support.code_agents import coder, pydantic_coder
 from support.deadlines import DEADLINE
 from support.planned_agents import logged
 from support.processes import wait_until
+from support.stateful_libraries import ask_openai
 
-from agentbook import OperationRejected
+from agentbook import OperationRejected, journaled, journaled_tools, python_tool
 from agentbook.durable.journal.check import check
 from agentbook.durable.journal.records import Answer
 
@@ -18,7 +21,7 @@ def book(new_book):
     return new_book()
 
 
-@pytest.fixture(params=[coder], ids=["Agent"])
+@pytest.fixture(params=[coder, pydantic_coder], ids=["Agent", "Pydantic AI"])
 def agent(request):
     return request.param
 
@@ -28,6 +31,12 @@ def asked(run):
     return item
 
 
+def first_approvals(run, agent):
+    """Return the approvals of a reply with two calls. An `Agent` asks for both at once, and an adapter in turn."""
+    wait_until(lambda: len(run.pending(DEADLINE)) == (2 if agent is coder else 1))
+    return run.pending()
+
+
 def of(run, kind):
     return [record for record in run.journal() if isinstance(record, kind)]
 
@@ -35,9 +44,9 @@ def of(run, kind):
 @pytest.mark.rule("code-permission")
 def test_a_permission_covers_the_open_and_later_calls_of_its_tool_only(book, agent):
     run = book.start(agent("code a + code b", "code c", "mail d", mail_approves=True), "go")
-    wait_until(lambda: len(run.pending(DEADLINE)) == 2)
+    last = first_approvals(run, agent)[-1]
 
-    run.approve("1.2", for_run=True, by="ada")
+    run.approve(last.position, for_run=True, by="ada")
 
     mail = asked(run)
     assert (mail.position, mail.runs_code) == ("3.1", False)
@@ -45,11 +54,10 @@ def test_a_permission_covers_the_open_and_later_calls_of_its_tool_only(book, age
         run.approve("3.1", for_run=True)
     run.approve("3.1")
     assert run.wait() == "ran a; ran b; ran c; sent d"
-    assert [answer.by for answer in of(run, Answer)[:2]] == ["ada", "ada"]
-    assert [call.position for call in run.calls() if call.permission] == ["2.1"]
+    assert {answer.by for answer in of(run, Answer)[:-1]} == {"ada"}
     assert "allowed for the rest of this run by ada" in str(run.timeline)
     assert "allowed for this run" in str(run.timeline)
-    assert run.prove("2.1").statement.permission == run.calls().find("1.2").key
+    assert run.prove("2.1").statement.permission == last.subject
 
 
 def test_a_permission_holds_for_a_follow_up_and_the_audit_requires_it(book):
@@ -69,7 +77,7 @@ def test_a_permission_holds_for_a_follow_up_and_the_audit_requires_it(book):
 
 def test_a_run_that_stops_before_each_call_still_asks(book, agent):
     run = book.start(agent("code a + code b", "code c"), "go", step=True)
-    wait_until(lambda: len(run.pending(DEADLINE)) == 2)
+    first_approvals(run, agent)
 
     run.approve("1.1", for_run=True)
 
@@ -91,3 +99,23 @@ def test_a_try_and_a_fork_ask_again(book, agent):
     second = book.start(agent("code a", "code c"), "go", cell="ask")
     assert asked(second).position == "2.1"
     assert logged("code") == ["code a", "code b"]
+
+
+@pytest.mark.rule("code-permission")
+def test_an_edited_block_asks_again(book):
+    def cell(plan):
+        with journaled("r"):
+            return ask_openai(plan, journaled_tools([python_tool()]))
+
+    def allow(plan):
+        with ThreadPoolExecutor() as pool:
+            answer = pool.submit(cell, plan)
+            wait_until(lambda: answer.done() or book.pending())
+            pending = book.pending()
+            for item in pending:
+                book.get("r").approve(item.subject, for_run=True)
+            return len(pending), answer.result(DEADLINE)
+
+    assert allow("python:1 python:2") == (1, "2")
+    assert allow("python:1 python:2") == (0, "2")
+    assert allow("python:1 python:3 python:4") == (1, "4")

@@ -37,7 +37,7 @@ from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.calls.scopes import running_tool
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.records import Answer, Timer, timestamp
-from agentbook.durable.journal.workflow_records import Editable, NamedRecords
+from agentbook.durable.journal.workflow_records import CodeApproval, Editable, NamedRecords
 
 T = TypeVar("T")
 
@@ -103,6 +103,7 @@ class QuestionsAndSleeps:
         repeats: Sequence[str] = (),
         step: StepCall | None = None,
         editable: Editable | None = None,
+        code: CodeApproval | None = None,
     ) -> object:
         """Implement `WorkflowContext.ask`. If `raw`, use `name` as the full question id and return the `Answer`.
 
@@ -143,7 +144,7 @@ class QuestionsAndSleeps:
             try:
                 if id_ not in self._named.facts.questions:
                     question = self._named.put_question(
-                        id_, prompt, json_schema, metadata=metadata, repeats=repeats, editable=editable
+                        id_, prompt, json_schema, metadata=metadata, repeats=repeats, editable=editable, code=code
                     )
                     await self._write(id_, question)
                 del metadata, json_schema, editable  # suspended code must not keep these alive
