@@ -27,7 +27,7 @@ def arguments(module: str, folder: str, path: Sequence[str]) -> list[str]:
 
 def main(worker: int, folder: str) -> None:
     must_end = threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: must_end.set())
+    signal.signal(signal.SIGTERM, lambda _number, _frame: must_end.set())
     Path(folder).mkdir(mode=0o700)
     try:
         python, environment = system.interpreter(os.environ)

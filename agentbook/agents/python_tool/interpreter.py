@@ -31,7 +31,7 @@ from agentbook.agents.python_tool.pickling import CODE, EARLIER_CODE
 from agentbook.base import system
 from agentbook.base.codec import class_names
 from agentbook.base.codec.scalars import escape_surrogates
-from agentbook.base.errors import ValueNotJournalable
+from agentbook.base.errors import AgentbookError, ValueNotJournalable
 from agentbook.base.state import folders
 from agentbook.base.state.values import Packed, StoredValue, pack, pack_as_pickle, unpickle
 
@@ -52,6 +52,18 @@ class _Loaded(NamedTuple):
     fingerprint: pickling.Fingerprint | None
 
 
+class _Unloadable:
+    """Stands for a stored value that cannot be loaded, so that the code can still replace or delete it."""
+
+    def __init__(self, note: str) -> None:
+        self._note = note
+
+    def _refuse(self, *_: object, **__: object) -> Any:
+        raise RuntimeError(self._note)
+
+    __getattr__ = __call__ = __getitem__ = __bool__ = __eq__ = __repr__ = __reduce_ex__ = _refuse
+
+
 class Interpreter:
     """Answers the worker's requests, one at a time."""
 
@@ -61,7 +73,7 @@ class Interpreter:
         self._folder = folder
         self._objects: dict[str, bytes] = {}
         self._loaded: dict[str, _Loaded] = {}
-        self._activity_at_start = leftovers.activity()
+        self._condition_at_start = leftovers.condition()
 
     def serve(self) -> None:
         request, objects = receive(self._requests)
@@ -74,25 +86,38 @@ class Interpreter:
         send(self._replies, reply, new_objects.values())
 
     def _answer(self, request: Request) -> tuple[Reply, dict[str, bytes]]:
-        reply = Reply(is_reusable=True)
-        packed: dict[str, Packed] = {}
+        reply = Reply()
         modules = dict(sys.modules)
         checkout = Path(tempfile.mkdtemp(dir=self._folder)).resolve()
         with leftovers.working_in(checkout):
-            try:
-                self._load(request.values, checkout, reply)
-                self._execute(request.code, reply)
-                packed = self._changes(request.values, checkout, reply)
-            except (ValueNotJournalable, OSError) as error:
-                reply.error = type(error).__name__, _text(str(error))
-                self._loaded.clear()
+            packed = self._call(request, checkout, reply)
             if leftovers.forget_modules_of(checkout, modules):
                 self._loaded.clear()  # a value may be an instance of one of their classes
             _variables.clear()
         system.remove_folder(checkout)
-        reply.is_reusable &= leftovers.activity() == self._activity_at_start
+        try:
+            leftovers.reset_libraries()
+        except Exception:  # noqa: BLE001 - the code may have broken a library, which is no reason to lose its result
+            reply.is_reusable = False
+        reply.is_reusable &= leftovers.condition() == self._condition_at_start
         reply.packed = {name: value.stored for name, value in packed.items()}
         return reply, {digest: data for value in packed.values() for digest, data in value.objects.items()}
+
+    def _call(self, request: Request, checkout: Path, reply: Reply) -> dict[str, Packed]:
+        """Fill in the reply, and return the changed values."""
+        try:
+            self._load(request.values, checkout, reply)
+        except (AgentbookError, OSError) as error:  # such as two files whose names are equal on this system
+            reply.error = type(error).__name__, _text(f"The run's files cannot be written: {error}")
+        send(self._replies, Phase(type="started"))
+        if reply.error is None:
+            self._execute(request.code, reply)
+        send(self._replies, Phase(type="finished"))
+        try:
+            return self._changes(request.values, checkout, reply)
+        except (AgentbookError, OSError) as error:
+            reply.error = type(error).__name__, _text(str(error))
+            return {}
 
     def _load(self, values: dict[str, StoredValue], checkout: Path, reply: Reply) -> None:
         """Write the files, and give the code its variables."""
@@ -109,7 +134,9 @@ class Interpreter:
             try:
                 new[name] = unpickle(name, values[name], self._objects)
             except (Exception, SystemExit) as error:  # noqa: BLE001 - such as a library that this machine lacks
-                reply.notes.append(_text(f"{name} is stored, but cannot be loaded here: {_reason(error)}"))
+                note = _text(f"{name} is stored, but cannot be loaded here: {_reason(error)}")
+                reply.notes.append(note)
+                new[name] = _Unloadable(note)
         # Only now, because loading an instance sets the attributes of its class again.
         for name, value in new.items():
             self._loaded[name] = _Loaded(values[name].sha256, value, _fingerprint(value))
@@ -127,9 +154,8 @@ class Interpreter:
             import_module(module)
 
     def _execute(self, code: str, reply: Reply) -> None:
-        send(self._replies, Phase(type="started"))
         process = os.getpid()
-        tree = None
+        tree = ast.Module([], [])
         displays.shown.clear()
         displays.captions.clear()
         try:
@@ -146,12 +172,10 @@ class Interpreter:
                 displays.show_open_figures()
         if os.getpid() != process:
             os._exit(0)  # the code has forked, and only one process may answer
-        send(self._replies, Phase(type="finished"))
         reply.shown = list(displays.shown)
         reply.captions = [(_text(text), caption) for text, caption in displays.captions]
-        if tree is not None:
-            _note_submodules(tree)
-            reply.is_reusable = not leftovers.patches_a_library(tree, _variables)
+        _note_submodules(tree)
+        reply.is_reusable = not leftovers.patches_a_library(tree, _variables)
 
     def _changes(self, before: dict[str, StoredValue], checkout: Path, reply: Reply) -> dict[str, Packed]:
         """Forget the values that the code has changed, and serialize them unless it has failed."""
@@ -192,9 +216,11 @@ def _is_current(loaded: _Loaded | None, stored: StoredValue) -> bool:
 
 
 def _is_intact(loaded: _Loaded, name: str) -> bool:
-    if name not in _variables or _variables[name] is not loaded.value or loaded.fingerprint is None:
+    if name not in _variables or _variables[name] is not loaded.value:
         return False
-    return _fingerprint(loaded.value) == loaded.fingerprint
+    if type(loaded.value) is _Unloadable:
+        return True
+    return loaded.fingerprint is not None and _fingerprint(loaded.value) == loaded.fingerprint
 
 
 def _fingerprint(value: object) -> pickling.Fingerprint | None:
@@ -214,7 +240,7 @@ def _pack(name: str, value: object, known: Collection[str]) -> Packed:
 def _flush_files(variables: dict[str, Any]) -> None:
     """Write the buffers of the files that the code has left open."""
     for value in variables.values():
-        if isinstance(value, io.IOBase):
+        if issubclass(type(value), io.IOBase):
             with contextlib.suppress(OSError, ValueError):
                 value.flush()
 
@@ -287,7 +313,7 @@ def main(_guard: int, folder: str) -> None:
         os.environ[name] = folder
     tempfile.tempdir = folder
     os.environ["MPLBACKEND"] = displays.BACKEND
-    vars(builtins)["display"] = displays.display
+    builtins.__dict__["display"] = displays.display
     interpreter = Interpreter(requests, replies, Path(folder))
     class_names.loaders.append(interpreter.load_class)
     sys.modules["__main__"] = sys.modules[class_names.NOTEBOOK] = _user_classes

@@ -30,7 +30,7 @@ _PANDAS_OPTION = re.compile(r"^(\S+) ?:.*?\[default: (.*?)\] \[currently: (.*?)\
 
 @contextlib.contextmanager
 def working_in(folder: Path) -> Generator[None]:
-    """Make a folder the working directory, from which modules can be imported. Restore all settings afterwards."""
+    """Make a folder the working directory, from which modules can be imported. Then restore Python's settings."""
     path = list(sys.path)
     environment = dict(os.environ)
     names = dict(vars(builtins))
@@ -44,7 +44,7 @@ def working_in(folder: Path) -> Generator[None]:
             warnings.filterwarnings("ignore", ".* is non-interactive, and thus cannot be shown")
             yield
     finally:
-        vars(builtins).update(names)
+        builtins.__dict__.update(names)
         for name in vars(builtins).keys() - names.keys():
             delattr(builtins, name)
         os.chdir(folder.parent)
@@ -57,10 +57,10 @@ def working_in(folder: Path) -> Generator[None]:
         if os.environ != environment:
             os.environ.clear()
             os.environ.update(environment)
-        _reset_libraries()
 
 
-def _reset_libraries() -> None:
+def reset_libraries() -> None:
+    """Restore the settings and random seeds of the usual libraries."""
     random.seed()
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
@@ -127,6 +127,7 @@ def _is_imported(value: object) -> bool:
     return isinstance(value, types.ModuleType)
 
 
-def activity() -> tuple[int, list[int]]:
-    """Return the number of threads, and the processes that the interpreter or its guard is the parent of."""
-    return threading.active_count(), sorted(system.child_pids(os.getpid(), os.getppid()))
+def condition() -> list[object]:
+    """Return what no call may leave changed: the threads, the child processes and orphans, and the standard streams."""
+    processes = sorted(system.child_pids(os.getpid(), os.getppid()))
+    return [threading.active_count(), processes, sys.stdin.closed, sys.stdout.closed, sys.stderr.closed]

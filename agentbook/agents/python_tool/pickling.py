@@ -29,8 +29,8 @@ from agentbook.base.optional_libraries import loaded_class
 CODE = "<code>"
 """The file name of the running code."""
 
-EARLIER_CODE = "<earlier code>"
-"""The file name of a stored function, so that a traceback does not quote the running code for its lines."""
+EARLIER_CODE = "<dynamic-code>"
+"""The file name of a stored function. Newer versions of cloudpickle choose it too."""
 
 main = types.ModuleType("__main__")
 """The module in which the model's code runs."""

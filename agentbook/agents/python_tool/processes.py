@@ -55,7 +55,8 @@ class Launch(NamedTuple):
             if not name.startswith("AGENTBOOK_") and redactor.text(value) == value:
                 environment[name] = value
         # With one seed, a set has the same order in every interpreter. pandas prints as many columns as fit.
-        environment |= {"PYTHONHASHSEED": "0", "PYTHONUTF8": "1", "PYTHONIOENCODING": "utf-8", "COLUMNS": "200"}
+        environment |= {"PYTHONHASHSEED": "0", "COLUMNS": "200"}
+        environment |= {"PYTHONUTF8": "1", "PYTHONIOENCODING": "utf-8:backslashreplace"}
         return cls(environment, [str(Path(entry).absolute()) for entry in sys.path])
 
 
@@ -69,7 +70,7 @@ class Process:
     def __init__(self, launch: Launch) -> None:
         self.launch = launch
         self.run = ""
-        self._folder = Path(tempfile.gettempdir(), f"agentbook-{secrets.token_hex(6)}")
+        self._folder = Path(tempfile.gettempdir(), f"agentbook-python-{secrets.token_hex(6)}")
         self._guard: subprocess.Popen[bytes] | None = None
         # A file without a name: the worker can read it after a crash, and it disappears with its last reader.
         self._printed = tempfile.TemporaryFile("a+b", buffering=0)  # noqa: SIM115 - closed by `end`
