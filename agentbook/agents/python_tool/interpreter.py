@@ -67,13 +67,14 @@ class _Unloadable:
 class Interpreter:
     """Answers the worker's requests, one at a time."""
 
-    def __init__(self, requests: IO[bytes], replies: IO[bytes], folder: Path) -> None:
+    def __init__(self, requests: IO[bytes], replies: IO[bytes], folder: Path, guard: int) -> None:
+        self._guard = guard
         self._requests = requests
         self._replies = replies
         self._folder = folder
         self._objects: dict[str, bytes] = {}
         self._loaded: dict[str, _Loaded] = {}
-        self._condition_at_start = leftovers.condition()
+        self._condition_at_start = leftovers.condition(self._guard)
 
     def serve(self) -> None:
         request, objects = receive(self._requests)
@@ -99,7 +100,7 @@ class Interpreter:
             leftovers.reset_libraries()
         except Exception:  # noqa: BLE001 - the code may have broken a library, which is no reason to lose its result
             reply.is_reusable = False
-        reply.is_reusable &= leftovers.condition() == self._condition_at_start
+        reply.is_reusable &= leftovers.condition(self._guard) == self._condition_at_start
         reply.packed = {name: value.stored for name, value in packed.items()}
         return reply, {digest: data for value in packed.values() for digest, data in value.objects.items()}
 
@@ -302,7 +303,7 @@ def _text(text: str) -> str:
     return str(escape_surrogates(text[:_LONGEST_TEXT]))
 
 
-def main(_guard: int, folder: str) -> None:
+def main(guard: int, folder: str) -> None:
     # The code gets an empty standard input, and prints to the worker's file.
     requests = os.fdopen(os.dup(0), "rb")
     replies = os.fdopen(os.dup(1), "wb")
@@ -314,7 +315,7 @@ def main(_guard: int, folder: str) -> None:
     tempfile.tempdir = folder
     os.environ["MPLBACKEND"] = displays.BACKEND
     builtins.__dict__["display"] = displays.display
-    interpreter = Interpreter(requests, replies, Path(folder))
+    interpreter = Interpreter(requests, replies, Path(folder), guard)
     class_names.loaders.append(interpreter.load_class)
     sys.modules["__main__"] = sys.modules[class_names.NOTEBOOK] = _user_classes
     with contextlib.suppress(EOFError):

@@ -127,7 +127,7 @@ def _is_imported(value: object) -> bool:
     return isinstance(value, types.ModuleType)
 
 
-def condition() -> list[object]:
+def condition(guard: int) -> list[object]:
     """Return what no call may leave changed: the threads, the child processes and orphans, and the standard streams."""
-    processes = sorted(system.child_pids(os.getpid(), os.getppid()))
+    processes = sorted(system.child_pids(os.getpid(), guard))
     return [threading.active_count(), processes, sys.stdin.closed, sys.stdout.closed, sys.stderr.closed]

@@ -50,7 +50,7 @@ def test_a_call_sees_only_what_earlier_calls_have_returned_with(new_book, ending
         "base = 2; pair[0]()",
         FAILS,
         SETTINGS + ending,
-        "power(3), pair[1](), isinstance(box, Box), box.made, hasattr(Box, 'extra'), prices, xml.dom.minidom.Node.TEXT_NODE",
+        "power(3), pair[1](), isinstance(box, Box), box.made, hasattr(Box, 'extra'), prices, xml.dom.minidom.Text",
         "print(os.listdir(), os.environ.get('LEFT'), decimal.getcontext().prec, __import__('math').pi > 3)",
         prices=[3],
     )
@@ -58,7 +58,7 @@ def test_a_call_sees_only_what_earlier_calls_have_returned_with(new_book, ending
     assert changed == "[Created: base. Changed: pair.]"
     assert failed.startswith("so far\nTraceback")
     assert "in power" in failed
-    assert values == "(8, 1, True, 0, False, [3], 3)"
+    assert values == "(8, 1, True, 0, False, [3], <class 'xml.dom.minidom.Text'>)"
     assert settings == "[] None 28 True"
 
 
@@ -173,8 +173,9 @@ def test_runs_beyond_the_limit_take_turns_and_idle_processes_end(new_book, monke
     book = new_book()
     agent = coder("print('mine' in globals(), __import__('os').getpid()); mine = 1")
     runs = [book.start(agent, str(number)) for number in range(3)]
-    (printed,) = {results(run)[0].splitlines()[0] for run in runs}
-    has_mine, pid = printed.split()
+    printed = {results(run)[0].splitlines()[0] for run in runs}
+    assert len(printed) == 1
+    has_mine, pid = printed.pop().split()
     assert has_mine == "False"
     monkeypatch.setattr(processes, "IDLE_SECONDS", 0)
     results(book.start(agent, "last"))
