@@ -338,7 +338,7 @@ def child_pids(*parents: int) -> list[int]:
         for parent in parents:
             with contextlib.suppress(OSError):  # The process or one of its threads has exited.
                 for listing in Path(f"/proc/{parent}/task").glob("*/children"):
-                    found += map(int, listing.read_text().split())
+                    found += map(int, listing.read_bytes().split())
         return found
     import psutil
 

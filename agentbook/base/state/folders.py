@@ -33,7 +33,7 @@ def files(folder: str | os.PathLike[str]) -> dict[str, bytes]:
     Links, permissions, empty folders, ``.git``, ``.venv``, ``node_modules`` and caches are left out.
 
     Returns:
-        Each file's content, by a name such as ``./src/app.py``.
+        Each file's content, by its path in the folder with the prefix ``./``.
 
     Raises:
         UsageError: There is no such folder.

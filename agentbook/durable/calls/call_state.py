@@ -74,9 +74,9 @@ class CallState(MutableMapping[str, Any]):
         Example:
             >>> from agentbook import ToolCall, tool
             >>> @tool(state_only=True)
-            ... def write_report(text: str, *, call: ToolCall) -> str:
+            ... def write_file(name: str, text: str, *, call: ToolCall) -> str:
             ...     with call.state.checkout() as folder:
-            ...         (folder / "report.md").write_text(text)
+            ...         (folder / name).write_text(text, encoding="utf-8")
             ...     return "Written."
         """
         before = {name: self[name] for name in self if name.startswith(folders.FILE)}
