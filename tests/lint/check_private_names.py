@@ -19,6 +19,7 @@ CORE = ("adapters", "agents", "durable")
 NOT_OF_OUR_CLASSES = {
     "named tuples": {"_asdict", "_fields", "_make", "_replace"},
     "asyncio": {"_asyncgen_finalizer_hook", "_get_running_loop"},
+    "os": {"_exit"},
     "sys": {"_getframe"},
     "threading": {"_register_atexit"},
     "aiohttp": {"_headers", "_middlewares", "_raw_headers"},

@@ -1,6 +1,6 @@
 """Collects the tables and figures that the code shows to the user."""
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ It is only a cache of loaded values. After each call it forgets whatever has cha
 its stored form. So a new process behaves as this one does.
 """
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 A setting that stayed would make a call's result depend on whether its worker was restarted before it.
 """
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The matplotlib backend of an interpreter, in which ``plt.show()`` shows the open figures to the user."""
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 

@@ -3,7 +3,7 @@
 Stored pickles name the functions ``load_…`` of this module, so those cannot move.
 """
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

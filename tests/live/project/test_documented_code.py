@@ -199,7 +199,7 @@ def test_every_method_that_a_page_mentions_exists():
     missing = [
         f"{page}: {variable}.{name}"
         for page, (variable, name) in used
-        if not any(name in dir(owner) or hasattr(owner, name) or f"self.{name}" in inspect.getsource(owner) for owner in owners[variable])
+        if not any(name in dir(owner) or f"self.{name}" in inspect.getsource(owner) for owner in owners[variable])
     ]
     assert missing == []
 
