@@ -44,12 +44,13 @@ async def execute(code: str, seconds: float | None) -> str:
     notes = [f"[{_shortened(note, _NOTE_CHARACTERS, redactor)}]" for note in reply.notes[:_MOST_NAMED]]
     if len(reply.notes) > _MOST_NAMED:
         notes.append(f"[The same goes for {len(reply.notes) - _MOST_NAMED} more variables.]")
+    transcript = _for_the_user(printed, reply, notes)
     output = CallOutput.current()
     if output is not None:
-        output.write(_shortened(_for_the_user(printed, reply, notes), _RESULT_CHARACTERS, redactor))
+        output.write(_shortened(transcript, _RESULT_CHARACTERS, redactor))
     if reply.error is not None:
         kind, trace = reply.error
-        texts = [_shortened(text, _ERROR_CHARACTERS, redactor).rstrip() for text in (printed, trace)]
+        texts = [_shortened(text, _ERROR_CHARACTERS, redactor).rstrip() for text in (transcript, trace)]
         raise ToolError(kind, "\n".join(filter(None, [*texts, UNCHANGED, *notes])))
     deleted = [name for name in dict.fromkeys(reply.deleted) if name in scope.state]
     for name in deleted:

@@ -15,7 +15,7 @@ from agentbook.base.state.values import Pickler, StoredValue, outline
 from agentbook.durable.calls.call_policy import OPTIONS, TOOL, Approve, CallPolicy
 
 _DESCRIPTION = """\
-Run Python code. You get what it prints, and the value of its last expression.
+Run Python code, and import what it needs. You get what it prints, and the value of its last expression.
 The user also sees matplotlib figures, and a table that is the last expression or is passed to display().
 Variables, imports, functions and the files in the working directory are kept for later calls. A call that fails \
 changes none of them.

@@ -52,6 +52,9 @@ def frame_to_stored(value: Any, part: Part) -> Fields | None:
         return {TAG: "pandas.Timedelta", "value": part(value.to_timedelta64(), "")}
     elif type(value) is pd.Period:
         return {TAG: "pandas.Period", "value": str(value), "ordinal": value.ordinal, "freq": value.freqstr}
+    elif type(value) is pd.Interval:
+        ends = part([value.left, value.right], "")
+        return {TAG: "pandas.Interval", "value": str(value), "ends": ends, "closed": value.closed}
     elif type(value) is pd.DataFrame:
         data = [
             _array_to_stored(pd, value.iloc[:, n].array, part, f"[{name!r}]") for n, name in enumerate(value.columns)
@@ -85,7 +88,14 @@ def _index_to_stored(pd: Any, value: Any, part: Part) -> Fields | None:
         codes = [part(pd.Index(codes).to_numpy(), f".codes[{n}]") for n, codes in enumerate(value.codes)]
         names = part(list(value.names), ".names")
         return {TAG: "pandas.MultiIndex", "levels": [*levels], "codes": [*codes], "names": names}
-    elif type(value) in (pd.Index, pd.DatetimeIndex, pd.TimedeltaIndex, pd.CategoricalIndex, pd.PeriodIndex):
+    elif type(value) in (
+        pd.Index,
+        pd.DatetimeIndex,
+        pd.TimedeltaIndex,
+        pd.CategoricalIndex,
+        pd.PeriodIndex,
+        pd.IntervalIndex,
+    ):
         data = _array_to_stored(pd, value.array, part, ".array")
         stored: Fields = {TAG: "pandas.Index", "data": data, "name": part(value.name, ".name")}
         if getattr(value, "freq", None) is not None:
@@ -109,6 +119,9 @@ def _array_to_stored(pd: Any, array: Any, part: Part, suffix: str) -> JsonValue:
         return {"kind": "zoned", "zone": zone_to_stored(dtype.tz), "instants": instants}
     elif isinstance(dtype, pd.PeriodDtype):
         return {"kind": "period", "dtype": dtype.name, "ordinals": part(array.view("i8"), suffix)}
+    elif isinstance(dtype, pd.IntervalDtype):
+        ends = {end: _array_to_stored(pd, getattr(array, end).array, part, suffix) for end in ("left", "right")}
+        return {"kind": "interval", "closed": array.closed, **ends}
     elif isinstance(dtype, pd.StringDtype):
         missing = "NA" if dtype.na_value is pd.NA else "nan"
         return {"kind": "text", "storage": dtype.storage, "na": missing, **_texts_to_stored(array, part, suffix)}
@@ -142,6 +155,9 @@ def _array_of(pd: Any, stored: Any, read: Reader) -> Any:
         return instants.tz_localize("UTC").tz_convert(zone_from_stored(stored["zone"])).array
     elif kind == "period":
         return pd.arrays.PeriodArray(read(stored["ordinals"]), dtype=stored["dtype"])
+    elif kind == "interval":
+        left, right = (_array_of(pd, stored[end], read) for end in ("left", "right"))
+        return pd.arrays.IntervalArray.from_arrays(left, right, closed=stored["closed"])
     elif kind == "text":
         missing = pd.NA if stored["na"] == "NA" else float("nan")
         dtype = pd.StringDtype(stored["storage"])
@@ -273,6 +289,7 @@ _PANDAS_READERS: dict[str, Callable[[Any, Any, Reader], object]] = {
     "pandas.Timestamp": _timestamp_from_stored,
     "pandas.Timedelta": lambda pd, stored, read: pd.Timedelta(read(stored["value"])),
     "pandas.Period": lambda pd, stored, _: pd.Period(ordinal=stored["ordinal"], freq=stored["freq"]),
+    "pandas.Interval": lambda pd, stored, read: pd.Interval(*read(stored["ends"]), closed=stored["closed"]),
     "pandas.NA": lambda pd, stored, _: pd.NA,
     "pandas.NaT": lambda pd, stored, _: pd.NaT,
 }

@@ -149,7 +149,6 @@ class MyFrame(pd.DataFrame):
         (np.array([1, Thing()], dtype=object), r"result\[1\]", "Thing"),
         (np.ma.masked_array([1], [True]), "result", "MaskedArray"),
         (pd.DataFrame({"a": [1], "b": [Thing()]}), r"result\['b'\]\[0\]", "Thing"),
-        (pd.DataFrame({"p": pd.interval_range(0, 1)}), "result", r"\['p'\] has dtype interval"),
         (pd.DataFrame({"a": pd.arrays.SparseArray([0, 1])}), "result", r"\['a'\] has dtype Sparse"),
         (pd.Series([1], name=Thing()), r"result\.name", "Thing"),
         (pd.DataFrame({"a": [1]}).set_flags(allows_duplicate_labels=False), "result", "allows_duplicate_labels"),

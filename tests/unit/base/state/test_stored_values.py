@@ -246,3 +246,20 @@ def test_a_secret_is_found_in_every_form(hide):
     check_storable("x", pack("x", hide(SECRET.replace("sk", "pk")), pickle.Pickler), redactor)
     with pytest.raises(ValueNotJournalable, match="the secret KEY"):
         check_storable("x", pack("x", hide(SECRET), pickle.Pickler), redactor)
+
+
+def test_a_table_with_bins_and_its_summaries_are_data():
+    table = pd.DataFrame({"delay": [1.0, 7.0, None], "day": pd.date_range("2026-01-01", periods=3, tz="UTC")})
+    table["bin"] = pd.cut(table.delay, [0, 5, 10])
+    table["half"] = pd.cut(table.day, 2)
+    table["range"] = table["bin"].astype("interval[float64, right]")
+    counts = table["bin"].value_counts()
+
+    def restored(value):
+        packed = pack("value", value, pickle.Pickler)
+        assert packed.stored.form == "data"
+        return unpack("value", packed.stored, packed.objects)
+
+    assert restored(table).astype(str).equals(table.astype(str))
+    pd.testing.assert_series_equal(restored(counts), counts)
+    assert restored(counts.idxmax()) == pd.Interval(0, 5)
