@@ -9,7 +9,7 @@ from agentbook import Task, WorkflowContext
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.named.saga import Saga
 
-OF_TOOLS = ("approve", "compensate")
+OF_TOOLS = ("approve", "compensate", "state")
 
 
 @pytest.mark.parametrize(
