@@ -161,7 +161,8 @@ KILLS = {
 
 
 def test_every_failpoint_that_an_agent_reaches_has_a_kill():
-    assert {crashlab.parse_fault(each).failpoint for each in KILLS} == FAILPOINTS.keys() - NOT_OF_AGENTS - SYNONYMS
+    of_agents = FAILPOINTS.keys() - NOT_OF_AGENTS - {"before_sweep"}  # only a purge reaches that one
+    assert {crashlab.parse_fault(each).failpoint for each in KILLS} == of_agents - SYNONYMS
 
 
 @pytest.fixture(scope="module")
