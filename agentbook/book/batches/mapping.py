@@ -33,7 +33,7 @@ from agentbook.book.runtime.loop_thread import (
     stop_button,
     waited,
 )
-from agentbook.book.starting import Starter, check_startable, check_state, is_read_only
+from agentbook.book.starting import Starter, check_initial_values, check_startable, is_read_only
 from agentbook.book.tries import supersede
 from agentbook.book.waiting.enclosing_runs import wait_for_run
 from agentbook.durable.calls.named.other_runs import admit_run, leave_calling_code
@@ -219,7 +219,7 @@ class BatchRunner:
                 return
             await asyncio.to_thread(prepare, batch.what, self._core.redactor)
             if batch.code is not None:  # a row that cannot start must not end its previous try
-                await asyncio.to_thread(check_state, batch.code, self._core.redactor)
+                await asyncio.to_thread(check_initial_values, batch.code, self._core.redactor)
             pace = _Pace(batch.per_minute)
 
             async def execute(row: BatchRow) -> None:

@@ -8,7 +8,7 @@ from typing import Any, cast
 from pydantic import JsonValue
 
 from agentbook import views
-from agentbook.agents.authoring import BaseAgent, Handler, Runnable
+from agentbook.agents.authoring import Handler, Runnable
 from agentbook.agents.worker import originals
 from agentbook.agents.worker.forks import NO_VALUE, ForkChange, fork_id, fork_of_nothing
 from agentbook.agents.worker.originals import Original
@@ -207,7 +207,7 @@ class _NewFork:
         """Create the fork and return True, or attach to it. An existing fork keeps the calls that it has."""
         existing = await storage.load(self._core.connection, first.run)
         if existing is None:
-            await self._keep_state(first.run, frozen, started)
+            await self._keep_state(first.run, frozen)
             data = frozen.model_dump_json(exclude_defaults=True).encode()
             blob = await store_value(self._core.connection, first.run, data, f"the calls of run {fork.of}")
             fork = fork.model_copy(update={"calls": {"$blob": blob}})
@@ -221,7 +221,7 @@ class _NewFork:
             idempotent_start.attachable(existing.snapshot, first)
         return existing is None
 
-    async def _keep_state(self, run: str, frozen: Original, started: Started | None) -> None:
+    async def _keep_state(self, run: str, frozen: Original) -> None:
         """Let the fork own the variables and files that it may copy, so that its original may be purged."""
         connection = self._core.connection
         initial_state = self._was.initial_state
@@ -231,20 +231,19 @@ class _NewFork:
             read = self._read_from_file
             initial = state_store.values_of(await read(initial_state)) if initial_state else {}
             for changes in (initial, *(call.changed or {} for call in frozen.calls)):
-                self._check_from_file(changes, started)
+                self._check_from_file(changes)
         await state_store.keep_initial(connection, run, initial_state, read)
         await state_store.keep(connection, run, values, read)
 
-    def _check_from_file(self, values: Mapping[str, StoredValue | None], started: Started | None) -> None:
+    def _check_from_file(self, values: Mapping[str, StoredValue | None]) -> None:
         """Refuse a file's invalid names, and its code that the Python tool would load without showing it."""
-        may_run_python = started is None or (isinstance(started.what, BaseAgent) and started.what.pickler is not None)
         for name, value in values.items():
             folders.check_name(name)
             if value is None or self._change.trusted:
                 continue
-            # A module in the working directory takes the place of a library with its name.
+            # A module in the working directory takes the place of a library. A fork of this fork may add the tool.
             is_module = name.startswith(folders.FILE) and name.lower().endswith(_MODULE_SUFFIXES)
-            if value.form == "pickle" or (is_module and may_run_python):
+            if value.form == "pickle" or is_module:
                 raise UsageError(
                     f"The state of run {self._was.run} has pickles or modules, such as {name!r}, and a fork would run "
                     "their code without showing it. If you trust the file's author, pass trusted=True (in a shell, "

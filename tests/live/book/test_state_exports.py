@@ -122,13 +122,13 @@ def test_a_pickle_in_a_file_is_loaded_only_if_it_is_trusted(book, file, tmp_path
     assert marker.exists()
 
 
-def test_a_module_in_a_file_needs_trust_if_the_python_tool_could_import_it(book, file):
+def test_a_module_in_a_file_needs_trust_because_a_later_fork_may_add_the_python_tool(book, file):
     stored, objects = pack("./pandas.py", b"print('planted')")
     plant(file, "listing", "./pandas.py", stored.model_dump(), objects)
 
     with pytest.raises(UsageError, match="trusted=True"):
-        book.fork(file, code=note_taker("recall", more=[agentbook.python_tool()]))
-    book.fork(file, code=AGENT).wait(DEADLINE)
+        book.fork(file, code=AGENT)
+    book.fork(file, code=AGENT, trusted=True).wait(DEADLINE)
 
 
 def test_a_name_in_a_file_cannot_leave_its_folder(book, file, tmp_path):
