@@ -37,6 +37,7 @@ class Entry:
         arguments: a call's arguments.
         result: a call's return value or error.
         child: the id of a sub-agent's run.
+        parent: the id of the sub-agent's row under which the entry is nested.
         past: whether the entry belongs to a failed attempt, which the model does not see in later attempts.
         call: a call's name, arguments and result on one line.
         error: a call's error, with the line of user code that raised it.
@@ -74,6 +75,7 @@ class Entry:
     output: str = ""
     changed: tuple[Phrase, ...] = ()
     request: str | None = None
+    parent: str | None = None
     panel: Panel | None = field(default=None, compare=False, repr=False)
 
 
