@@ -36,8 +36,9 @@ from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.streams import JOURNAL
 from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.display import Chat
+from agentbook.views.chat.drafts import Drafts, render_draft
 from agentbook.views.chat.exchanges import as_try
-from agentbook.views.chat.transcript import Drafts, Transcript, chat_of
+from agentbook.views.chat.transcript import Transcript, chat_of
 from agentbook.views.chat.types import Ask, Draft, InputStatus
 from agentbook.views.messages import Message as ViewMessage
 from agentbook.views.messages import to_json
@@ -503,7 +504,7 @@ class LiveChat(LiveView):
         self.publish(self._drafted(shown + kept))
 
     def _rendered(self) -> tuple[Draft, ...]:
-        return tuple(replace(draft, text=chat_display.render_draft(draft)) for draft in self._drafts.shown())
+        return tuple(replace(draft, text=render_draft(draft)) for draft in self._drafts.shown())
 
     def _drafted(self, shown: tuple[Draft, ...]) -> list[ViewMessage]:
         changed = chat_display.drafted(self._shown, shown)

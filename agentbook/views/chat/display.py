@@ -248,14 +248,6 @@ def _html_message(entry: Entry) -> str:
     return _lines(entry.text)
 
 
-def render_draft(draft: Draft) -> str:
-    """Render a streaming response as its recorded entries will look."""
-    position = f'<span class="ab-position">{escape(draft.position)}</span>'
-    row = f'{position} <span class="ab-called">model</span> <span class="ab-how ab-running">streaming</span>'
-    text = f'<div class="ab-entry ab-agent ab-draft"><div class="ab-md">{markdown.render(draft.text)}</div></div>'
-    return f'<div><div class="ab-called-row">{row}</div>{text}</div>'
-
-
 def _lines(text: str) -> str:
     """Render text with explicit line breaks, which survive where styles are stripped."""
     return f'<div class="ab-text">{"<br>".join(escape(text).splitlines())}</div>'

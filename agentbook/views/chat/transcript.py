@@ -1,7 +1,6 @@
 """Builds the chat of a run, without I/O: its messages, its calls, and its pending inputs and requests.
 
-`build` reads a whole journal, and `Transcript` follows a growing one. `Drafts` collects streamed text until its record
-arrives. Each chunk carries its offset, so late, lost and duplicate chunks are harmless.
+`build` reads a whole journal, and `Transcript` follows a growing one.
 """
 
 from __future__ import annotations
@@ -9,7 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from itertools import chain, takewhile
 from operator import attrgetter, itemgetter
 
@@ -41,7 +40,6 @@ from agentbook.durable.journal.records import (
     Stopped,
 )
 from agentbook.history.calls import PROMPT, Call, Event, Origin
-from agentbook.history.previews import Listener, Preview
 from agentbook.history.processes import Handover
 from agentbook.history.run_history import History, outcome_in
 from agentbook.models.messages import FINAL_ANSWER
@@ -51,7 +49,7 @@ from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.latest_try import latest_try
 from agentbook.views.chat.listings import error_of, listed_arguments, listings_of, output_of
-from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, EntryKind, EntryTone, InputStatus
+from agentbook.views.chat.types import YOU, Ask, Box, Entry, EntryKind, EntryTone, InputStatus
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.timeline.run_timeline import build as timeline_of
@@ -60,11 +58,6 @@ from agentbook.views.values import written
 
 _DETAILS = 4_000
 _ROWS = ("model", "tool", "step", "sleep")
-
-LONGEST = 20_000
-"""The maximum number of characters that are kept of a streaming response. Older text is dropped."""
-
-GAP = "…"
 
 SIGNS = {
     "queued": "⋯",
@@ -698,58 +691,3 @@ def outcome_line(record: Record | None) -> str:
 
 def _raised(error: ErrorInfo) -> str:
     return prose(f"{error.type}: {error.message}", _DETAILS)
-
-
-@dataclass(slots=True)
-class _PartialText:
-    of: Preview
-    text: str
-    reached: int
-
-
-@dataclass(slots=True)
-class Drafts:
-    """Collects a run's model responses while they stream. Records and text chunks may arrive in any order."""
-
-    _listener: Listener = field(default_factory=Listener)
-    _texts: dict[str, _PartialText] = field(default_factory=dict[str, _PartialText])
-    _early: list[Preview] = field(default_factory=list[Preview])
-
-    def recorded(self, record: Record) -> bool:
-        """Track a journal record. Return whether the streaming responses changed."""
-        self._listener.recorded(record)
-        kept = {id_: draft for id_, draft in self._texts.items() if self._listener.accepts(draft.of)}
-        has_changed = len(kept) < len(self._texts)
-        self._texts = kept
-        early = self._early
-        self._early = []
-        for preview in early:
-            if self.receive(preview):
-                has_changed = True
-        return has_changed
-
-    def receive(self, preview: Preview) -> bool:
-        """Add a chunk of streamed text. Return whether the streaming responses changed."""
-        if self._listener.outruns(preview):
-            self._early = [*self._early[-200:], preview]  # its claim has not arrived yet
-            return False
-        if not self._listener.accepts(preview):
-            return False
-        id_ = preview.step
-        if preview.name:
-            id_ += f"/{preview.name}"
-        draft = self._texts.get(id_)
-        if draft is None or (draft.of.holder, draft.of.request) != (preview.holder, preview.request):
-            draft = self._texts[id_] = _PartialText(preview, "", 0)
-        if preview.at < draft.reached:
-            return False
-        gap = GAP if preview.at > draft.reached else ""
-        draft.text = (draft.text + gap + preview.text)[-LONGEST:]
-        draft.reached = preview.at + len(preview.text)
-        return True
-
-    def shown(self) -> tuple[Draft, ...]:
-        return tuple(
-            Draft(step, held.of.call_position or "", prose(held.text, LONGEST))
-            for step, held in sorted(self._texts.items())
-        )

@@ -8,7 +8,7 @@ from support.views_stories import Story
 
 from agentbook.history.previews import Preview
 from agentbook.views.chat.display import drafted
-from agentbook.views.chat.transcript import LONGEST, Drafts
+from agentbook.views.chat.drafts import LONGEST, Drafts
 from agentbook.views.chat.types import Draft
 
 
