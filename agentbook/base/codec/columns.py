@@ -155,20 +155,33 @@ def tidy_arrow(array: Any) -> Any:
         return pa.array(array.to_pylist(), kind)
     if kind in (pa.float32(), pa.float64()):
         array = compute.if_else(compute.is_nan(array), pa.scalar(float("nan"), kind), array)
-    positions = compute.indices_nonzero(pa.repeat(True, len(array)))
     try:
-        array = array.take(positions)  # this writes zeros under nulls
+        array = array.take(_positions(array))  # this writes zeros under nulls
     except pa.ArrowNotImplementedError:
         return pa.concat_arrays([array])
     if pa.types.is_struct(kind):
         masked = array.flatten()
         children = [masked[n] if field.nullable else array.field(n) for n, field in enumerate(kind)]
+    elif isinstance(array, pa.FixedSizeListArray) and array.null_count and kind.value_field.nullable:
+        children = [_masked_items(array)]
     elif isinstance(array, pa.ListArray | pa.LargeListArray | pa.FixedSizeListArray):
         children = [array.values]
     else:
         return array
     own = array.buffers()[: kind.num_buffers]
     return pa.Array.from_buffers(kind, len(array), own, children=[tidy_arrow(child) for child in children])
+
+
+def _positions(array: Any) -> Any:
+    return import_module("pyarrow.compute").indices_nonzero(sys.modules["pyarrow"].repeat(True, len(array)))
+
+
+def _masked_items(lists: Any) -> Any:
+    """Return the items of lists of a fixed size, with nulls in the slots that a null list still occupies."""
+    compute = import_module("pyarrow.compute")
+    positions = _positions(lists.values)
+    is_present = lists.is_valid().take(compute.divide(positions, lists.type.list_size))
+    return lists.values.take(compute.if_else(is_present, positions, None))
 
 
 def tidy_polars(series: Any) -> Any:

@@ -15,7 +15,7 @@ import pandas as pd
 import polars as pl
 import pyarrow as pa
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from matplotlib.figure import Figure
 from support.codec_types import Point
@@ -89,6 +89,7 @@ def test_a_pandas_table_is_restored_and_its_history_does_not_matter(column):
 @pytest.mark.parametrize("convert", [lambda table: table, pl.from_arrow], ids=["pyarrow", "polars"])
 @settings(max_examples=150)
 @given(columns(ARROW))
+@example((pa.list_(pa.int8(), 2), [None, [1, 2]], [[3, 4], [5, 6]], 0))
 def test_an_arrow_table_is_restored_and_its_history_does_not_matter(convert, column):
     dtype, cells, others, cut = column
     plain = pa.array(cells, dtype)
