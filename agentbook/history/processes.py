@@ -59,17 +59,18 @@ class Process:
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """The run has passed to another process, whose `claim` is the fence. `ended` is how the claim before it ended."""
+    """The run has passed to a new holder, whose `claim` is the fence. `ended` is how the claim `fenced` ended."""
 
     before: Process
     after: Process
     claim: Claim
     ended: Ending
+    fenced: Claim
 
     @property
     def is_takeover(self) -> bool:
         """True if the earlier process died, stalled or was shut down in the middle of its work."""
-        return self.ended == "lost"
+        return self.ended == "lost" and self.before is not self.after
 
 
 @dataclass(slots=True, eq=False)
@@ -101,6 +102,7 @@ class ProcessLog:
     def __init__(self) -> None:
         self.processes: list[Process] = []
         self.handovers: list[Handover] = []
+        self.reclaims: list[Handover] = []
         self.parent: ProcessLog | None = None
         self.tries = Tries()
         self._by_identity: dict[str, Process] = {}
@@ -157,8 +159,11 @@ class ProcessLog:
             if before.ended is None:
                 before.ended = "abandoned" if claim.attempt > before.claim.attempt else "lost"
                 before.process.ended = before.ended
+            handover = Handover(before.process, process, claim, before.ended, before.claim)
             if before.process is not process:
-                self.handovers.append(Handover(before.process, process, claim, before.ended))
+                self.handovers.append(handover)
+            elif before.ended != "released":
+                self.reclaims.append(handover)
         process.claims.append(claim)
         process.ended = None
         self._newest = self._holdings[claim.claim] = _Holding(claim, process)

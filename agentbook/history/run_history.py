@@ -33,6 +33,8 @@ from agentbook.durable.journal.records import (
     Record,
     Resolution,
     Role,
+    SagaCompensated,
+    SagaFailed,
     StepAttempt,
     StepError,
     StepSkipped,
@@ -115,9 +117,12 @@ class History:
     Attributes:
         records: the stored records, by sequence.
         events: one for each record, in order. The list only grows, so a reader can continue where it stopped.
-        calls: the run's own calls, in the order of their first records. `call_tree` adds those of sub-agents.
+        calls: the run's own calls, in the order of their first records. `story.call_tree` adds those of sub-agents.
         processes: the processes that have held the run, in the order of their first claims.
         handovers: each change from one process to another, in order.
+        reclaims: each time that a process has fenced its own earlier claim, in order.
+        rollbacks: the events that start a rollback or record a compensation, in order.
+        sub_agents: the histories that it has adopted, by run id.
         claims: the claims of those processes, and the records that ended or fenced each.
         agents: the sequence and the agent's name of each step that names its agent.
         tries: the executions of its edited `journaled` blocks.
@@ -137,6 +142,9 @@ class History:
         self.tries = self._log.tries
         self.processes = self._log.processes
         self.handovers = self._log.handovers
+        self.reclaims = self._log.reclaims
+        self.rollbacks: list[Event] = []
+        self.sub_agents: dict[str, History] = {}
         self._positions = Positions()
         self._parent: Call | None = None
         self._seqs: list[int] = []
@@ -182,12 +190,21 @@ class History:
 
     def adopt(self, call: Call, child: History) -> None:
         """Link the sub-agent that `call` has started. Its calls, also later ones, get positions below it."""
+        assert call.child is not None, "the call has started a sub-agent"
+        self.sub_agents[call.child] = child
         child._parent = call
         child._log.parent = self._log
         child._log.renumber()
         call.children = child.calls
         for child_call in child.calls:
             child_call.parent = call
+
+    def tree(self) -> list[History]:
+        """Return this history, and then those of its sub-agents at every depth."""
+        histories: list[History] = [self]
+        for history in histories:  # the list grows during the loop
+            histories += history.sub_agents.values()
+        return histories
 
     @property
     def takeovers(self) -> list[Handover]:
@@ -248,6 +265,8 @@ class History:
             self.claims.add_claim(event, record)
         elif isinstance(record, Commit | Pause):
             self.claims.endings[event.claim] = record
+        elif isinstance(record, SagaFailed | SagaCompensated):
+            self.rollbacks.append(event)
         else:
             self._add_to_call(event)
         self._track_sleeps(event)
@@ -434,8 +453,8 @@ class History:
             event.kind, event.value, event.error = _from_adapter(self._roles[record.name], record.value)
 
 
-def call_tree(history: History, history_of: Callable[[str], History | None]) -> list[Call]:
-    """Link the calls of a run with those of its sub-agents, and list them all in the order of their first records.
+def link_sub_agents(history: History, history_of: Callable[[str], History | None]) -> None:
+    """Let a run adopt its sub-agents, at every depth.
 
     Args:
         history_of: returns the history of a sub-agent by its run id, or None if that run does not exist.
@@ -451,7 +470,15 @@ def call_tree(history: History, history_of: Callable[[str], History | None]) -> 
             if below is not None:
                 above.adopt(call, below)
                 histories.append(below)
-    calls = list(chain.from_iterable(part.calls for part in histories))
+
+
+def recorded_calls(history: History, history_of: Callable[[str], History | None]) -> list[Call]:
+    """Link a run with its sub-agents, and list all their calls in the order of their first records.
+
+    Seals and the ledgers of tries rely on this order. People read that of `story.call_tree`.
+    """
+    link_sub_agents(history, history_of)
+    calls = list(chain.from_iterable(part.calls for part in history.tree()))
     # All runs share one stream, so a later call never sorts before an earlier one.
     calls.sort(key=lambda call: next(event.seq for event in call.events if not event.hidden))
     return calls

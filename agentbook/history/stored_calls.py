@@ -22,7 +22,7 @@ from agentbook.durable.runs.pending import Waiting, by_position
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
 from agentbook.history.positions import without_approval
-from agentbook.history.run_history import History, call_tree
+from agentbook.history.run_history import History, recorded_calls
 from agentbook.jetstream.client.connection import Connection
 
 # The layers that write this advice know only the current turn, and a position depends on the whole journal.
@@ -123,4 +123,4 @@ async def read_histories(
                 records = [await filled(connection, record) for record in records]
             histories[member] = History(records)
             runs += [call.child for call in histories[member].calls if call.child]
-    return list(histories.values()), call_tree(histories[run], histories.get)
+    return list(histories.values()), recorded_calls(histories[run], histories.get)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class CallList(Sequence[Call]):
-    """The calls of a run and of its sub-agents, in the order in which they were first recorded.
+    """The calls of a run in the order of their first records. Those of a sub-agent follow the call that started it.
 
     Example:
         >>> calls = run.calls()

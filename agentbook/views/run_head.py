@@ -251,7 +251,10 @@ def paused(pause: Pause, history: History) -> str:
     """Explain why a process stopped within its turn."""
     match pause.reason:
         case "halt":
-            names = {call.key: call.name for call in history.calls if {call.key, call.step} & set(pause.subjects)}
+            subjects = set(pause.subjects)
+            named = [call for call in history.calls if call.step in subjects]
+            keyed = [call for part in history.tree() for call in part.calls if call.key in subjects]
+            names = {call.key: call.name for call in (*named, *keyed)}
             calls = words.counted(map(visible, names.values())) or "a call"
             cause = ""
             if pause.cause and len(pause.subjects) == 1:

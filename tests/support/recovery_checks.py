@@ -4,7 +4,8 @@ import math
 
 from agentbook.base.ids import root_of, subject_of
 from agentbook.history.crash_prediction import predict
-from agentbook.history.run_history import History, call_tree
+from agentbook.history.run_history import History
+from agentbook.history.story import call_tree
 
 # None: the process has not met the call, as when the run halts before it.
 _ORIGINS = {

@@ -187,7 +187,7 @@ def wait_signature(run: str, kind: CallKind, name: str, prompt: object) -> Signa
 
 
 def original_of(histories: Sequence[History], point: Call | None, value: list[JsonValue]) -> Original:
-    """Freeze the calls of a run (first) and of its sub-agents, after `call_tree` has linked them.
+    """Freeze the calls of a run (first) and of its sub-agents, after they have been linked.
 
     Args:
         value: the serialized value that replaces the point's outcome, or an empty list to make that call again.

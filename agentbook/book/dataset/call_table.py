@@ -26,7 +26,8 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.filters import Named, RunFilter
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call, CallStatus, Event
-from agentbook.history.run_history import History, call_tree
+from agentbook.history.run_history import History
+from agentbook.history.story import call_tree
 from agentbook.jetstream.client.refusals import Stored
 from agentbook.views import call_rows
 from agentbook.views.call_rows import Row

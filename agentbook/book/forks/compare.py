@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, NamedTuple, cast, overload
@@ -185,7 +185,7 @@ def compare_named(runs: Mapping[str, Run], messages: Mapping[str, str] | None = 
 def _outline(handle: Comparable, message: str | None = None) -> _Outline:
     run = as_loaded(handle)
     snapshot = run.snapshot.shown
-    calls = list(_depth_first(call for call in run.calls() if call.parent is None))
+    calls = list(run.calls())
     seconds = run.timeline.head.seconds
     exchanges = by_message(calls)
     is_continued = False
@@ -246,13 +246,6 @@ def _result_without_output(snapshot: RunSnapshot, calls: Sequence[Call]) -> str:
 def _last_reply(calls: Sequence[Call]) -> str:
     replies = (_outcome(call) for call in reversed(calls) if call.kind == "model" and not call.parent)
     return next(replies, "(no answer)")
-
-
-def _depth_first(calls: Iterable[Call]) -> Iterator[Call]:
-    """Put each sub-agent's calls after the call that started it: concurrent ones interleave differently in each run."""
-    for call in calls:
-        yield call
-        yield from _depth_first(call.children)
 
 
 def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, str | None]:

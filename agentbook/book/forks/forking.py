@@ -36,7 +36,8 @@ from agentbook.durable.runs import control, idempotent_start, storage
 from agentbook.durable.runs.snapshots import Fork, Origin, RunSnapshot, StepSnapshot
 from agentbook.durable.runs.timers import now_of
 from agentbook.history.calls import Call
-from agentbook.history.run_history import History, call_tree
+from agentbook.history.run_history import History
+from agentbook.history.story import call_tree
 
 _MODULE_SUFFIXES = (".py", ".pyw", ".pyc", ".so", ".pyd")
 

@@ -46,7 +46,8 @@ from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.timers import now_of
 from agentbook.history.calls import Call
-from agentbook.history.run_history import History, call_tree
+from agentbook.history.run_history import History, recorded_calls
+from agentbook.history.story import call_tree
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import read_book_id
 
@@ -154,7 +155,7 @@ class _Statements:
         records = chain.from_iterable(journals.values())
         undos = (record for record in records if isinstance(record, SagaCompensated))
         compensated = {undo.of for undo in undos if not (undo.error or undo.skipped)}
-        calls = call_tree(self._histories[run.run], self._histories.get)
+        calls = recorded_calls(self._histories[run.run], self._histories.get)
         self.texts: dict[Call | str | None, bytes] = {}
         for call in calls:
             self.texts[call] = statements.of_call(call, run, compensated)

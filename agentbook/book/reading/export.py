@@ -33,7 +33,8 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
-from agentbook.history.run_history import History, call_tree
+from agentbook.history.run_history import History
+from agentbook.history.story import call_tree
 from agentbook.jetstream.client.connection import Connection
 
 if TYPE_CHECKING:

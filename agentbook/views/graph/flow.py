@@ -11,8 +11,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from agentbook.durable.journal.records import SagaCompensated, SagaFailed
-from agentbook.history.calls import PROMPT, Call, Event
+from agentbook.history.calls import PROMPT, Call
 from agentbook.history.positions import without_approval
+from agentbook.history.run_history import History
+from agentbook.history.story import Moment, compensated_call, story_of
 from agentbook.views import words
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.untrusted_text import sentence, visible
@@ -94,95 +96,96 @@ def flow_of(timeline: Timeline) -> Flow:
 class _Reader:
     def __init__(self, timeline: Timeline) -> None:
         self._timeline = timeline
-        self._history = timeline.history
-        self._placed: dict[Call | Event, _Placed] = {}
-        self._sub_agents = dict(timeline.children)
+        self._parts = {part.history: part for part in timeline.tree()}
+        self._outer: list[_Placed] = []
+        self._inner: dict[Item, list[_Placed]] = {}
+        self._below: dict[Call | None, list[_Placed]] = {None: self._outer}
 
     def read(self) -> Flow:
-        fences = {takeover.claim.seq: takeover.after.number for takeover in self._history.takeovers}
+        root = self._timeline.history
         crossings: dict[str, str] = {}
         fork = self._timeline.facts.fork
         original = fork.of if fork else None
-        for event in list(self._history.events):
-            if event.seq in fences:
-                crossings[f"fence: process {fences[event.seq]}"] = "bad"
-            item = self._item_at(event)
-            # A call that the new process only closes was made before the fence.
-            if item is None or event.kind == "interrupted" or event.resolution or event.of == "input":
+        for moment in story_of(root):
+            if moment.handover and moment.handover.is_takeover:
+                crossings[f"fence: process {moment.handover.after.number}"] = "bad"
+            item = self._add(moment) if moment.history in self._parts else None
+            if item is None or item.kind == "input":
                 continue
-            if original and event.call and not event.call.is_copied:
+            if original and moment.call and moment.history is root and not moment.call.is_copied:
                 crossings[f"fork: leaves {visible(original, 20)}"] = "replayed"
                 original = None
-            item.crossings |= crossings
+            item.crossings = crossings
             crossings = {}
+        for item, placed in self._inner.items():
+            item.inner = _arrange(placed, 0)
         end = _status(self._timeline)
         end.crossings = crossings
-        return [*_arrange(list(self._placed.values()), 0), end]
+        return [*_arrange(self._outer, 0), end]
 
-    def _item_at(self, event: Event) -> Item | None:
-        call = event.call
+    def _add(self, moment: Moment) -> Item | None:
+        siblings = self._below[moment.under]
+        call = moment.call
+        seq = moment.event.seq
         if call is None:
-            item = self._rollback_item(event)
+            item = _rollback_item(moment)
             if item is not None:
-                self._placed[event] = _Placed(item, (), event.seq, event.seq)
+                siblings.append(_Placed(item, (), seq, seq))
             return item
-        if event.hidden or (call.kind == "input" and call.own_position.endswith(f".{PROMPT}")):
+        self._below[call] = siblings  # only a sub-agent has a frame
+        if call.kind == "input" and call.own_position.endswith(f".{PROMPT}"):
             return None
-        if call not in self._placed:
-            end = next((outcome.seq for outcome in call.events if outcome.is_outcome), event.seq)
-            if call.kind == "tool" and call.origin == "started":
-                end = self._history.events[-1].seq
-            self._placed[call] = _Placed(self._with_sub_agent(call), self._path(call), event.seq, end)
-        return self._placed[call].item
-
-    def _with_sub_agent(self, call: Call) -> Item:
-        item = _call_item(call, no_holder=self._timeline.facts.no_holder)
-        below = self._sub_agents.pop(call.child or "", None)  # a later attempt may name the same run again
-        if below is not None:
-            item.agent = visible(below.head.agent or call.name, LABEL_LENGTH)
-            item.inner = flow_of(below)[:-1]
+        part = self._parts[moment.history]
+        item = _call_item(call, no_holder=part.facts.no_holder)
+        end = next((outcome.seq for outcome in call.events if outcome.is_outcome), seq)
+        if call.kind == "tool" and call.origin == "started":
+            end = moment.history.events[-1].seq
+        siblings.append(_Placed(item, _path(call, moment.history), seq, end))
+        sub_agent = part.children.get(call.child or "")
+        if sub_agent is not None:
+            item.agent = visible(sub_agent.head.agent or call.name, LABEL_LENGTH)
             item.returned = call.status == "completed"
+            self._below[call] = self._inner[item] = []
         return item
 
-    def _rollback_item(self, event: Event) -> Item | None:
-        record = event.record
-        if isinstance(record, SagaFailed):
-            cause = sentence(f"{record.cause.type}: {record.cause.message}", LABEL_LENGTH)
-            return Item("rollback", "rollback", "rollback", cause, tone="bad")
-        if not isinstance(record, SagaCompensated):
-            return None
-        start = self._history.event_at(record.of)
-        if start is None or start.call is None:
-            return None
-        undone = _call_item(start.call)
-        flags = {"failed": record.error, "partial": record.partial, "skipped": record.skipped}
-        tone = "bad" if record.error else "again"
-        return Item(
-            "compensation",
-            f"compensate {undone.name}",
-            f"compensate {undone.title}",
-            states=[state for state, applies in flags.items() if applies],
-            tone=tone,
-            position=undone.position,
-        )
 
-    def _path(self, call: Call) -> tuple[_Branch, ...]:
-        outer = self._path(call.within) if call.within else ()
-        position = call.own_position
-        is_approval = call.kind == "question" and position != without_approval(position)
-        if is_approval:
-            position = without_approval(position)
-            approved = self._history.call_at(position)
-            if approved is not None:
-                return self._path(approved)
-        if call.kind == "tool" or is_approval:
-            # The tools of one reply fan out. Those that code calls directly do so only if they overlap.
-            reply = position.rpartition(".")[0], call.attempt
-            fan = reply if call.call_id or is_approval else position
-            return *outer, _Branch(fan, position)
-        if call.kind == "model" and position != call.step:
-            return outer  # the tasks in which a library makes its requests are not the user's
-        return *outer, *_task_branches(call)
+def _rollback_item(moment: Moment) -> Item | None:
+    record = moment.event.record
+    if isinstance(record, SagaFailed):
+        cause = sentence(f"{record.cause.type}: {record.cause.message}", LABEL_LENGTH)
+        return Item("rollback", "rollback", "rollback", cause, tone="bad")
+    call = compensated_call(moment)
+    if call is None or not isinstance(record, SagaCompensated):
+        return None
+    undone = _call_item(call)
+    flags = {"failed": record.error, "partial": record.partial, "skipped": record.skipped}
+    return Item(
+        "compensation",
+        f"compensate {undone.name}",
+        f"compensate {undone.title}",
+        states=[state for state, applies in flags.items() if applies],
+        tone="bad" if record.error else "compensated",
+        position=undone.position,
+    )
+
+
+def _path(call: Call, history: History) -> tuple[_Branch, ...]:
+    outer = _path(call.within, history) if call.within else ()
+    position = call.own_position
+    is_approval = call.kind == "question" and position != without_approval(position)
+    if is_approval:
+        position = without_approval(position)
+        approved = history.call_at(position)
+        if approved is not None:
+            return _path(approved, history)
+    if call.kind == "tool" or is_approval:
+        # The tools of one reply fan out. Those that code calls directly do so only if they overlap.
+        reply = position.rpartition(".")[0], call.attempt
+        fan = reply if call.call_id or is_approval else position
+        return *outer, _Branch(fan, position)
+    if call.kind == "model" and position != call.step:
+        return outer  # the tasks in which a library makes its requests are not the user's
+    return *outer, *_task_branches(call)
 
 
 def _task_branches(call: Call) -> Iterator[_Branch]:

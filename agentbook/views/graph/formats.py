@@ -46,6 +46,7 @@ _PAINTS = {
     "quiet": _Paint("#ffffff", "#afb8c1"),
     "replayed": _Paint("#e7effc", "#1a56b8"),
     "again": _Paint("#fff3dc", "#8a5300"),
+    "compensated": _Paint("#fbe9f6", "#96237a"),
     "bad": _Paint("#fdeceb", "#b3201a"),
     "input": _Paint("#f1ebfd", "#7a5cb8"),
 }

@@ -25,7 +25,7 @@ _MOST_NAMES = 40
 _MOST_TANGLED_NAMES = 5
 _EXTRA_EDGES = 7
 _LISTED_NAMES = 3
-_TONES = ("bad", "again", "replayed", "quiet", "input", "ok")
+_TONES = ("bad", "again", "compensated", "replayed", "quiet", "input", "ok")
 """From the most notable to the least."""
 _SHAPES: dict[str, Shape] = {"input": "note", "start": "text", "status": "text", "join": "point"}
 
@@ -92,9 +92,6 @@ def _counted(items: Sequence[Item]) -> Item:
         states["unsafe"] = unsafe
     notable = min(items, key=_notability)
     kind = notable.kind if len(names) == 1 else "calls"
-    crossings: dict[str, str] = {}
-    for item in items:
-        crossings |= item.crossings
     return Item(
         kind=kind,
         name=lines[0],
@@ -104,8 +101,16 @@ def _counted(items: Sequence[Item]) -> Item:
         tone=notable.tone,
         unsafe=unsafe == len(items),
         position=notable.position,
-        crossings=crossings,
+        crossings=_crossings(items),
     )
+
+
+def _crossings(items: Iterable[Item]) -> dict[str, str]:
+    """Return the fences and fork points before items, and within their sub-agents."""
+    crossings: dict[str, str] = {}
+    for item in items:
+        crossings |= item.crossings | _crossings(items_in(item.inner))
+    return crossings
 
 
 def _narrowed(lanes: list[Flow], columns: int) -> list[Flow]:
@@ -242,7 +247,7 @@ class _Folded:
 
     def _item(self, item: Item, tails: list[_Name], agent: str) -> list[_Name]:
         for tone in item.crossings.values():
-            if tone == "bad" and not agent:
+            if tone == "bad":
                 self._totals["takeover"] += 1
         if item.kind == "model":
             self._totals["model call"] += 1

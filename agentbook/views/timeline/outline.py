@@ -1,17 +1,20 @@
-"""The order and the nesting of a timeline's rows.
+"""The lines of a timeline: the story of a run (`history/story.py`), with headings.
 
 The outline covers the whole run, so it holds no text. `rows.py` describes only the lines that are shown.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal, Self
 
-from agentbook.durable.journal.records import Claim, Commit, Pause, SagaCompensated, SagaFailed
+from agentbook.durable.journal.records import Claim, Commit, Pause, SagaFailed
 from agentbook.history.calls import Call, Event
+from agentbook.history.processes import Handover
 from agentbook.history.run_history import History
+from agentbook.history.story import Moment, compensated_call, story_of
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.run_head import Head
 
@@ -60,6 +63,8 @@ class Line:
         event: the line's first event. For a refused write, the claim of the process that tried it.
         previous: the latest event before it in the same task. A safe step records no start, and began after this.
         turn: the turn of the root run.
+        group: what the lines below a heading have in common. For a saga, that is its name.
+        handover: what a fence stands for.
     """
 
     kind: LineKind
@@ -69,6 +74,8 @@ class Line:
     below: list[Line] = field(default_factory=list["Line"])
     depth: int = 0
     turn: int = 1
+    group: object = None
+    handover: Handover | None = None
 
     @property
     def call(self) -> Call | None:
@@ -84,7 +91,7 @@ class Line:
 
 def outline(timeline: RunTree) -> list[Line]:
     """Return the lines of a run and of its sub-agents, from top to bottom."""
-    lines = list(_flattened(_Tree(timeline).lines, 0, set()))
+    lines = list(_flattened(_Tree(timeline).lines, 0))
     turn = 1
     for line in lines:
         if line.timeline is timeline:
@@ -94,120 +101,162 @@ def outline(timeline: RunTree) -> list[Line]:
     return lines
 
 
-def _flattened(lines: list[Line], depth: int, listed_runs: set[str]) -> Iterator[Line]:
+def _flattened(lines: list[Line], depth: int) -> Iterator[Line]:
     for line in lines:
-        if line.kind == "parallel" and len({_lane(member.event) for member in line.below}) < 2:
-            yield from _flattened(line.below, depth, listed_runs)
+        if line.kind == "parallel" and len({_lane(member.event) for member in line.below if member.call}) < 2:
+            yield from _flattened(line.below, depth)
             continue
         line.depth = depth
         yield line
-        child = line.call.child if line.call else None
-        if child is not None and child in line.timeline.children and child not in listed_runs:
-            listed_runs.add(child)
-            line.below += _Tree(line.timeline.children[child]).lines
         if line.below:
-            yield from _flattened(line.below, depth + 1, listed_runs)
+            yield from _flattened(line.below, depth + 1)
 
 
 class _Tree:
-    """Nests the lines of one run."""
+    """Nests the lines of a story. A heading covers only consecutive lines, so it never changes their order."""
 
     def __init__(self, timeline: RunTree) -> None:
         self.lines: list[Line] = []
-        self._timeline = timeline
-        self._history = history = timeline.history
-        self._retried = {claim.iteration for claim in history.claims.by_id.values() if claim.attempt > 1}
-        self._of_call: dict[Call, Line] = {}
-        self._groups: dict[object, Line] = {}
-        self._newest_of_task: dict[tuple[int, ...], Event] = {}
-        self._before_fan_out: dict[object, Event | None] = {}
-        self._newest: Event | None = None
-        self._refused = {refused.claim for refused in timeline.facts.refused}
-        for event in history.events:
-            self._add(event)
-        for claim in history.claims.by_id.values():  # those that no other claim has fenced, as after a cancellation
-            self._add_refusal(claim, self.lines)
+        self._root = timeline
+        self._parts = {part.history: part for part in timeline.tree()}
+        self._below: dict[Call | None, list[Line]] = {None: self.lines}
+        self._last_siblings: dict[Call | None, list[Line]] = {}
+        self._previous: dict[Event, Event | None] = {}
+        self._retried: set[tuple[History, int]] = set()
+        for history in self._parts:
+            self._previous |= _previous_events(history)
+            claims = history.claims.by_id.values()
+            self._retried.update((history, claim.iteration) for claim in claims if claim.attempt > 1)
+        story = story_of(timeline.history)
+        self._refusals = _refusals(timeline, story)
+        self._early_fences = set(_early_fences(story))
+        for moment in story:
+            if moment.history in self._parts:
+                self._add(moment)
+        self.lines += self._refusals[None]
 
-    def _add(self, event: Event) -> None:
-        call = event.call
+    def _add(self, moment: Moment) -> None:
+        event = moment.event
+        part = self._parts[moment.history]
+        if moment.call is not None:
+            line = Line("call", part, event, self._previous.get(event))
+            self._below[moment.call] = line.below
+            self._siblings(moment).append(line)
+        elif moment.handover is not None:
+            if moment.handover.ended != "released":
+                fence = Line("fence", part, event, handover=moment.handover)
+                self._siblings(moment).extend([fence, *self._refusals[event]])
+        elif event.call is None and _is_notable(event, moment.history):
+            self._siblings(moment).append(Line("record", part, event))
+
+    def _siblings(self, moment: Moment) -> list[Line]:
+        """Return the list that a moment's line joins, and open the headings above it."""
+        under = moment.under
+        event = moment.event
+        call = moment.call
+        siblings = self._below[under]
+        is_own = moment.history is self._root.history
+        if under is not None:
+            is_own = under.child == event.record.run
+        is_early = moment.handover is not None and event in self._early_fences
+        if is_early or (call is None and not is_own):
+            return self._last_siblings.get(under, siblings)  # its own headings would interrupt those around it
+        if is_own and (moment.history, event.record.iteration) in self._retried:
+            siblings = self._group("attempt", event.turn, moment, siblings)
+        saga = _saga_of(moment)
+        if saga is not None:
+            siblings = self._group("saga", saga, moment, siblings)
+        tasks = _concurrent_tasks(event) if call else None
+        if tasks is not None:
+            siblings = self._group("parallel", tasks, moment, siblings)
+        self._last_siblings[under] = siblings
+        return siblings
+
+    def _group(self, kind: LineKind, group: object, moment: Moment, siblings: list[Line]) -> list[Line]:
+        """Continue the last heading if only remarks have followed it, or else open a new one."""
+        end = len(siblings)
+        while end and siblings[end - 1].kind in ("record", "fence", "refused"):
+            end -= 1
+        if end and (siblings[end - 1].kind, siblings[end - 1].group) == (kind, group):
+            siblings[end - 1].below += siblings[end:]
+            del siblings[end:]
+        else:
+            siblings.append(Line(kind, self._parts[moment.history], moment.event, group=group))
+        return siblings[-1].below
+
+
+def _early_fences(story: list[Moment]) -> Iterator[Event]:
+    """Yield the claims that stand before an older call, because they have run it again."""
+    next_call = None
+    for moment in reversed(story):
+        if moment.call:
+            next_call = moment.event
+        elif moment.handover and next_call and next_call.seq < moment.event.seq:
+            yield moment.event
+
+
+def _refusals(timeline: RunTree, story: list[Moment]) -> dict[Event | None, list[Line]]:
+    """Return the lines of refused writes, by the claim that caused them. None has the rest, as after a cancellation."""
+    lines: dict[Event | None, list[Line]] = defaultdict(list)
+    refusals = [(refused, part) for part in timeline.tree() for refused in part.facts.refused]
+    if not refusals:
+        return lines
+    fences = [moment for moment in story if moment.handover and moment.handover.ended != "released"]
+    fences.sort(key=lambda fence: fence.event.seq)
+    # A process notices one fence in each run of the tree. Those that name a write come first, and suffice.
+    for refused, part in sorted(refusals, key=lambda found: not found[0].what):
+        claim = part.history.claims.by_id.get(refused.claim)
+        event = part.history.event_at(claim.seq) if claim else None
+        if event is None:
+            continue
+        own_fences = (fence.event for fence in fences if fence.history in (part.history, timeline.history))
+        caused = lines[next((fence for fence in own_fences if fence.seq > event.seq), None)]
+        if not caused or (refused.what and all(line.event is not event for line in caused)):
+            caused.append(Line("refused", part, event))
+    return lines
+
+
+def _previous_events(history: History) -> dict[Event, Event | None]:
+    """Return `Line.previous` for the first event of each call."""
+    previous: dict[Event, Event | None] = {}
+    before_fan_out: dict[object, Event | None] = {}
+    newest_of_task: dict[tuple[int, ...], Event] = {}
+    newest = None
+    for event in history.events:
         if event.hidden:
-            return
-        if call is None:
-            self._add_record(event)
-        elif call not in self._of_call:
-            self._add_call(call, event)
-        self._newest = event
-        branch = call.branch if call else ()
-        self._newest_of_task[branch] = event
-
-    def _add_call(self, call: Call, event: Event) -> None:
-        line = Line("call", self._timeline, event, self._previous(call.branch))
+            continue
+        branch = event.call.branch if event.call else ()
+        if branch:
+            of_ancestors = (newest_of_task.get(branch[:length]) for length in range(len(branch) + 1))
+            newest = max(filter(None, of_ancestors), key=lambda earlier: earlier.at, default=None)
         fan_out = _fan_out(event)
-        if fan_out is not None:
-            line.previous = self._before_fan_out.setdefault(fan_out, line.previous)
-        self._of_call[call] = line
-        siblings = self._siblings(call, event)
-        if call.saga is not None:
-            siblings = self._group("saga", (event.turn, call.saga), event, siblings)
-        if fan_out is not None:
-            siblings = self._group("parallel", fan_out, event, siblings)
-        elif call.branch and call.kind not in ("model", "tool"):
-            if not siblings or not _runs_beside(event, siblings[-1]):
-                siblings.append(Line("parallel", self._timeline, event))
-            siblings = siblings[-1].below
-        siblings.append(line)
+        previous[event] = newest if fan_out is None else before_fan_out.setdefault(fan_out, newest)
+        newest = newest_of_task[branch] = event
+    return previous
 
-    def _add_record(self, event: Event) -> None:
-        record = event.record
-        siblings = self._top(event)
-        if isinstance(record, Claim):
-            before = self._history.claims.claim_before(record)
-            if before is not None and _was_fenced(before, record, self._history):
-                siblings.append(Line("fence", self._timeline, event))
-                self._add_refusal(before, siblings)
-        if _is_notable(event, self._history):
-            saga = self._groups.get((event.turn, self._saga_of(event)))
-            if saga:
-                siblings = saga.below
-            siblings.append(Line("record", self._timeline, event, self._newest))
 
-    def _add_refusal(self, claim: Claim, siblings: list[Line]) -> None:
-        if claim.claim in self._refused:
-            self._refused.remove(claim.claim)
-            event = self._history.event_at(claim.seq)
-            assert event is not None, "the claim has been read"
-            siblings.append(Line("refused", self._timeline, event))
-
-    def _saga_of(self, event: Event) -> str | None:
-        if isinstance(event.record, SagaFailed):
-            return event.record.saga
-        if isinstance(event.record, SagaCompensated):
-            start = self._history.event_at(event.record.of)
-            if start and start.call:
-                return start.call.saga
+def _saga_of(moment: Moment) -> str | None:
+    """Return the innermost saga around a call, or the one that a record rolls back."""
+    record = moment.event.record
+    if isinstance(record, SagaFailed):
+        return record.saga
+    call = moment.call or compensated_call(moment)
+    if call is None:
         return None
+    enclosing: list[str] = getattr(call.events[0].record, "within", None) or []
+    if call.saga is None and call.within is None and enclosing:
+        return enclosing[-1]
+    return call.saga
 
-    def _siblings(self, call: Call, event: Event) -> list[Line]:
-        if call.within in self._of_call:
-            return self._of_call[call.within].below
-        return self._top(event)
 
-    def _top(self, event: Event) -> list[Line]:
-        if event.record.iteration in self._retried:
-            return self._group("attempt", event.turn, event, self.lines)
-        return self.lines
-
-    def _group(self, kind: LineKind, key: object, event: Event, siblings: list[Line]) -> list[Line]:
-        if key not in self._groups:
-            self._groups[key] = Line(kind, self._timeline, event)
-            siblings.append(self._groups[key])
-        return self._groups[key].below
-
-    def _previous(self, branch: tuple[int, ...]) -> Event | None:
-        if not branch:
-            return self._newest
-        of_ancestors = (self._newest_of_task.get(branch[:length]) for length in range(len(branch) + 1))
-        return max(filter(None, of_ancestors), key=lambda event: event.at, default=None)
+def _concurrent_tasks(event: Event) -> object:
+    """Return a value that the calls of one fan-out share; None for a call outside of any."""
+    call = event.call
+    fan_out = _fan_out(event)
+    if fan_out is None and call and call.branch and call.kind not in ("model", "tool"):
+        fan_outs: list[str] = getattr(event.record, "fan_outs", None) or []
+        return fan_outs[:1]
+    return fan_out
 
 
 def _fan_out(event: Event) -> object:
@@ -223,17 +272,6 @@ def _lane(event: Event) -> object:
     if _fan_out(event):
         return event.name
     return event.call.branch if event.call else None
-
-
-def _runs_beside(event: Event, group: Line) -> bool:
-    if group.kind != "parallel" or _fan_out(group.event):
-        return False
-    return getattr(event.record, "fan_outs", [])[:1] == getattr(group.event.record, "fan_outs", [])[:1]
-
-
-def _was_fenced(before: Claim, claim: Claim, history: History) -> bool:
-    last = history.records[history.seq_of(history.number_of(claim.seq) - 1)]
-    return before.claim not in history.claims.endings and last.kind != "stopped"
 
 
 def _is_notable(event: Event, history: History) -> bool:

@@ -30,6 +30,7 @@ from agentbook.durable.journal.records import (
 )
 from agentbook.history.calls import Call, Origin
 from agentbook.history.positions import without_approval
+from agentbook.history.processes import Handover
 from agentbook.models.model import RECORDED
 from agentbook.views import words
 from agentbook.views.run_head import AT_WORK, paused
@@ -250,16 +251,16 @@ def _remark(line: Line) -> Row:
     match line.kind:
         case "parallel":
             return Row("in parallel")
-        case "saga" if line.event.call:
-            name = visible(line.event.call.saga or "", 60)
+        case "saga":
+            name = visible(str(line.group), 60)
             return Row(name if name == "saga" else f"saga {name}")
         case "attempt":
             limit = facts.step.max_attempts
             if limit is not None and record.attempt > limit:
                 limit = None  # a manual retry or a rollback can exceed the policy's limit
             return Row(f"turn {record.iteration + 1} · {words.attempt(record.attempt, limit)}")
-        case "fence" if isinstance(record, Claim):
-            return _fence(record, line)
+        case "fence" if line.handover:
+            return _fence(line.handover, line)
         case "refused":
             what = next(refused.what for refused in facts.refused if refused.claim == record.claim)
             if not what:
@@ -274,21 +275,18 @@ def _own_cell(line: Line, mark: Mark) -> dict[int, Mark]:
     return {process.number: mark} if process else {}
 
 
-def _fence(claim: Claim, line: Line) -> Row:
-    history = line.timeline.history
+def _fence(handover: Handover, line: Line) -> Row:
     facts = line.timeline.facts
-    before = history.claims.claim_before(claim) or claim
-    fenced = history.process_of(before.claim)
-    row = Row(f"fence at record {history.number_of(claim.seq)}")
-    if fenced is None or fenced is history.process_of(claim.claim):
+    row = Row(f"fence at record {line.timeline.history.number_of(handover.claim.seq)}")
+    if handover.before is handover.after:
         row.cells = _own_cell(line, Mark("claimed again"))
     else:
-        row.cells = {fenced.number: Mark("fenced", "bad"), **_own_cell(line, Mark("took over"))}
-    if claim.attempt > before.attempt:
+        row.cells = {handover.before.number: Mark("fenced", "bad"), **_own_cell(line, Mark("took over"))}
+    if handover.ended == "abandoned":
         reason = "was abandoned"
         if facts.step.timeout and not facts.saga:
             reason = f"timed out after {facts.step.timeout:g} s"
-        row.notes.append(Mark(f"attempt {before.attempt} {reason}", "bad"))
+        row.notes.append(Mark(f"attempt {handover.fenced.attempt} {reason}", "bad"))
     return row
 
 
@@ -338,10 +336,11 @@ def _code_change(claim: Claim, line: Line) -> str:
 
 
 def _compensation(record: SagaCompensated, line: Line) -> Row:
-    label = f"compensate {visible(line.timeline.history.name_at(record.of))}"
+    label = f"compensate {words.compensated(record, line.timeline.history)}"
     if record.skipped:
         return Row(label, notes=[Mark("skipped: the call was not executed")])
     if record.error:
         error = Mark(words.failed(record.error), "bad")
         return Row(label, cells=_own_cell(line, Mark("● ran, failed", "bad")), notes=[error])
-    return Row(label, cells=_own_cell(line, Mark("● ran", "ok")))
+    notes = [Mark(words.PARTLY_COMPENSATED, "bad")] if record.partial else []
+    return Row(label, cells=_own_cell(line, Mark("● ran", "compensated")), notes=notes)

@@ -19,7 +19,8 @@ from agentbook.durable.journal.records import (
     TimerFired,
     ToolIntent,
 )
-from agentbook.history.run_history import History, call_tree
+from agentbook.history.run_history import History
+from agentbook.history.story import call_tree
 from agentbook.views.call_list import CallList
 from agentbook.views.costs import costs
 from agentbook.views.timeline.run_timeline import build

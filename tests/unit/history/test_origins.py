@@ -14,7 +14,8 @@ from agentbook.durable.journal.records import (
     ToolIntent,
 )
 from agentbook.history.crash_prediction import predict
-from agentbook.history.run_history import History, call_tree
+from agentbook.history.run_history import History
+from agentbook.history.story import call_tree
 
 BOOM = ErrorInfo(type="Boom", message="no")
 

@@ -89,14 +89,14 @@ def test_text_shows_what_was_replayed_what_ran_again_and_the_fence():
         2.1       get_invoice() → "ok"                   ● ran             ┃ ↺ from the journal  38 ms
         2.2       refund(order=42, cents=5900) [unsafe]  ✕ interrupted     ┃ ? outcome unknown
                     may have happened: not run again
-        2.3       write_receipt() → "ok"                 ✕ interrupted     ┃ ↻ ran again         41 ms
-                  fence at record 12                     fenced            ┃ took over""")
+                  fence at record 12                     fenced            ┃ took over
+        2.3       write_receipt() → "ok"                 ✕ interrupted     ┃ ↻ ran again         41 ms""")
 
 
 def test_html_says_the_same_without_its_styles():
     heading, *rows = cells(build(recovered().records).to_html())
     assert heading == ["position", "call", "process 1 lost", "fence process 2", "time"]
-    assert [row[:4] for row in rows[3:6]] == [
+    assert [row[:4] for row in rows[3:7]] == [
         ["2.1", 'get_invoice() → "ok"', "● ran", "↺ from the journal"],
         [
             "2.2",
@@ -104,6 +104,7 @@ def test_html_says_the_same_without_its_styles():
             "✕ interrupted",
             "? outcome unknown",
         ],
+        ["", "fence at record 12", "fenced", "took over"],
         ["2.3", 'write_receipt() → "ok"', "✕ interrupted", "↻ ran again"],
     ]
 
@@ -122,7 +123,7 @@ def test_a_process_that_released_the_run_is_not_fenced():
 def test_a_refused_write_is_in_the_column_of_the_stalled_process():
     records = recovered().records
     facts = RunFacts(refused=(RefusedWrite(records[5].claim, "the result of refund"),))
-    heading, *_, refusal = cells(build(records, facts).to_html())
+    heading, *_, refusal, _ = cells(build(records, facts).to_html())
     assert heading[2] == "process 1 stalled"
     assert refusal[1:4] == ["woke up with the result of refund", "⊘ write refused", ""]
 

@@ -1,0 +1,301 @@
+"""The story of a run and its sub-agents: the one order in which `Run.calls` and all views tell what happened.
+
+The rules are in internals/story.md. All runs share one stream, so `seq` orders the records of the whole tree.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left, bisect_right
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from operator import attrgetter
+from typing import NamedTuple
+
+from agentbook.durable.journal.records import Answer, Claim, Commit, Pause, SagaCompensated, SagaFailed, StepRuling
+from agentbook.history.calls import Call, Event
+from agentbook.history.processes import Handover
+from agentbook.history.run_history import History, link_sub_agents
+
+_SEQ = attrgetter("event.record.seq")
+
+
+class Moment(NamedTuple):
+    """An event at its place in the story.
+
+    Attributes:
+        history: that of the run or sub-agent that has recorded the event.
+        under: the call under which it is nested: that of a sub-agent, or one that encloses its call.
+        call: the call whose row stands here. None for a call's later events, and for events without a call.
+        handover: the change of holder whose line stands here. `event` is then the new claim.
+    """
+
+    history: History
+    event: Event
+    under: Call | None
+    call: Call | None = None
+    handover: Handover | None = None
+
+
+def story_of(history: History) -> list[Moment]:
+    """Return the events of a run and of the sub-agents that it has adopted, from top to bottom."""
+    outline = _Outline(history)
+    handovers = deque(_handovers(history))
+    remarks = deque(outline.remarks)
+    story: list[Moment] = []
+    for moment in outline.below(None):
+        if (handovers or remarks) and (moment.under is None or _is_progress(moment)):
+            due = _until(handovers, _last_executed(moment)) if handovers else []
+            due += _until(remarks, moment.event.seq)
+            due.sort(key=_SEQ)
+            story += _nested(due, moment.under)
+        story.append(moment)
+    return story + sorted([*handovers, *remarks], key=_SEQ)
+
+
+def call_tree(history: History, history_of: Callable[[str], History | None]) -> list[Call]:
+    """Link the calls of a run with those of its sub-agents, and list them all in the order of the story.
+
+    Args:
+        history_of: returns the history of a sub-agent by its run id, or None if that run does not exist.
+    """
+    link_sub_agents(history, history_of)
+    return [moment.call for moment in _Outline(history).below(None) if moment.call]
+
+
+def replayed_at(history: History, handover: Handover) -> list[Call]:
+    """Return the calls of a run and its sub-agents, without inputs, whose outcomes the new process replayed."""
+    later = (other.claim.seq for other in history.handovers if other.claim.seq > handover.claim.seq)
+    until = next(later, math.inf)
+    replayed: list[Call] = []
+    for part in history.tree():
+        claims = (claim for claim in part.claims.by_id.values() if handover.claim.seq <= claim.seq < until)
+        claim = next(claims, None)
+        if claim is None:
+            continue
+        for call in part.calls:
+            is_earlier = call.iteration == claim.iteration and call.events[0].seq < claim.seq
+            if is_earlier and call.kind != "input" and call.origins.get(handover.after.number) == "from the journal":
+                replayed.append(call)
+    return replayed
+
+
+def ran_again_at(history: History, call: Call) -> int | None:
+    """Return the sequence by which a later claim had started a call again, or None if none has."""
+    first = call.events[0]
+    last = call.events[-1]
+    is_open = not last.is_outcome
+    # A sub-agent only continues. Its own calls show what the new process has executed.
+    if call.kind not in ("model", "tool", "step") or call.child or (first.claim == last.claim and not is_open):
+        return None
+    if is_open and call.origin == "ran again":  # it has no new record yet
+        claims = (claim.seq for claim in reversed(history.claims.by_id.values()) if claim.iteration == call.iteration)
+        return max(last.seq, next(claims, 0))
+    origins = call.origins
+    for event in reversed(call.events):
+        process = history.process_of(event.claim)
+        if event.claim != first.claim and process and origins.get(process.number) == "ran again":
+            return event.seq
+    return None
+
+
+def compensated_call(moment: Moment) -> Call | None:
+    """Return the call that the moment's record compensates, if it is a compensation."""
+    record = moment.event.record
+    start = moment.history.event_at(record.of) if isinstance(record, SagaCompensated) else None
+    return start.call if start else None
+
+
+def _handovers(history: History) -> Iterator[Moment]:
+    """Yield those of the root. A sub-agent is claimed under its parent's claim, so its own only repeat them."""
+    for handover in sorted([*history.handovers, *history.reclaims], key=attrgetter("claim.seq")):
+        yield from _handover_moment(history, handover, None)
+
+
+def _handover_moment(history: History, handover: Handover, under: Call | None) -> Iterator[Moment]:
+    event = history.event_at(handover.claim.seq)
+    if event is not None:  # another thread may still be adding it
+        yield Moment(history, event, under, handover=handover)
+
+
+def _is_progress(moment: Moment) -> bool:
+    """Return False for the bookkeeping with which a new holder takes up a sub-agent or closes a call."""
+    event = moment.event
+    return bool(moment.call or event.resolution) or isinstance(event.record, Answer | SagaFailed | SagaCompensated)
+
+
+def _last_executed(moment: Moment) -> int:
+    again = ran_again_at(moment.history, moment.call) if moment.call else None
+    return again or moment.event.seq
+
+
+def _until(waiting: deque[Moment], seq: int) -> list[Moment]:
+    due: list[Moment] = []
+    while waiting and waiting[0].event.seq <= seq:
+        due.append(waiting.popleft())
+    return due
+
+
+def _nested(moments: list[Moment], under: Call | None) -> list[Moment]:
+    if under is None:
+        return moments
+    return [moment._replace(under=under) for moment in moments]
+
+
+def _has_between(seqs: Sequence[int], after: int, before: float) -> bool:
+    return bisect_right(seqs, after) < bisect_left(seqs, before)
+
+
+class _SubAgent:
+    """Finds the call under which a sub-agent's record is nested. A later attempt may call the same run again."""
+
+    def __init__(self, history: History, calls: list[Call], parent: _SubAgent | None, above: History) -> None:
+        self.history = history
+        self.parent = parent
+        self._calls = calls
+        self._above = above
+        repeated = (event.seq for event in history.rollbacks if self._repeats_rollback(event))
+        self.rolled_back_at = next(repeated, math.inf)
+
+    def _repeats_rollback(self, event: Event) -> bool:
+        """Return whether an event starts the sub-agent's part in a rollback that its parent has announced."""
+        failure = event.record
+        if not isinstance(failure, SagaFailed):
+            return False
+        for earlier in self._above.rollbacks:
+            is_announced = isinstance(earlier.record, SagaFailed) and self._calls[0].seqs[0] < earlier.seq < event.seq
+            if is_announced and (self._open_call(event.seq) is None or _cause(earlier) == _cause(event)):
+                return True
+        return False
+
+    def _open_call(self, seq: int) -> Call | None:
+        started = (call for call in reversed(self._calls) if call.events[0].seq < seq)
+        call = next(started, self._calls[0])
+        last = call.events[-1]
+        return None if last.is_outcome and last.seq < seq else call
+
+    def call_at(self, seq: int) -> Call | None:
+        """Return the call that was waiting for the sub-agent at `seq`, if any."""
+        return self._open_call(seq) if seq < self.rolled_back_at else None
+
+    def under(self, seq: int) -> Call | None:
+        call = self.call_at(seq)
+        if call is None and self.parent is not None:
+            return self.parent.under(seq)
+        return call
+
+
+def _cause(event: Event) -> tuple[str, str] | None:
+    record = event.record
+    return (record.cause.type, record.cause.message) if isinstance(record, SagaFailed) else None
+
+
+class _Outline:
+    """Nests the events of a run and its sub-agents.
+
+    Attributes:
+        remarks: the root's records that concern the whole tree, such as a pause. They have no place yet.
+    """
+
+    def __init__(self, root: History) -> None:
+        self.remarks: list[Moment] = []
+        self._moments: dict[Call | None, list[Moment]] = defaultdict(list)
+        self._listed: set[Call] = set()
+        self._claims: list[int] = []
+        self._pauses: list[int] = []
+        self._add_root(root)
+        self._add_sub_agents(root, None)
+        if root.sub_agents:
+            for moments in self._moments.values():
+                moments.sort(key=_SEQ)
+
+    def below(self, call: Call | None) -> Iterator[Moment]:
+        for moment in self._moments[call]:
+            yield moment
+            if moment.call is not None and moment.call in self._moments:
+                yield from self.below(moment.call)
+
+    def _add_root(self, history: History) -> None:
+        for event in history.events[:]:  # another thread may be adding events
+            record = event.record
+            if event.hidden:
+                continue
+            if event.call or isinstance(record, SagaFailed | SagaCompensated):
+                self._add(history, event, None)
+                continue
+            self.remarks.append(Moment(history, event, None))
+            if isinstance(record, Claim):
+                self._claims.append(record.seq)
+            elif isinstance(record, Pause):
+                self._pauses.append(record.seq)
+
+    def _add_sub_agents(self, above: History, parent: _SubAgent | None) -> None:
+        if not above.sub_agents:
+            return
+        callers: dict[str, list[Call]] = defaultdict(list)
+        for call in above.calls:
+            if call.child in above.sub_agents:
+                callers[call.child].append(call)
+        for run, calls in callers.items():
+            agent = _SubAgent(above.sub_agents[run], calls, parent, above)
+            self._add_sub_agent(agent)
+            self._add_sub_agents(agent.history, agent)
+
+    def _add_sub_agent(self, agent: _SubAgent) -> None:
+        history = agent.history
+        events = [event for event in history.events if not event.hidden]
+        claims = [event.seq for event in events if isinstance(event.record, Claim)]
+        for handover in history.reclaims:
+            seq = handover.claim.seq
+            call = agent.call_at(seq)
+            if call and not _has_between(self._claims, handover.fenced.seq, seq):  # as after its own timeout
+                self._moments[call] += _handover_moment(history, handover, call)
+        for event in events:
+            call = agent.call_at(event.seq)
+            if call is None and _tells_something_later(event, agent):
+                self._add(history, event, agent.under(event.seq))
+            elif call is not None and not self._repeats_pause(event, claims, history):
+                self._add(history, event, call)
+
+    def _repeats_pause(self, event: Event, claims: Sequence[int], history: History) -> bool:
+        """Return True for a sub-agent's pause with which the root has paused too, and for the claim that ends it."""
+        record = event.record
+        pause: Commit | Pause | None = None
+        if isinstance(record, Pause):
+            pause = record
+        elif isinstance(record, Claim):
+            before = history.claims.claim_before(record)
+            pause = history.claims.endings.get(before.claim) if before else None
+        if not isinstance(pause, Pause):
+            return False
+        following = bisect_right(claims, pause.seq)
+        resumed_at = claims[following] if following < len(claims) else math.inf
+        return _has_between(self._pauses, pause.seq, resumed_at)
+
+    def _add(self, history: History, event: Event, under: Call | None) -> None:
+        call = event.call
+        if call is None:
+            moment = Moment(history, event, under)
+            if not _only_sums_up(moment):
+                self._moments[under].append(moment)
+            return
+        under = call.within or under
+        row = None if call in self._listed else call
+        self._listed.add(call)
+        self._moments[under].append(Moment(history, event, under, row))
+
+
+def _tells_something_later(event: Event, agent: _SubAgent) -> bool:
+    """Return whether a record that a sub-agent writes after its call has ended is more than bookkeeping."""
+    if isinstance(event.record, SagaFailed):
+        return event.seq < agent.rolled_back_at
+    return event.call is not None or isinstance(event.record, SagaCompensated | StepRuling)
+
+
+def _only_sums_up(moment: Moment) -> bool:
+    """Return True for the record that a sub-agent was rolled back in full, which its own compensations show."""
+    record = moment.event.record
+    if not isinstance(record, SagaCompensated) or record.error or record.partial:
+        return False
+    call = compensated_call(moment)
+    return call is not None and call.child in moment.history.sub_agents
