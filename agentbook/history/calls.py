@@ -26,7 +26,9 @@ from agentbook.durable.journal.records import (
     ToolResult,
     WithRequest,
 )
+from agentbook.history.model_activity import NO_ACTIVITY, Activity, activity_in
 from agentbook.history.model_requests import Request, RequestLog
+from agentbook.history.reply_formats import ProviderCall, Source
 
 CallKind = Literal["model", "tool", "step", "question", "sleep", "input"]
 CallStatus = Literal["open", "completed", "failed", "unknown", "unanswered", "skipped", "stopped"]
@@ -123,6 +125,7 @@ class Event:
     hidden: bool = False
     state_changes: tuple[StateChange, ...] = ()
     is_rolled_back: bool = False
+    _activity: tuple[Record, Activity] | None = field(default=None, repr=False)
 
     @property
     def seq(self) -> int:
@@ -157,6 +160,17 @@ class Event:
         if isinstance(record, ToolResult | StepValue):
             return record.changed or {}
         return {}
+
+    @property
+    def activity(self) -> Activity:
+        """What a model did besides answering, if this event holds its reply, which may be truncated."""
+        record = self.record
+        if self.of != "model":
+            return NO_ACTIVITY
+        if self._activity is None or self._activity[0] is not record:  # a large value is loaded into a new record
+            stored = record.value if isinstance(record, StepValue) else self.value
+            self._activity = record, activity_in(stored, self.usage, is_redacted=bool(record.redacted))
+        return self._activity[1]
 
     @property
     def is_outcome(self) -> bool:
@@ -335,6 +349,21 @@ class Call:
         if end is None or end.kind != "returned":
             return None
         return codec.plain(end.value)
+
+    @property
+    def reasoning(self) -> str | None:
+        """A model's reasoning, or its provider's summary. Empty if the provider withheld it; None if there was none."""
+        return self.events[-1].activity.reasoning
+
+    @property
+    def provider_calls(self) -> list[ProviderCall]:
+        """The tools that a model's provider ran during the request, such as a web search or code execution."""
+        return self.events[-1].activity.provider_calls
+
+    @property
+    def sources(self) -> list[Source]:
+        """The sources that a model's reply cites, and then the other pages that its provider found or fetched."""
+        return list(self.events[-1].activity.sources)
 
     @property
     def changed(self) -> list[str]:

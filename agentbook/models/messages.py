@@ -205,7 +205,7 @@ class _AssistantContent(_Message):
         return stored
 
 
-_OPTIONAL = ("provider", "finish")  # fields that are omitted from the journal when they are None
+_OPTIONAL = ("provider", "finish", "reasoning", "reasoning_ms")  # omitted from the journal when they are None
 
 
 class UserMessage(_Message):
@@ -311,6 +311,9 @@ class ModelReply(_AssistantContent):
         provider: Provider-specific data to send back in later requests.
         finish: The reason why the reply is incomplete: ``length`` (the token limit), ``content_filter``, or your own
             value. An incomplete reply is an error, and its tool calls are not executed.
+        reasoning: What a custom or scripted model thought before it answered. It is shown, and never sent back to a
+            model. A provider's reasoning is in `provider`. `Call.reasoning` returns either.
+        reasoning_ms: The milliseconds until the first output after the reasoning, if they were measured.
 
     Example:
         >>> ModelReply(text="Done.", usage={"input_tokens": 12, "output_tokens": 2}).final
@@ -319,6 +322,8 @@ class ModelReply(_AssistantContent):
 
     usage: dict[str, JsonValue] | None = None
     finish: str | None = None
+    reasoning: str | None = None
+    reasoning_ms: float | None = None
 
     if TYPE_CHECKING:
 
@@ -330,6 +335,8 @@ class ModelReply(_AssistantContent):
             provider: ProviderData | None = None,
             usage: dict[str, JsonValue] | None = None,
             finish: str | None = None,
+            reasoning: str | None = None,
+            reasoning_ms: float | None = None,
         ) -> None: ...
 
     @property

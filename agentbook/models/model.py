@@ -138,7 +138,8 @@ def as_reply(answer: object, index: int, model_name: str) -> ModelReply:
     for number, request in enumerate(requests):
         if not request.id:
             requests[number] = request.model_copy(update={"id": f"call_{index}_{number}"})
-    return answer.model_copy(update={"text": well_formed(answer.text), "tool_calls": requests})
+    texts = well_formed({"text": answer.text, "reasoning": answer.reasoning})
+    return answer.model_copy(update={**texts, "tool_calls": requests})
 
 
 def _tool_calls(answer: object, model_name: str) -> list[ToolCall]:
@@ -274,6 +275,7 @@ def answering(model: Model) -> Model:
 def report_reply(run: str, redactor: Redactor, model: Model, request: ModelRequest, reply: ModelReply) -> None:
     """Pass a live or replayed reply to the `on_reply` hook, with secrets redacted."""
     if _answering.on_reply is not None:
+        reply = reply.model_copy(update={"reasoning_ms": None})  # a recording holds nothing that depends on the clock
         _answering.on_reply(run, model, _redacted(request, redactor), _redacted(reply, redactor))
 
 

@@ -180,12 +180,10 @@ def reply_of(response: ModelResponse, model: str) -> ModelReply:
         check_complete(response, model)
     message = message_of(response)
     text = response.text
-    provider = message.provider
     if finish:
         text = text or (response.provider_details or {}).get("refusal")
-        provider = None
     usage = usage_of(response)
-    reply = ModelReply(text=text, tool_calls=message.tool_calls, usage=usage, provider=provider, finish=finish)
+    reply = ModelReply(text=text, tool_calls=message.tool_calls, usage=usage, provider=message.provider, finish=finish)
     return reject_truncated(reply, model)
 
 

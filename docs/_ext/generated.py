@@ -35,6 +35,7 @@ from agentbook.durable.calls.tool_call_types import ToolOutcome
 from agentbook.durable.journal.records import Envelope, Record
 from agentbook.durable.runs.pending import Waiting
 from agentbook.history.model_requests import Request
+from agentbook.history.reply_formats import ProviderCall, Source
 from agentbook.notebook.magics import MAGICS
 from agentbook.views.events import StreamEvent
 
@@ -56,6 +57,8 @@ RETURNED = (
     Proof,
     RecordedState,
     Request,
+    ProviderCall,
+    Source,
     RunInfo,
     RunResult,
     Saga,

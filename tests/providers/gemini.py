@@ -55,12 +55,22 @@ class GenerateContent:
         made: list[Json] = [{"functionCall": call} for call in calls]
         if made:  # of several calls at once, the first one is signed
             made[0]["thoughtSignature"] = signed(calls[0])
+        if answer.code:
+            thought.append({"executableCode": {"language": "PYTHON", "code": answer.code.code}})
+            thought.append({"codeExecutionResult": {"outcome": "OUTCOME_OK", "output": answer.code.printed}})
         return [*thought, *({"text": piece} for piece in pieces(answer.text)), *made]
 
     @staticmethod
     def chunk(body: Json, answer: Answer, index: int, parts: list[Json], *, last: bool) -> Json:
         sent, said = counted(body["contents"], answer)
         ended = {"finishReason": "MAX_TOKENS" if answer.why == "length" else "STOP"} if last else {}
+        if last and answer.search:
+            segment = {"endIndex": len(answer.text.encode()), "text": answer.text}
+            ended["groundingMetadata"] = {
+                "webSearchQueries": [answer.search.query],
+                "groundingChunks": [{"web": {"uri": url, "title": name}} for url, name in answer.search.pages.items()],
+                "groundingSupports": [{"segment": segment, "groundingChunkIndices": [0]}],
+            }
         return {
             "candidates": [{"content": {"role": "model", "parts": parts}, "index": 0, **ended}],
             "usageMetadata": {"promptTokenCount": sent, "candidatesTokenCount": said, "totalTokenCount": sent + said},

@@ -16,11 +16,33 @@ class Call:
 
 
 @dataclass(frozen=True)
+class Search:
+    """The provider searches the web. `pages` has the title of each address, and the answer's text cites the first."""
+
+    query: str
+    pages: dict[str, str]
+
+    @property
+    def cited(self) -> dict[str, str]:
+        url, title = next(iter(self.pages.items()))
+        return {"url": url, "title": title}
+
+
+@dataclass(frozen=True)
+class Code:
+    """The provider executes Python code."""
+
+    code: str
+    printed: str
+
+
+@dataclass(frozen=True)
 class Answer:
     """What a model says once a conversation has come so far.
 
     Attributes:
         thinking: what it thinks before; its signature must come back with the next request.
+        search: with `code`, what the provider does before the text. Chat completions and Ollama have neither.
         finish: why it ends, as chat completions say it.
         raw_input: stands for the arguments of its first call, as no JSON that a server should send.
         pace: seconds between two pieces.
@@ -34,6 +56,8 @@ class Answer:
     raw_input: str = ""
     pace: float = 0.0
     tokens: int = 0
+    search: Search | None = None
+    code: Code | None = None
 
     @property
     def why(self) -> str:

@@ -91,6 +91,8 @@ class ChatCompletions:
     @classmethod
     def whole(cls, body: Json, answer: Answer, index: int) -> Json:
         message: Json = {"role": "assistant", "content": answer.text or None}
+        if answer.thinking:
+            message["reasoning_content"] = answer.thinking
         if answer.calls:
             message["tool_calls"] = [
                 {
@@ -117,6 +119,8 @@ class ChatCompletions:
             return f"data: {json.dumps({**head, 'choices': choices, **more})}\n\n"
 
         yield chunk({"role": "assistant", "content": ""})
+        for piece in pieces(answer.thinking):
+            yield chunk({"reasoning_content": piece})
         for piece in pieces(answer.text):
             yield chunk({"content": piece})
         for n, call in enumerate(called(answer, index)):
@@ -186,7 +190,25 @@ class Messages:
             {"type": "tool_use", "id": call.id, "name": call.name, "input": call.input}
             for call in called(answer, index)
         ]
-        return [*([thought] if answer.thinking else []), *([said] if answer.text else []), *calls]
+        if answer.search:
+            cited = {"type": "web_search_result_location", "cited_text": "…", "encrypted_index": "Eo8B"}
+            said["citations"] = [{**cited, **answer.search.cited}]
+        own = Messages.own_tools(answer)
+        return [*([thought] if answer.thinking else []), *own, *([said] if answer.text else []), *calls]
+
+    @staticmethod
+    def own_tools(answer: Answer) -> Iterator[Json]:
+        def call(name: str, arguments: Json, result: object) -> Iterator[Json]:
+            yield {"type": "server_tool_use", "id": f"srvtoolu_{name}", "name": name, "input": arguments}
+            yield {"type": f"{name}_tool_result", "tool_use_id": f"srvtoolu_{name}", "content": result}
+
+        if answer.search:
+            page = {"type": "web_search_result", "encrypted_content": "EqgfCioIAR", "page_age": None}
+            pages = [{**page, "url": url, "title": title} for url, title in answer.search.pages.items()]
+            yield from call("web_search", {"query": answer.search.query}, pages)
+        if answer.code:
+            result = {"type": "code_execution_result", "stderr": "", "return_code": 0, "content": []}
+            yield from call("code_execution", {"code": answer.code.code}, {**result, "stdout": answer.code.printed})
 
     @classmethod
     def whole(cls, body: Json, answer: Answer, index: int) -> Json:
@@ -216,8 +238,15 @@ class Messages:
                     deltas = [{"type": "thinking_delta", "thinking": piece} for piece in pieces(block["thinking"])]
                     deltas.append({"type": "signature_delta", "signature": block["signature"]})
                 case "text":
-                    empty = {**block, "text": ""}
-                    deltas = [{"type": "text_delta", "text": piece} for piece in pieces(block["text"])]
+                    empty = {"type": "text", "text": ""}
+                    deltas = [{"type": "citations_delta", "citation": cited} for cited in block.get("citations", ())]
+                    deltas += [{"type": "text_delta", "text": piece} for piece in pieces(block["text"])]
+                case "server_tool_use":
+                    empty = {**block, "input": {}}
+                    deltas = [{"type": "input_json_delta", "partial_json": json.dumps(block["input"])}]
+                case "web_search_tool_result" | "code_execution_tool_result":
+                    empty = block
+                    deltas = []
                 case _:
                     empty = {**block, "input": {}}
                     first = block["id"] == called(answer, index)[0].id
@@ -278,7 +307,13 @@ class Responses:
     @staticmethod
     def items(answer: Answer, index: int) -> list[Json]:
         thought, said = f"rs_{index}", {"type": "output_text", "text": answer.text, "annotations": []}
-        reasoning = {"type": "reasoning", "id": thought, "summary": [], "encrypted_content": signature(thought)}
+        summary = [{"type": "summary_text", "text": answer.thinking}]
+        reasoning = {"type": "reasoning", "id": thought, "summary": summary, "encrypted_content": signature(thought)}
+        if answer.search:
+            link = f"([source]({answer.search.cited['url']}))"
+            said["text"] += f" {link}"
+            place = {"start_index": len(answer.text) + 1, "end_index": len(said["text"])}
+            said["annotations"] = [{"type": "url_citation", **place, **answer.search.cited}]
         message = {
             "type": "message",
             "id": f"msg_{index}",
@@ -297,7 +332,18 @@ class Responses:
             }
             for n, call in enumerate(called(answer, index))
         ]
-        return [*([reasoning] if answer.thinking else []), *([message] if answer.text else []), *calls]
+        own = Responses.own_tools(answer)
+        return [*([reasoning] if answer.thinking else []), *own, *([message] if answer.text else []), *calls]
+
+    @staticmethod
+    def own_tools(answer: Answer) -> Iterator[Json]:
+        if answer.search:
+            sources = [{"type": "url", "url": url} for url in answer.search.pages]
+            action = {"type": "search", "query": answer.search.query, "sources": sources}
+            yield {"type": "web_search_call", "id": "ws_1", "status": "completed", "action": action}
+        if answer.code:
+            ran = {"code": answer.code.code, "outputs": [{"type": "logs", "logs": answer.code.printed}]}
+            yield {"type": "code_interpreter_call", "id": "ci_1", "status": "completed", "container_id": "c_1", **ran}
 
     @classmethod
     def whole(cls, body: Json, answer: Answer, index: int) -> Json:
@@ -338,14 +384,29 @@ class Responses:
             at = {"output_index": n, "item_id": item["id"]}
             match item["type"]:
                 case "reasoning":
-                    yield event("response.output_item.added", output_index=n, item={**item, "encrypted_content": ""})
+                    begun = {**item, "summary": [], "encrypted_content": ""}
+                    yield event("response.output_item.added", output_index=n, item=begun)
+                    empty = {"type": "summary_text", "text": ""}
+                    yield event("response.reasoning_summary_part.added", **at, summary_index=0, part=empty)
+                    for piece in pieces(answer.thinking):
+                        yield event("response.reasoning_summary_text.delta", **at, summary_index=0, delta=piece)
+                case "web_search_call":
+                    yield event("response.output_item.added", output_index=n, item={**item, "action": None})
+                case "code_interpreter_call":
+                    yield event("response.output_item.added", output_index=n, item={**item, "code": "", "outputs": []})
+                    yield event("response.code_interpreter_call_code.delta", **at, delta=item["code"])
+                    yield event("response.code_interpreter_call_code.done", **at, code=item["code"])
                 case "message":
                     yield event("response.output_item.added", output_index=n, item={**item, "content": []})
                     empty = {"type": "output_text", "text": "", "annotations": []}
                     yield event("response.content_part.added", **at, content_index=0, part=empty)
-                    for piece in pieces(answer.text):
+                    text = item["content"][0]["text"]
+                    for piece in pieces(text):
                         yield event("response.output_text.delta", **at, content_index=0, delta=piece, logprobs=[])
-                    yield event("response.output_text.done", **at, content_index=0, text=answer.text, logprobs=[])
+                    for note in item["content"][0]["annotations"]:
+                        added = {"content_index": 0, "annotation_index": 0, "annotation": note}
+                        yield event("response.output_text.annotation.added", **at, **added)
+                    yield event("response.output_text.done", **at, content_index=0, text=text, logprobs=[])
                     yield event("response.content_part.done", **at, content_index=0, part=item["content"][0])
                 case _:
                     yield event("response.output_item.added", output_index=n, item={**item, "arguments": ""})

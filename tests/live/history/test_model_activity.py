@@ -1,0 +1,122 @@
+"""Reasoning, a provider's own tools and citations read the same for every provider and every kind of agent."""
+
+import anthropic
+import openai
+import pydantic_ai
+import pytest
+from google import genai
+from providers.script import Answer, Code, Search
+from pydantic_ai.capabilities import NativeTool
+
+import agentbook
+from agentbook import Agent, ModelReply, RunHalted, ScriptedModel, ToolCall, tool
+
+THOUGHT = "The table covers four years, so I divide by four."
+TEXT = "Im Schnitt fällt im November der meiste Regen."
+NORMALS, BLOG = "https://example.org/normals", "https://blog.example/rain"
+SEARCH = Search("Seattle rainfall normals", {NORMALS: "Climate normals", BLOG: "A wet blog"})
+RESEARCH = Answer(TEXT, thinking=THOUGHT, search=SEARCH, code=Code("print(642.5 / 4)", "160.625\n"))
+OPENAI, ANTHROPIC, GOOGLE = "openai-responses:gpt-6.1-sol", "anthropic:claude-sonnet-5-5", "google:gemini-3.8-flash"
+QUESTION = [{"role": "user", "content": "Which month?"}]
+
+
+def responses(stream):
+    with openai.OpenAI() as client:
+        list(client.responses.create(model="gpt-6.1-sol", input=QUESTION, stream=stream))
+
+
+def messages(stream):
+    with anthropic.Anthropic() as client:
+        list(client.messages.create(model="claude-sonnet-5-5", messages=QUESTION, max_tokens=99, stream=stream))
+
+
+def gemini(stream):
+    with genai.Client() as client:
+        send = client.models.generate_content_stream if stream else client.models.generate_content
+        list(send(model="gemini-3.8-flash", contents="Which month?"))
+
+
+def chat_completions(stream):
+    with openai.OpenAI() as client:
+        list(client.chat.completions.create(model="local", messages=QUESTION, stream=stream))
+
+
+def block_of(book, client, stream):
+    with agentbook.journaled("research", book=book):
+        client(stream)
+    return book.get("research")
+
+
+def model_call(run):
+    return next(call for call in run.calls() if call.kind == "model")
+
+
+def assert_researched(run):
+    call = model_call(run)
+    assert call.reasoning == THOUGHT
+    tools = {used.name: used for used in call.provider_calls}
+    assert tools.keys() == {"web_search", "code_execution"}
+    assert SEARCH.query in str(tools["web_search"].input)
+    assert tools["code_execution"].input["code"] == "print(642.5 / 4)"
+    assert "160.625" in str(tools["code_execution"].output)
+    assert [(source.url, source.cited) for source in call.sources] == [(NORMALS, True), (BLOG, False)]
+    assert call.sources[0].title == "Climate normals"
+
+
+def own_agent(model):
+    return Agent("analyst", model=model)
+
+
+def pydantic_agent(model):
+    tools = [NativeTool(pydantic_ai.WebSearchTool()), NativeTool(pydantic_ai.CodeExecutionTool())]
+    return agentbook.PydanticAgent(pydantic_ai.Agent(model, name="analyst", capabilities=tools))
+
+
+@pytest.mark.parametrize(
+    ("agent", "model"),
+    [(own_agent, OPENAI), (own_agent, GOOGLE), (pydantic_agent, OPENAI), (pydantic_agent, ANTHROPIC)],
+)
+def test_an_agents_research_is_recorded(book, provider, agent, model):
+    provider.say(RESEARCH)
+    run = book.start(agent(model), "Which month?")
+    run.wait()
+    assert_researched(run)
+
+
+@pytest.mark.parametrize("client", [responses, messages, gemini])
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_blocks_research_is_recorded(book, provider, client, stream):
+    provider.say(RESEARCH)
+    assert_researched(block_of(book, client, stream))
+
+
+@pytest.mark.parametrize("answer", [Answer(TEXT, thinking=THOUGHT), Answer(f"<think> {THOUGHT} </think> {TEXT}")])
+def test_a_local_models_reasoning_is_recorded(book, provider, answer):
+    provider.say(answer)
+    run = book.start(Agent("analyst", model="openai-chat:local"), "Which month?")
+    run.wait()
+    assert model_call(run).reasoning == THOUGHT
+    assert model_call(block_of(book, chat_completions, stream=True)).reasoning == THOUGHT
+
+
+def test_a_reply_that_spent_all_tokens_on_thinking_keeps_its_reasoning(book, provider):
+    provider.say(Answer(thinking=THOUGHT, finish="length"))
+    run = book.start(Agent("analyst", model=ANTHROPIC), "Which month?")
+    with pytest.raises(RunHalted):
+        run.wait()
+    assert model_call(run).reasoning == THOUGHT
+
+
+def test_scripted_reasoning_changes_no_request(book):
+    @tool(replay="safe")
+    def rain() -> int:
+        return 160
+
+    def requests(reasoning):
+        model = ScriptedModel([ModelReply(tool_calls=[ToolCall("rain")], reasoning=reasoning), TEXT])
+        run = book.start(Agent("analyst", model=model, tools=[rain]), "Which month?")
+        run.wait()
+        assert [call.reasoning for call in run.calls()] == [reasoning, None, None]
+        return [record.request for record in run.journal() if record.kind == "model"]
+
+    assert requests(THOUGHT * 10_000) == requests(None)  # large enough for the object store
