@@ -171,6 +171,10 @@ async def listed(connection: Connection, wanted: RunFilter, limit: int | None) -
     if not isinstance(limit, Integral) or limit < 1:
         raise UsageError(f"Invalid limit {limit!r}: expected a whole number of at least 1.")
     index = await RunIndex.read(connection)
+    if wanted.words:
+        candidates = await _infos(connection, await index.newest(wanted, sys.maxsize))
+        matching = [info for info in candidates if info.status_text in wanted.words]
+        return RunList(matching[:limit], truncated=len(matching) > limit)
     found = await index.newest(wanted, limit + 1)
     return RunList(await _infos(connection, found[:limit]), truncated=len(found) > limit)
 

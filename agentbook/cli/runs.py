@@ -52,6 +52,7 @@ from agentbook.cli.output import (
 from agentbook.cli.worker import one_definition
 from agentbook.durable.journal.records import Commit, Pause, Record
 from agentbook.durable.runs import storage
+from agentbook.durable.runs.status_words import status_word
 from agentbook.views.graph.formats import Direction, Format
 from agentbook.views.timeline.text import legend
 from agentbook.views.untrusted_text import prose, visible, whole
@@ -84,7 +85,7 @@ dead = typer.Typer(
 
 def runs(
     book: Book,
-    status: Annotated[str | None, typer.Option(help="Only runs with this status.")] = None,
+    status: Annotated[str | None, typer.Option(help="Only runs with this status, as the table shows it.")] = None,
     label: Annotated[str | None, typer.Option(help="Only runs with this label: NAME or NAME=VALUE.")] = None,
     agent: Annotated[str | None, typer.Option(help="Only runs of this agent, workflow or handler.")] = None,
     batch: Annotated[str | None, typer.Option(help="Only the rows of this batch.")] = None,
@@ -153,7 +154,7 @@ def _watch(handle: Run) -> None:
     book = handle.book
     run = handle.id
     info = handle.info
-    state = f": {LEFT_TO_CALLER}" if info.waiting_for == FOR_CALLER else f" is {info.status}"
+    state = f": {LEFT_TO_CALLER}" if info.waiting_for == FOR_CALLER else f" is {status_word(info.status)}"
     if info.ended is None:
         state += ". Ctrl-C stops watching, not the run"
     say(f"run {run}{state}")

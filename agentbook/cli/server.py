@@ -20,6 +20,7 @@ from agentbook.base.settings import Settings
 from agentbook.book.monitoring.diagnosis import count_runs, examine_runs
 from agentbook.cli.backups import existing_book
 from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, opened, say, settings_for, url_for
+from agentbook.durable.runs.status_words import status_word
 from agentbook.jetstream import doctor as jetstream_doctor
 from agentbook.jetstream.client.connection import Connection, parse
 from agentbook.jetstream.server import embedded
@@ -93,7 +94,7 @@ def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
         counts = _count_offline(settings)
     if counts:
         facts["runs"] = counts
-        by_status = ", ".join(f"{count:,} {name}" for name, count in counts.items() if count)
+        by_status = ", ".join(f"{count:,} {status_word(name)}" for name, count in counts.items() if count)
         lines.append(f"runs: {by_status or 'none'}")
     if trouble:
         facts["trouble"] = trouble

@@ -13,6 +13,7 @@ from agentbook.base.optional_libraries import ipython_display
 from agentbook.book import LoadedRun
 from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.crashlab.faults import Fault, failpoints, place
+from agentbook.durable.runs.status_words import status_word
 from agentbook.views import tables
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.words import plural
@@ -56,7 +57,7 @@ class Trial:
 
     def __repr__(self) -> str:
         where = f"{_FAULTS[self.fault.kind]} at {place(self.fault)}" if self.fault else "without a fault"
-        return printable(f"{where}: {self.problem or self.status}")
+        return printable(f"{where}: {self.problem or status_word(self.status)}")
 
 
 @dataclass(repr=False)
@@ -127,7 +128,7 @@ def _row(trial: Trial) -> tuple[str, ...]:
         point += " (not reached)"
     executed = ", ".join(f"{name} ×{count}" for name, count in trial.executed.items())
     verdict = "✗ fails" if trial.problem else "holds"
-    return fault, point, trial.status, executed, verdict
+    return fault, point, status_word(trial.status), executed, verdict
 
 
 def _explanation(trial: Trial) -> str:

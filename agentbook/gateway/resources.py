@@ -187,7 +187,10 @@ async def _listed_alone(book: Book, run: str, wanted: RunFilter) -> RunList:
     current = await storage.load(book.core.connection, run)
     if current is None or not wanted.matches(current.snapshot):
         return RunList()
-    return RunList([await outcome.info_now(book.core.connection, current.snapshot)])
+    info = await outcome.info_now(book.core.connection, current.snapshot)
+    if wanted.words and info.status_text not in wanted.words:
+        return RunList()
+    return RunList([info])
 
 
 async def pending(book: Book, only: str | None = None) -> list[Pending]:

@@ -178,6 +178,18 @@ class Event:
         return self.kind in _STATUS
 
     @property
+    def is_reply(self) -> bool:
+        """True if the event holds a model's reply, which may be truncated."""
+        if self.of != "model" or self.resolution:
+            return False
+        return self.kind == "returned" or self.value is not None
+
+    @property
+    def is_paid_reply(self) -> bool:
+        """True for a reply that a model has sent to this run, and False for one that was copied or supplied."""
+        return self.is_reply and self.call is not None and not self.call.source
+
+    @property
     def turn(self) -> tuple[int, int]:
         """The turn (from 0) and the attempt in which the event was recorded."""
         return self.record.iteration, self.record.attempt
@@ -246,6 +258,7 @@ class Call:
     events: list[Event] = field(default_factory=list[Event])
     _requests: RequestLog = field(default_factory=RequestLog)
     _origins_of: Callable[[Call], dict[int, Origin]] | None = None
+    _worked_ms: Callable[[Event, Event], float] | None = None
 
     def __repr__(self) -> str:
         return f"<Call {self.position}: {self.kind} {self.name!r}, {self.status}>"
@@ -406,13 +419,23 @@ class Call:
 
     @property
     def ms(self) -> float | None:
-        """The duration of the latest execution in milliseconds; None if it is not known."""
+        """The duration of the latest execution in milliseconds; None if it is not known.
+
+        Like the run's time, it leaves out when no process was at work. For a question or a sleep, it is the wait.
+        """
         end = self.end
         if end is None or end.kind == "interrupted" or end.resolution:
             return None
-        if end.ms is None and end.start:
-            return end.ms_since(end.start)
-        return end.ms
+        start = end.start
+        if start is None:
+            return end.ms
+        # A sub-agent that continues after a crash or a wait has measured only its last part.
+        is_measured = end.ms is not None and (self.child is None or start.claim == end.claim)
+        if is_measured:
+            return end.ms
+        if self.kind in ("question", "sleep") or self._worked_ms is None:
+            return end.ms_since(start)
+        return self._worked_ms(start, end)
 
     @property
     def iteration(self) -> int:

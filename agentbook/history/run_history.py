@@ -53,6 +53,7 @@ from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind, St
 from agentbook.history.model_requests import RequestLog
 from agentbook.history.positions import Positions
 from agentbook.history.processes import Handover, Process, ProcessLog
+from agentbook.history.totals import Tally, Totals
 
 _Outcome = tuple[EventKind, JsonValue, ErrorInfo | None]
 _SEQ = attrgetter("seq")
@@ -146,6 +147,7 @@ class History:
         self.rollbacks: list[Event] = []
         self.sub_agents: dict[str, History] = {}
         self._positions = Positions()
+        self._tally = Tally()
         self._parent: Call | None = None
         self._seqs: list[int] = []
         self._requests = RequestLog()
@@ -165,6 +167,7 @@ class History:
         self.events.append(event)
         self._seqs.append(record.seq)
         self._log.add(event)
+        self._tally.add(event)
         self._fold_state(event)
         return event
 
@@ -195,6 +198,7 @@ class History:
         child._parent = call
         child._log.parent = self._log
         child._log.renumber()
+        self._tally.below[call.child or call.key] = child._tally
         call.children = child.calls
         for child_call in child.calls:
             child_call.parent = call
@@ -205,6 +209,11 @@ class History:
         for history in histories:  # the list grows during the loop
             histories += history.sub_agents.values()
         return histories
+
+    @property
+    def totals(self) -> Totals:
+        """The totals of the run and of the sub-agents that it has adopted."""
+        return self._tally.totals()
 
     @property
     def takeovers(self) -> list[Handover]:
@@ -292,7 +301,8 @@ class History:
             call.source = record.source
         if isinstance(record, ToolIntent | StepAttempt):
             call.done_by = record.once.owner if record.once else None
-        if isinstance(record, StepValue | StepError) and call.kind != "model" and event.start:
+        is_step_end = isinstance(record, StepValue | StepError) and call.kind != "model"
+        if is_step_end and event.start and event.start.claim == event.claim:
             event.ms = event.ms_since(event.start)
         call.events.append(event)
         call.replay = (event.start or event).replay
@@ -321,7 +331,14 @@ class History:
         identity = (kind, key, *identity)
         call = self._by_identity.get(identity)
         if call is None:
-            call = Call(kind, record.run, key, _requests=self._requests, _origins_of=self._log.origins)
+            call = Call(
+                kind,
+                record.run,
+                key,
+                _requests=self._requests,
+                _origins_of=self._log.origins,
+                _worked_ms=self._tally.worked_ms,
+            )
             self._by_identity[identity] = call
         return call
 

@@ -32,7 +32,7 @@ _VALUES: dict[str, tuple[str, ...]] = {
     "--direction": ("TB", "LR", "BT", "RL"),
     "--format": ("mermaid", "graphviz", "dot", "svg"),
     "--durability": ("disk", "process"),
-    "--status": STATUSES,
+    "--status": tuple(word.replace(" ", "_") for word in STATUSES),
 }
 _LINE = re.compile(r"^\s*(%%?)(\w+)\s+(.*)$")
 _OPTION = re.compile(r"(?<![\w-])--?[a-z][a-z-]*")

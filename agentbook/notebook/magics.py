@@ -41,6 +41,7 @@ from agentbook.crashlab import Exploration, explore, failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install, place
 from agentbook.crashlab.processes import discard_empty_book
 from agentbook.durable.runs import storage
+from agentbook.durable.runs.status_words import status_word
 from agentbook.jetstream.server import embedded
 from agentbook.notebook.cell_agent import CellAgent
 from agentbook.notebook.cell_messages import (
@@ -381,7 +382,8 @@ class RunMagics(AgentbookMagics):
         if receipt and not args.again:
             advice = "" if run.info.ended else " To cancel it now, add --again."
             subject = ", which" if receipt.run == run.id else f". The newest try, {run.id},"
-            echo(f"This cell has already been executed for run {receipt.run}{subject} is {run.status}.{advice}")
+            state = status_word(run.status)
+            echo(f"This cell has already been executed for run {receipt.run}{subject} is {state}.{advice}")
             return
         result = execute(run, operations.cancel, args.reason)
         request.record(run.id)

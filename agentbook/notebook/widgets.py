@@ -441,7 +441,7 @@ def _tell_earlier_tries(run: Run) -> None:
 
 
 def _state_of(timeline: Timeline) -> object:
-    return timeline.head.run, timeline.head.status, timeline.head.journal
+    return timeline.head.run, timeline.head.status, timeline.history.totals.records
 
 
 def _submit(run: Run, work: Coroutine[Any, Any, None]) -> Future[None]:

@@ -70,7 +70,7 @@ def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: 
     head = timeline.head
     over = head.status in TERMINAL
     if asks:
-        state = words.joined("needs you", head.held)
+        state = words.joined(words.NEEDS_YOU, head.held)
     elif head.tone == "busy" or (explained and over):
         state = head.headline.partition(" · ")[0]
     else:
@@ -83,7 +83,7 @@ def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: 
         since=None if asks else head.since,
         ended=last if over else None,
         agent=head.agent or "",
-        summary=words.joined(head.detail, head.spent),
+        summary=timeline.totals,
         eventful=bool(timeline.history.takeovers or head.check or went_wrong),
         cancel=head.status in ("running", "waiting", "halted") and head.tone != "ok",
     )

@@ -146,8 +146,8 @@ def _entries(timeline: Timeline, under: str) -> Iterator[tuple[str, str, Request
         if call.step is not None and not call.own_position.startswith(f"{call.turn}."):
             title = under + visible(call.own_position)
         for event in call.events:
-            if _is_reply(event):
-                spent = RequestCosts("", replayed=1) if call.source else _reported(event)
+            if event.is_reply:
+                spent = _reported(event) if event.is_paid_reply else RequestCosts("", replayed=1)
                 yield visible(event.name), title, spent
             elif event.kind in ("failed", "stopped"):
                 yield visible(event.name), title, RequestCosts("", interrupted=1)
@@ -175,12 +175,6 @@ def _in_flight(history: History) -> Iterator[Call]:
         elif event.call is not None and event.of != "input":
             yield from [event.call] * losses
             losses = 0
-
-
-def _is_reply(event: Event) -> bool:
-    if event.of != "model" or event.resolution:
-        return False
-    return event.kind == "returned" or event.value is not None
 
 
 def _reported(reply: Event) -> RequestCosts:

@@ -30,6 +30,7 @@ from pydantic_core import to_jsonable_python
 
 from agentbook.durable.journal.records import TERMINAL
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.status_words import word_of
 from agentbook.views import tables, words
 from agentbook.views.chat.types import Ask
 from agentbook.views.messages import Message
@@ -272,7 +273,7 @@ class Dashboard:
 def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
     run = run.shown
     step = run.step
-    status_text = "replaced" if run.replaced and run.cancelled else words.status(run.status, step.wait)
+    status_text = word_of(run)
     detail = _detail(run, status_text)
     if detail:
         detail = sentence(detail, _LONGEST)

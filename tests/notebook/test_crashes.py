@@ -84,7 +84,7 @@ def test_a_stalled_holder_is_fenced_and_writes_nothing_when_it_wakes(kernel):
     # Either its heartbeat or its next record may hit the fence first.
     woken = output(kernel.execute("%crash wake"))
     assert re.search("woke up: (the result of pay was rejected by the fence|it found itself fenced)", woken), woken
-    assert "process 1 (stalled)" in kernel.value("book.get('asleep').timeline")
+    assert "process 1 (lost)" in kernel.value("book.get('asleep').timeline")
     assert "No process is stalled" in output(kernel.execute("%crash wake"))
 
 

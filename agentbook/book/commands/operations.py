@@ -42,6 +42,7 @@ from agentbook.durable.runs.liveness import needs_caller
 from agentbook.durable.runs.pending import Waiting
 from agentbook.durable.runs.run_index import unfinished_runs
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.status_words import status_word
 from agentbook.history.calls import Call
 from agentbook.history.stored_calls import key_at, show_positions
 from agentbook.views.untrusted_text import gist
@@ -596,4 +597,4 @@ async def _snapshot(core: Core, run: str) -> RunSnapshot:
 
 async def _status(core: Core, run: str) -> Result[str]:
     status = (await _snapshot(core, run)).shown.status
-    return Result(status, f"run {run} is {status}")
+    return Result(status, f"run {run} is {status_word(status)}")

@@ -19,8 +19,10 @@ from agentbook.book.batches.comparison import BatchComparison, compare_batches, 
 from agentbook.book.reading.export import LoadedRun
 from agentbook.book.run import Run, as_loaded
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.status_words import word_of
 from agentbook.history.calls import Call
 from agentbook.history.exchanges import by_message
+from agentbook.history.totals import paid_usage
 from agentbook.models.plain_values import MAX_CELLS, of_stored
 from agentbook.views import tables, words
 from agentbook.views.comparison import Pair, SideBySide, aligned, word_diff
@@ -56,6 +58,7 @@ class _Outline:
 
     id: str
     status: str
+    word: str
     setup: dict[str, dict[str, str]]
     calls: list[Call]
     output: object
@@ -66,7 +69,7 @@ class _Outline:
 
     @property
     def totals(self) -> str:
-        parts = [words.status(self.status), words.plural(len(self.calls), "call")]
+        parts = [self.word, words.plural(len(self.calls), "call")]
         if self.tokens is not None:
             has_copied_replies = any(call.source and call.kind == "model" for call in self.calls)
             unit = "new tokens" if has_copied_replies else "tokens"
@@ -186,7 +189,7 @@ def _outline(handle: Comparable, message: str | None = None) -> _Outline:
     run = as_loaded(handle)
     snapshot = run.snapshot.shown
     calls = list(run.calls())
-    seconds = run.timeline.head.seconds
+    seconds = run.timeline.history.totals.seconds
     exchanges = by_message(calls)
     is_continued = False
     if message is not None and len(exchanges) > 1:
@@ -206,12 +209,19 @@ def _outline(handle: Comparable, message: str | None = None) -> _Outline:
     else:
         output = None
         result = _result_without_output(snapshot, calls)
-    usage = Counter[str]()
-    for call in calls:
-        if not call.source:
-            usage.update(call.usage)
-    spent = read_usage(dict(usage))
-    return _Outline(snapshot.run, snapshot.status, setup, calls, output, result, spent.tokens, spent.cost, seconds)
+    spent = read_usage(paid_usage(calls))
+    return _Outline(
+        snapshot.run,
+        snapshot.status,
+        word_of(snapshot),
+        setup,
+        calls,
+        output,
+        result,
+        spent.tokens,
+        spent.cost,
+        seconds,
+    )
 
 
 def _setup_of(snapshot: RunSnapshot, calls: Sequence[Call]) -> dict[str, dict[str, str]]:

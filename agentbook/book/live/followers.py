@@ -413,7 +413,9 @@ class LiveTimeline(LiveView):
 
     def __init__(self, live: LiveRun) -> None:
         super().__init__(live)
-        self.timeline = Timeline(Head(live.run, None, "unknown", "unknown", ""), History(), RunFacts(run=live.run))
+        self.timeline = Timeline(
+            Head(live.run, None, "unknown", "unknown", "unknown"), History(), RunFacts(run=live.run)
+        )
         self._sub_agents = SubAgents(live.book.core, live.add_to)
         self._state: object = None
 
@@ -438,7 +440,7 @@ class LiveChat(LiveView):
     def __init__(self, live: LiveRun, *, with_tries: bool = True) -> None:
         super().__init__(live)
         self._with_tries = with_tries
-        self.chat = Chat(Head(live.run, None, "unknown", "unknown", "chat"), ())
+        self.chat = Chat(Head(live.run, None, "unknown", "unknown", "unknown"), ())
         self._prepared = self.chat
         self._transcript = Transcript(live.history)
         self._input: JsonValue = None

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn
 
 from pydantic import JsonValue
 
@@ -40,14 +40,15 @@ from agentbook.durable.runs.inputs import queued
 from agentbook.durable.runs.liveness import missing_version, needs_caller
 from agentbook.durable.runs.pending import Waiting, asked_by, questions_of, waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.status_words import INTERRUPTED, word_of
 from agentbook.durable.runs.storage import Read, output_of
+from agentbook.history.calls import Call
+from agentbook.history.run_history import History
 from agentbook.history.stored_calls import positions_in, show_positions, with_positions
+from agentbook.history.totals import paid_usage
 from agentbook.jetstream.client.connection import Connection
 from agentbook.views.untrusted_text import gist
-from agentbook.views.words import FOR_CALLER, NEEDS_ANSWER, left_to_check, status, waiting, waits_for
-
-if TYPE_CHECKING:
-    from agentbook.history.run_history import History
+from agentbook.views.words import FOR_CALLER, NEEDS_ANSWER, left_to_check, waiting, waits_for
 
 _POLL_SECONDS = 1.0
 _SOON_SECONDS = 0.2  # a save announced just before we subscribed may be stored just after our first read
@@ -65,7 +66,7 @@ class RunInfo:
 
     Attributes:
         created: The start time (RFC 3339).
-        turns: The number of finished turns.
+        turns: The number of the run's own finished turns.
         title: The given title, or else the chosen run id, or else the first 120 characters of the input.
         cause: Why the run failed or halted, or None.
         waiting_for: A description of the run's wait, or None.
@@ -101,13 +102,13 @@ class RunInfo:
 
 @dataclass(frozen=True, slots=True)
 class RunResult:
-    """The result and statistics of a completed run.
+    """The result and statistics of a completed run, including its sub-agents.
 
     Attributes:
         output: The run's result.
         usage: The usage that the models reported, summed by name.
-        turns: The number of finished turns.
-        duration: Seconds from the first record to the last.
+        turns: The number of the run's own finished turns.
+        duration: The seconds of work that the card shows, without waits and the gap after a crash.
         ran: The number of calls that were executed, by any process.
         replayed: The number of calls that a later process replayed from the journal.
     """
@@ -145,7 +146,7 @@ def info_of(snapshot: RunSnapshot) -> RunInfo:
         cause=step.halt or cause,
         waiting_for=waiting(step, in_cell=snapshot.driver == "cell") or None,
         ended=ended,
-        status_text=status(snapshot.status, step.wait),
+        status_text=word_of(snapshot),
         warning=left_to_check(snapshot),
         location=location,
         fork_of=snapshot.fork and snapshot.fork.of,
@@ -167,7 +168,7 @@ async def info_now(connection: Connection, snapshot: RunSnapshot) -> RunInfo:
     if "agent" in snapshot.labels:
         info = replace(info, turns=await turns_of(connection, snapshot))
     if await needs_caller(connection, snapshot):
-        status_text = "interrupted" if info.status == "running" else info.status_text
+        status_text = INTERRUPTED if info.status == "running" else info.status_text
         return replace(info, waiting_for=FOR_CALLER, status_text=status_text)
     missing = await missing_version(connection, snapshot)
     if missing:
@@ -346,19 +347,15 @@ def _waits(run: RunSnapshot) -> bool:
     return run.status == "waiting" and not resting(run)
 
 
-def result_of(output: object, history: History, turns: int) -> RunResult:
+def result_of(output: object, history: History, calls: Sequence[Call], turns: int) -> RunResult:
     """Build a `RunResult`. `turns` is passed in because a turn without a journal leaves no records."""
-    work = [call for call in history.calls if call.kind in ("model", "tool", "step")]
+    work = [call for call in calls if call.kind in ("model", "tool", "step")]
     counts = Counter(origin for call in work for origin in call.origins.values())
-    usage = Counter[str]()
-    for call in history.calls:
-        usage.update(call.usage)
-    events = history.events
     return RunResult(
         output=output,
-        usage=dict(usage),
+        usage=paid_usage(calls),
         turns=turns,
-        duration=events[-1].ms_since(events[0]) / 1000 if events else 0.0,
+        duration=history.totals.seconds,
         ran=counts["ran"] + counts["ran again"] + counts["continued"],
         replayed=counts["from the journal"],
     )

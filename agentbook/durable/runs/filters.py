@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Protocol, get_args
+from typing import Protocol
 
 from agentbook.base.errors import UsageError
 from agentbook.base.times import When, parse_time
 from agentbook.durable.journal.records import timestamp
-from agentbook.durable.runs.snapshots import RunSnapshot, Status
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.status_words import GROUPS, WORDS
 
-STATUSES: tuple[str, ...] = get_args(Status)
+_SPECIAL = dict.fromkeys(word for words in WORDS.values() for word in words[1:])
+STATUSES = (*(words[0] for words in WORDS.values()), *_SPECIAL, *GROUPS)
+"""The words by which runs can be selected. Underscores and a stored status, such as ``completed``, are accepted too."""
 
 
 class Named(Protocol):
@@ -26,7 +29,8 @@ class RunFilter:
     """Conditions that a run must all meet. None means any value. A sub-agent never matches.
 
     Attributes:
-        status: the status as it is shown. A purged run matches only ``purged``.
+        statuses: the stored statuses that can match. A purged run matches only ``purged``.
+        words: if not empty, the special cases that match. Some need a probe, so the reader of the runs checks them.
         label: ``name`` or ``name=value``.
         batch: selects the newest run of each of its rows.
         since: the earliest start, inclusive (RFC 3339 UTC).
@@ -34,7 +38,8 @@ class RunFilter:
         after: the `place_of` the last run on the previous page.
     """
 
-    status: str | None = None
+    statuses: tuple[str, ...] | None = None
+    words: tuple[str, ...] = ()
     label: str | None = None
     agent: str | None = None
     batch: str | None = None
@@ -55,14 +60,13 @@ class RunFilter:
         until: When | None = None,
     ) -> RunFilter:
         """Build a filter from a user's arguments, or raise `UsageError`."""
-        if status is not None and status not in STATUSES:
-            raise UsageError(f"Invalid status {status!r}: expected one of {', '.join(STATUSES)}.")
+        statuses, words = (None, ()) if status is None else _selected_by(status)
         start = _timestamp(since, "since", now)
         end = _timestamp(until, "until", now)
         if start and end and start >= end:
             raise UsageError(f"The period from {start} to {end} is empty: `since` must be earlier than `until`.")
         agent_name = _name(getattr(agent, "name", agent), "agent")
-        return cls(status, _name(label, "label"), agent_name, _name(batch, "batch"), start, end)
+        return cls(statuses, words, _name(label, "label"), agent_name, _name(batch, "batch"), start, end)
 
     def matches(self, run: RunSnapshot) -> bool:
         if run.parent is not None or not self._has_label(run):
@@ -75,9 +79,8 @@ class RunFilter:
 
     def accepts(self, status: str, agent: str, batch: str) -> bool:
         """Return whether a run with these properties can match."""
-        if status == "purged" and self.status is None:
-            return False
-        return self.status in (None, status) and self.agent in (None, agent) and self.batch in (None, batch)
+        has_status = status != "purged" if self.statuses is None else status in self.statuses
+        return has_status and self.agent in (None, agent) and self.batch in (None, batch)
 
     def overlaps(self, oldest: str, newest: str) -> bool:
         """Return whether a run that started between these times can match."""
@@ -91,6 +94,18 @@ class RunFilter:
             return True
         name, has_value, value = self.label.partition("=")
         return name in run.labels and (not has_value or run.labels[name] == value)
+
+
+def _selected_by(status: object) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the stored statuses and the special cases that a user's word selects."""
+    word = str(status).replace("_", " ")
+    for stored, words in WORDS.items():
+        if status == stored or word == words[0]:
+            return (stored,), ()
+    if word not in STATUSES:
+        raise UsageError(f"Invalid status {status!r}: expected one of {', '.join(STATUSES)}.")
+    wanted = GROUPS.get(word, (word,))
+    return tuple(stored for stored, words in WORDS.items() if set(words) & set(wanted)), wanted
 
 
 def place_of(run: RunSnapshot) -> tuple[str, str]:

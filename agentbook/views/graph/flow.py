@@ -271,7 +271,7 @@ def _message(call: Call) -> str:
 
 def _status(timeline: Timeline) -> Item:
     status = timeline.head.status
-    label = words.status(status, timeline.facts.step.wait)
+    label = timeline.head.word
     tone = "bad" if status in ("failed", "aborted", "halted") else "quiet"
     item = Item("status", label, label, tone=tone)
     if timeline.facts.cause:

@@ -111,6 +111,8 @@ def call_row(call: Call) -> Row:
         row.order = call.order
     if call.ms is not None and not call.source:
         row.took = words.duration(call.ms)
+        if call.kind in ("question", "sleep"):  # the run's time leaves these out
+            row.took = f"waited {row.took}"
     return row
 
 
@@ -264,7 +266,7 @@ def _remark(line: Line) -> Row:
         case "refused":
             what = next(refused.what for refused in facts.refused if refused.claim == record.claim)
             if not what:
-                return Row("woke up", cells=_own_cell(line, Mark("⊘ already fenced", "bad")))
+                return Row("noticed the fence", cells=_own_cell(line, Mark("⊘ already fenced", "bad")))
             return Row(f"woke up with {visible(what, 60)}", cells=_own_cell(line, Mark("⊘ write refused", "bad")))
         case _:
             return _record(line)

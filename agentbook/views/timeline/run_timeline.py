@@ -9,7 +9,7 @@ from pydantic import JsonValue
 
 from agentbook.durable.journal.records import Record
 from agentbook.history.run_history import History
-from agentbook.views import html
+from agentbook.views import html, words
 from agentbook.views.messages import to_json
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.run_head import HeadBuilder
@@ -20,6 +20,8 @@ from agentbook.views.timeline.rows import Row, row_of
 from agentbook.views.timeline.table import shortened
 from agentbook.views.words import joined, plural
 
+_NOT_JOURNALED = "not journaled: a crash repeats the whole turn"
+
 
 class Timeline(RunTree):
     """A run as a table, with a row for each call and a column for each process. ``print`` shows it as text."""
@@ -29,8 +31,9 @@ class Timeline(RunTree):
         return [row_of(line) for line in outline(self)]
 
     def to_json(self) -> dict[str, JsonValue]:
-        """Return the status line and all rows as plain data."""
-        return {"head": to_json(self.head), "rows": [_plain(row) for row in self.rows()]}
+        """Return the status line, the totals and all rows as plain data."""
+        rows: JsonValue = [_plain(row) for row in self.rows()]
+        return {"head": to_json(self.head), "totals": to_json(self.history.totals), "rows": rows}
 
     def to_text(self, *, commands: bool = False) -> str:
         """Return the table as text. With `commands`, show the shell command that answers each open question."""
@@ -47,8 +50,27 @@ class Timeline(RunTree):
 
     @property
     def totals(self) -> str:
-        """The turns, tools, time, usage and records of the run, on one line."""
-        return joined(self.head.detail, self.head.spent, self.head.journal)
+        """The turns, steps, tools, time, usage and records of the run and its sub-agents, on one line."""
+        facts = self.facts
+        totals = self.history.totals
+        parts: list[str] = []
+        if facts.fork:
+            parts.append(words.fork(facts.fork.of, facts.fork.at))
+        turns = totals.turns or facts.step.turns
+        if turns and (facts.listens or any(call.kind == "model" for call in self.history.calls)):
+            parts.append(plural(turns, "turn"))
+        if totals.steps and not facts.listens:
+            parts.append(plural(totals.steps, "step"))
+        if self.head.status == "failed" and facts.step.attempt > 1:  # an attempt that no process has claimed has no row
+            parts.append(words.attempt(facts.step.attempt, facts.step.max_attempts))
+        if totals.tools:
+            parts.append(plural(totals.tools, "tool"))
+        if totals.seconds and self.head.word != "running":
+            parts.append(words.duration(totals.seconds * 1000))
+        parts.append(words.spent(f"{totals.tokens:,.0f}" if totals.tokens else "", totals.cost))
+        if facts.step.unjournaled and not totals.records:
+            return joined(*parts, _NOT_JOURNALED)
+        return joined(*parts, plural(totals.records, "record"))
 
     def __str__(self) -> str:
         return self.to_text()

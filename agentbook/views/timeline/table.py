@@ -30,7 +30,7 @@ class Column:
 
     Attributes:
         key: its key in `Row.cells`. None for a column that lists all processes, because the turn had too many.
-        state: ``lost``, ``stalled`` or ``not responding``; empty if nothing has happened to the process.
+        state: ``lost`` or ``not responding``; empty if nothing has happened to the process.
         fence: whether a takeover separates it from the columns before it.
     """
 
@@ -139,10 +139,8 @@ def _columns(numbers: Sequence[int], timeline: RunTree | None) -> list[Column]:
 
 def _state(process: Process, timeline: RunTree) -> str:
     facts = timeline.facts
-    if any(timeline.history.process_of(refused.claim) is process for refused in facts.refused):
-        return "stalled"
     if process.ended == "lost" or (process.ended is None and facts.no_holder):
-        return "lost"
+        return words.LOST
     if process.ended is None and facts.silent:
-        return "not responding"
+        return words.NOT_RESPONDING
     return ""

@@ -8,6 +8,7 @@ from datetime import UTC, date, datetime, timedelta
 import pytest
 from support import tiers
 from support.big_books import copy_runs, messages_read
+from support.deadlines import NEVER
 from support.processes import wait_until
 from typer.testing import CliRunner
 
@@ -132,6 +133,31 @@ def test_an_empty_list_says_whether_it_was_filtered(book):
 def cli(book, *options):
     environment = {"AGENTBOOK_NAMESPACE": book.settings.namespace, "AGENTBOOK_DURABILITY": "process"}
     return CliRunner().invoke(app, ["runs", "--json", "--dir", str(book.settings.dir), *options], env=environment)
+
+
+def test_each_word_that_a_table_shows_is_a_filter(book):
+    @workflow()
+    async def errand(run, kind):
+        if kind == "asks":
+            await run.ask("size", "Which size?")
+        if kind == "sleeps":
+            await run.sleep("nap", NEVER)
+        assert kind != "halts"
+
+    runs = [book.start(errand, kind, run_id=kind) for kind in ("ends", "asks", "sleeps", "halts")]
+    wait_until(lambda: all(run.status != "running" for run in runs))
+    shown = {info.id: info.status_text for info in book.runs()}
+    assert shown == {"ends": "finished", "asks": "needs your answer", "sleeps": "waiting", "halts": "halted"}
+    assert all(run.timeline.head.word == shown[run.id] for run in runs)
+
+    def found(status, **more):
+        return [info.id for info in book.runs(status, **more)]
+
+    assert found("finished") == found("completed") == ["ends"]
+    assert found("needs your answer") == found("needs_your_answer") == ["asks"]
+    assert found("waiting") == ["sleeps", "asks"]
+    assert (found("needs you"), found("needs you", limit=1)) == (["halts", "asks"], ["halts"])
+    assert found("your turn") == found("interrupted") == found("rolling back") == []
 
 
 def test_runs_are_filtered_by_agent_time_and_batch(new_book, clock):

@@ -308,7 +308,7 @@ def test_graph_prints_each_format_and_names_them_if_asked_for_another(book, cli)
 
 def test_attach_prints_the_answer_of_a_finished_run(book, cli):
     two_turns(book)
-    assert cli("attach", "r") == f"run r is completed\n{DONE}\n"
+    assert cli("attach", "r") == f"run r is finished\n{DONE}\n"
 
 
 def test_resolve_names_its_own_options_where_none_or_two_are_given(book, cli):

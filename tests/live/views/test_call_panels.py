@@ -91,7 +91,7 @@ def test_fork_keeps_the_output_of_copied_calls_but_not_of_an_edited_one(book):
     for code, copied, edited, size in [(report, "first", "second", "2 steps"), (agent, "1.1", "2.1", "3 turns")]:
         run = book.start(code, "?")
         run.wait()
-        assert run.timeline.head.detail.startswith(size)
+        assert run.timeline.totals.startswith(size)
         fork = run.fork(at=edited, value=2)
         fork.wait()
         assert fork.calls().find(copied).end.printed == "drawn"

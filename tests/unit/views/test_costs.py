@@ -127,4 +127,4 @@ def test_costs_and_the_budget_count_the_same_requests():
     total = costs(timeline).total
     assert (fold.spent.model_calls, fold.spent.tokens, fold.spent.cost) == (3, 21, 1.5)
     assert (total.requests, total.input + total.output, total.cost) == (3, 21, 1.5)
-    assert timeline.head.spent == "21 tokens · $1.5000"
+    assert " · 21 tokens · $1.5000 · " in timeline.totals

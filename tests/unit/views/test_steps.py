@@ -92,7 +92,7 @@ def test_holder_with_changed_code_is_marked():
 @pytest.mark.parametrize("status", ["completed", "running", "failed"])
 def test_head_counts_the_turns_in_every_status(status):
     records = stories.many_turns(4).records
-    assert build(records, RunFacts(status=status)).head.detail.startswith("4 turns · ")
+    assert build(records, RunFacts(status=status)).totals.startswith("4 turns · ")
 
 
 # Handlers without a journal
@@ -125,7 +125,7 @@ def test_a_run_that_failed_without_a_record_says_why_and_after_which_attempt(mor
 def test_run_that_exceeded_a_limit_shows_the_cause():
     timeline = build(turn("main", 1, action="continue"), facts_of(failed_in_its_second_attempt(head=1)))
     assert timeline.head.headline == "failed · Timeout: the attempt took longer than 2 s"
-    assert timeline.head.detail == "1 turn · attempt 2 of 2"
+    assert timeline.totals.startswith("1 turn · attempt 2 of 2 · ")
 
 
 def test_cancelled_run_shows_the_reason():

@@ -80,7 +80,7 @@ def delegating() -> Timeline:
 def test_text_shows_what_was_replayed_what_ran_again_and_the_fence():
     assert str(build(recovered().records)) == dedent("""\
         order-42 · finished · check whether refund went through
-        2 turns · 4 tools · 15 records
+        2 turns · 4 tools · 1.2 s · 15 records
 
         position  call                                   process 1 (lost)  ┃ process 2           time
         1.0       model                                  ● ran             ┃                     812 ms
@@ -120,11 +120,11 @@ def test_a_process_that_released_the_run_is_not_fenced():
     assert cells(timeline.to_html())[0][2:4] == ["process 1", "process 2"]
 
 
-def test_a_refused_write_is_in_the_column_of_the_stalled_process():
+def test_a_refused_write_is_in_the_column_of_the_lost_process():
     records = recovered().records
     facts = RunFacts(refused=(RefusedWrite(records[5].claim, "the result of refund"),))
     heading, *_, refusal, _ = cells(build(records, facts).to_html())
-    assert heading[2] == "process 1 stalled"
+    assert heading[2] == "process 1 lost"
     assert refusal[1:4] == ["woke up with the result of refund", "⊘ write refused", ""]
 
 

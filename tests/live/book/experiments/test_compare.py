@@ -194,7 +194,7 @@ def test_the_duration_leaves_out_waits_like_that_of_the_card(book):
         await run.step("wake", lambda: 1)
 
     run = ended(book, nap)
-    duration = run.timeline.head.detail.rpartition(" · ")[2]
+    duration = run.timeline.totals.split(" · ")[-2]
     assert str(agentbook.compare(run, run)).splitlines()[0].endswith(f" · {duration}")
 
 

@@ -336,7 +336,7 @@ def test_views_and_proofs_say_what_was_not_executed(book, ledger):
     notes = [[note.text for note in rows[name].notes] for name in ("find_order", "reserve", "refund")]
     assert notes == [["edited"], [], ["pretended"]]
     assert rows["reserve"].cells[1].text == "↳ from the original"
-    assert fork.timeline.head.detail.startswith("fork of original at call 1.1")
+    assert fork.timeline.totals.startswith("fork of original at call 1.1")
     assert "from original#2.1" in repr(fork.calls())
 
     proofs = [agentbook.verify(fork.prove(call).data, book.key()) for call in ("reserve", "refund", "mail", 2, None)]
