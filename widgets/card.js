@@ -4,10 +4,10 @@
 import { age } from "./age.js";
 import { Asks } from "./chat_asks.js";
 import { Box, Queue } from "./chat_box.js";
-import { Transcript, copyButton } from "./chat_entries.js";
+import { Transcript } from "./chat_entries.js";
 import { Drawer } from "./chat_panel.js";
 import { Tries } from "./chat_tries.js";
-import { bdi, confirming, counting, make, viewName } from "./dom.js";
+import { bdi, confirming, copyButton, counting, make, viewName } from "./dom.js";
 import { GraphTab } from "./graph.js";
 import { keep, keptFor, rendering } from "./shell.js";
 import { Tabs } from "./tabs.js";
@@ -62,7 +62,7 @@ export class Card {
 
   /** @param {ab.Send} send */
   makeChat(send) {
-    this.asks = new Asks(send);
+    this.asks = new Asks(send, (isOpen) => this.box.reveal(isOpen));
     this.queue = new Queue(send);
     this.log = new Transcript(send, this.queue.root, this.asks.root);
     this.box = new Box(send, this.stop, () => this.log.toEnd());
@@ -78,9 +78,18 @@ export class Card {
   showTab(name) {
     this.drawer.close();
     for (const [each, pane] of this.panes) pane.hidden = each !== name;
+    this.fit();
     if (name === "chat" || !this.ready || this.parts.has(name)) return;
     this.expect(`${this.id}.${name}`);
     this.mount(name, name === "graph" ? GraphTab : TimelineTab, this.panes.get(name));
+  }
+
+  // While a run works or asks, its card fits the window. A finished answer grows with the page instead.
+  fit() {
+    const grows = Boolean(this.frame?.is_finished) && !this.panes.get("chat").hidden;
+    const shrinks = !grows && this.root?.classList.contains("ab-grows");
+    this.root?.classList.toggle("ab-grows", grows);
+    if (shrinks && this.root.matches(":focus-within")) this.root.scrollIntoView?.({ block: "nearest" });
   }
 
   // Add a bar below all tabs. Like a tab, it is built as `new Bar(host, element)`, and has `receive` and `close`.
@@ -235,7 +244,7 @@ export class Card {
     this.log.open(chat.entries, hidden, drafts);
     this.asks.show(chat.asks);
     this.queue.show(chat.queue);
-    this.box.show(chat.box);
+    this.showBox(chat.box);
     this.waiting.splice(0).forEach((message) => this.change(message));
   }
 
@@ -246,8 +255,14 @@ export class Card {
     else if (message.type === "drafts") this.log.keepDrafts(message.ids);
     else if (message.type === "asks") this.asks.show(message.asks);
     else if (message.type === "queue") this.queue.show(message.queue);
-    else if (message.type === "box") this.box.show(message.box);
+    else if (message.type === "box") this.showBox(message.box);
     else if (message.type === "frame") this.showFrame(message.frame);
+  }
+
+  /** @param {ab.Box} box */
+  showBox(box) {
+    this.box.show(box);
+    this.asks.root.classList.toggle("ab-above-box", Boolean(box.only_if_typed));
   }
 
   /** @param {ab.Chat} chat */
@@ -282,6 +297,7 @@ export class Card {
     this.cancel.hidden = !frame.cancel;
     this.tries.show(frame, before);
     this.summary.textContent = frame.summary;
+    this.fit();
   }
 
   showState() {

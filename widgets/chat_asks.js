@@ -76,10 +76,11 @@ export class Asks {
   /** @type {string | undefined} */
   run = undefined; // set by the owner, so that unsent answers are kept apart by run
 
-  // `send` sends a message, and calls back when it has succeeded or failed.
-  /** @param {ab.Send} send */
-  constructor(send) {
+  // `send` sends a message, and calls back when it has succeeded or failed. `onMore` follows the "More" buttons.
+  /** @param {ab.Send} send @param {(isOpen: boolean) => void} [onMore] */
+  constructor(send, onMore = () => {}) {
     this.send = send;
+    this.onMore = onMore;
     this.cards = new Map(); // key -> { said, node }
     this.root = make("div", { class: "ab-asks", "aria-live": "polite" });
     this.root.addEventListener("click", (event) => this.guardClick(event), true);
@@ -155,11 +156,13 @@ export class Asks {
     const now = (label, message, kind) => make("button", { type: "button", class: kind, onclick: () => this.go(ask, answers, message) }, label);
     const later = (form) => make("button", { type: "button", class: form.privileged && "ab-privileged", onclick: () => this.form(ask, answers, form) }, form.label);
     const pretend = ask.pretend ? [later(PRETEND)] : [];
+    let further = [];
     if (ask.kind === "halt") answers.replaceChildren(later(HAPPENED), later(RUN_IT), later(FAILED));
     else if (ask.held) answers.replaceChildren(...pretend, later(STOP_HERE), later(DENY), later(FOR_REAL));
     else if (ask.kind === "approval") {
       const forRun = ask.runs_code ? [now("Allow for the rest of this run", { type: "approve_for_run" }, "ab-privileged")] : [];
-      answers.replaceChildren(now("Approve", { type: "approve" }), ...forRun, later(DENY), ...(ask.fields ? [later(EDIT)] : []), ...pretend);
+      answers.replaceChildren(now("Approve", { type: "approve" }), ...forRun, later(DENY));
+      further = [...(ask.fields ? [later(EDIT)] : []), ...pretend];
     } else if (ask.kind === "budget") answers.replaceChildren(later(RAISE));
     else if (ask.kind === "limit") answers.replaceChildren(later({ ...RAISE, ask: `New ${ask.subject}` }));
     else if (ask.kind === "suspended") answers.replaceChildren(now("Resume here", { type: "resume" }));
@@ -167,8 +170,8 @@ export class Asks {
       const message = (ruling) => (ruling === "resume" ? { type: "resume" } : { type: "rule", ruling });
       answers.replaceChildren(...ask.choices.map(([label, ruling]) => now(label, message(ruling))));
     } else if (ask.kind === "error") {
-      const resume = now("Resume with the current code", { type: "resume" });
-      answers.replaceChildren(resume, now("Retry the turn", { type: "retry" }));
+      answers.replaceChildren(now("Resume with the current code", { type: "resume" }));
+      further = [now("Retry the turn", { type: "retry" })];
     } else if (ask.choices.length > 0) {
       answers.replaceChildren(...ask.choices.map(([label, value]) => now(label, { type: "answer", value })));
     } else {
@@ -179,7 +182,26 @@ export class Asks {
     }
     // An unknown outcome or a refused call has no default action.
     if (!["halt", "mismatch"].includes(ask.kind)) answers.querySelector("button").classList.add("ab-primary");
+    answers.append(this.more(further), ...further);
     settle(answers);
+  }
+
+  // The button that shows the `further` actions, and the card's message box.
+  /** @param {HTMLElement[]} further */
+  more(further) {
+    const show = (isOpen) => {
+      button.setAttribute("aria-expanded", String(isOpen));
+      for (const action of further) action.hidden = !isOpen;
+    };
+    const onclick = () => {
+      const isOpen = button.getAttribute("aria-expanded") === "false";
+      settleMoved(this.root);
+      show(isOpen);
+      this.onMore(isOpen);
+    };
+    const button = make("button", { type: "button", class: further.length > 0 ? "ab-further" : "ab-further ab-for-box", onclick }, "More");
+    show(false);
+    return button;
   }
 
   /** @param {ab.Ask} ask */

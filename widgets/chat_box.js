@@ -10,6 +10,8 @@ export class Box {
   constructor(send, stop, onSay) {
     this.stop = stop;
     this.onSay = onSay;
+    this.offersStop = false;
+    this.isRevealed = false;
     /** @type {Partial<ab.Box>} */
     this.box = {};
     this.send = send;
@@ -45,7 +47,10 @@ export class Box {
     this.first.textContent = steers ? "Steer" : "Send";
     this.first.title = steers ? "The agent reads this at its next turn. The tool calls of this turn still run." : "";
     this.first.classList.toggle("ab-primary", !box.second);
-    this.field.hidden = (!box.mode || box.only_if_typed) && !this.field.value;
+    this.isRevealed &&= box.only_if_typed;
+    const isFolded = Boolean(box.only_if_typed) && !this.isRevealed && !this.field.value;
+    this.field.hidden = isFolded || (!box.mode && !this.field.value);
+    this.stop.hidden = isFolded || !this.offersStop;
     this.first.hidden = this.field.hidden || !box.mode;
     this.later.hidden = this.field.hidden || !steers;
     this.line.hidden = Boolean(this.field.hidden && this.stop.hidden);
@@ -56,7 +61,14 @@ export class Box {
 
   /** @param {boolean} offered */
   offerStop(offered) {
-    this.stop.hidden = !offered;
+    this.offersStop = offered;
+    this.show(this.box);
+  }
+
+  // Below a request, the box and Stop are among the further actions.
+  /** @param {boolean} isRevealed */
+  reveal(isRevealed) {
+    this.isRevealed = isRevealed;
     this.show(this.box);
   }
 

@@ -2,13 +2,18 @@
 
 import { Forker } from "./chat_forms.js";
 import { Panel } from "./chat_panel.js";
-import { inert, make, plural, targetOf } from "./dom.js";
+import { copyable, make, plural, targetOf } from "./dom.js";
 
 const STUCK = 24; // within this many pixels of the end, the transcript scrolls automatically
+const MARGIN = 6; // pixels above an entry
 const REPLAY_STEP = 350; // milliseconds
 const REPLAY_ROWS = 6; // later rows light up together
 
-const isReplayed = (node) => node.querySelector(".ab-how.ab-replayed") !== null;
+// These leave out the rows that are nested in an entry.
+/** @param {Element} node @returns {HTMLDetailsElement | null} */
+const ownDetails = (node) => node.querySelector(":scope > details");
+const isReplayed = (node) => node.querySelector(":scope > .ab-opens > summary .ab-how.ab-replayed") !== null;
+const inside = (node) => node.querySelector(":scope > .ab-inside, :scope > .ab-counted > .ab-inside");
 
 // A replay takes milliseconds, so the rows of its turn light up one after another for the eye to follow.
 // A row that is drawn again continues its animation.
@@ -23,31 +28,8 @@ function highlightReplay(held, old) {
   node.addEventListener("animationend", () => node.classList.remove("ab-replaying"));
 }
 
-/** @param {string} what @param {() => string} text */
-export function copyButton(what, text) {
-  const onclick = async () => {
-    try {
-      await navigator.clipboard.writeText(text());
-      button.textContent = "Copied";
-    } catch {
-      button.textContent = "Cannot copy: select the text";
-    }
-  };
-  const button = make("button", { type: "button", class: "ab-copy", "aria-label": `Copy ${what}`, onclick }, "Copy");
-  return button;
-}
-
-// Build the nodes of a message, with a button on each code block.
 /** @param {string} html */
-function formatted(html) {
-  const holder = make("div", {}, ...inert(html));
-  for (const code of holder.querySelectorAll(".ab-md pre")) {
-    const block = make("div", { class: "ab-code" }, copyButton("the code", () => code.textContent));
-    code.replaceWith(block);
-    block.append(code);
-  }
-  return /** @type {HTMLElement} */ (holder.firstChild);
-}
+const formatted = (html) => /** @type {HTMLElement} */ (copyable(html)[0]);
 
 export class Transcript {
   // `pending` has the elements that follow the newest message.
@@ -99,8 +81,19 @@ export class Transcript {
   }
 
   resized() {
+    this.measureNewest();
     if (this.follows) this.toEnd();
     else if (this.root.clientHeight > 0) this.follows = this.isAtEnd() && !this.list.querySelector("[open]");
+  }
+
+  // A finished card grows to the height of its newest exchange (chat.css). Only earlier exchanges need scrolling.
+  measureNewest() {
+    const opening = [...this.list.querySelectorAll(":scope > [data-opens]")].at(-1);
+    const content = this.list.parentElement.getBoundingClientRect();
+    const top = opening && opening !== this.list.firstChild ? opening.getBoundingClientRect().top - MARGIN : content.top;
+    const height = `${Math.ceil(content.bottom - top) + 1}px`;
+    // Resizing an observed element in the observer's callback is reported as an error.
+    window.requestAnimationFrame(() => this.root.style.setProperty("--ab-newest", height));
   }
 
   toEnd() {
@@ -127,29 +120,30 @@ export class Transcript {
     this.more.textContent = `Show ${plural(hidden, "earlier message")}`;
   }
 
+  // A page may start within a sub-agent, whose row it then also has.
   oldest() {
-    return /** @type {HTMLElement | null} */ (this.list.firstChild);
+    const orphans = [...this.list.querySelectorAll("[data-entry]")].filter((node) => {
+      const { after } = this.entries.get(/** @type {HTMLElement} */ (node).dataset.entry).entry;
+      return after && !this.entries.has(after);
+    });
+    return /** @type {HTMLElement | undefined} */ (orphans.at(-1))?.dataset.entry;
   }
 
   earlier() {
-    const oldest = this.oldest();
-    this.send({ type: "earlier", before: oldest.dataset.entry }, (error, reply) => {
-      if (error || oldest.dataset.entry !== this.oldest()?.dataset.entry) return;
+    const before = this.oldest();
+    this.send({ type: "earlier", before }, (error, reply) => {
+      if (error || before !== this.oldest()) return;
       const height = this.root.scrollHeight;
-      this.list.prepend(...reply.entries.map((entry) => this.node(entry)));
+      reply.entries.forEach((entry) => this.put(entry));
       this.hide(reply.hidden);
       this.root.scrollTop += this.root.scrollHeight - height;
     });
   }
 
-  seqOf(node) {
-    return this.entries.get(node.dataset.entry).entry.seq;
-  }
-
   /** @param {ab.Entry} entry */
   update(entry) {
     const isNew = !this.entries.has(entry.id);
-    if (isNew && !this.more.hidden && entry.seq <= this.seqOf(this.oldest())) return;
+    if (isNew && !this.more.hidden && !this.entries.has(entry.after ?? entry.parent)) return; // it is on an earlier page
     this.put(entry);
     if (isNew && entry.kind === "model") this.entries.forEach(({ panel }) => panel?.unread && panel.load());
   }
@@ -157,43 +151,56 @@ export class Transcript {
   /** @param {ab.Entry} entry */
   put(entry) {
     const old = this.entries.get(entry.id);
-    const stays = old?.entry.seq === entry.seq;
-    if (stays && old.entry.html === entry.html) return;
-    const focused = old?.node.contains(document.activeElement);
-    const node = this.node(entry, old);
-    if (old && isReplayed(node)) highlightReplay(this.entries.get(entry.id), old);
-    if (stays) {
-      old.node.replaceWith(node);
-    } else {
-      old?.node.remove();
-      let previous = this.list.lastChild;
-      while (previous && this.seqOf(previous) > entry.seq) previous = previous.previousSibling;
-      if (previous) previous.after(node);
-      else this.list.prepend(node);
+    const focused = /** @type {HTMLElement} */ (document.activeElement);
+    const hadFocus = old?.node.contains(focused);
+    if (old?.entry.html === entry.html) old.entry = entry;
+    else this.render(entry, old);
+    const { node } = this.entries.get(entry.id);
+    this.place(node, entry);
+    // What the user is reading must not disappear into a counted line.
+    if (hadFocus || ownDetails(node)?.open) node.parentElement?.closest(".ab-counted")?.setAttribute("open", "");
+    if (hadFocus && !node.contains(document.activeElement)) {
+      (focused.isConnected ? focused : node.querySelector("summary"))?.focus({ preventScroll: true });
     }
-    if (focused) node.querySelector("summary")?.focus();
   }
 
-  node(entry, old) {
-    const node = formatted(entry.html) ?? make("div", { hidden: true });
+  /** @param {HTMLElement} node @param {ab.Entry} entry */
+  place(node, { parent, after }) {
+    const above = this.entries.get(parent)?.node;
+    const siblings = (above && inside(above)) ?? this.list;
+    const previous = this.entries.get(after)?.node;
+    if (previous?.parentNode === siblings) {
+      if (previous.nextSibling !== node) previous.after(node);
+    } else if (siblings.firstChild !== node) {
+      siblings.prepend(node);
+    }
+  }
+
+  /** @param {ab.Entry} entry */
+  render(entry, old) {
+    const node = formatted(entry.html) ?? make("div");
     node.dataset.entry = entry.id;
+    node.toggleAttribute("data-opens", Boolean(entry.opens));
     const held = { entry, node, panel: old?.panel };
     this.entries.set(entry.id, held);
-    /** @type {HTMLDetailsElement | null} */
-    const row = node.querySelector(".ab-opens");
+    const row = ownDetails(node);
     if (row) {
-      row.addEventListener("toggle", () => this.fill(row, held));
-      row.open = Boolean(old?.node.querySelector(".ab-opens")?.open);
-    } else if (entry.kind === "person" && entry.position !== null) {
+      if (entry.kind !== "stretch") row.addEventListener("toggle", () => this.fill(row, held));
+      row.open = Boolean(old && ownDetails(old.node)?.open);
+    } else if (entry.kind === "person" && entry.position !== null && entry.html) {
       const { button, form } = new Forker(entry.position, this.send);
       node.append(button, form);
     }
-    return node;
+    if (!old) return;
+    if (isReplayed(node)) highlightReplay(held, old);
+    inside(node)?.append(...(inside(old.node)?.children ?? []));
+    old.node.replaceWith(node);
   }
 
+  // The panel replaces all that the row has but its lead: the code that the call was given, or a model's reasoning.
   fill(row, held) {
     if (!row.open || !row.isConnected) return;
-    const [, ...preview] = row.children;
+    const preview = [...row.querySelectorAll(":scope > :not(summary, .ab-lead)")];
     preview.forEach((node) => node.remove());
     held.panel ??= new Panel(held.entry, this.send, preview);
     row.append(held.panel.root);

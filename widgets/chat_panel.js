@@ -1,7 +1,7 @@
 // The panel that opens on a call. `agentbook/views/chat/call_panel.py` renders its tabs.
 
 import { Forker, Repeater, Sampler } from "./chat_forms.js";
-import { bdi, inert, make } from "./dom.js";
+import { bdi, copyable, make } from "./dom.js";
 import { Tabs } from "./tabs.js";
 
 export class Panel {
@@ -15,7 +15,7 @@ export class Panel {
     const actions = [this.repeater, ...(kind === "model" ? [new Sampler(position, send)] : []), this.forker];
     this.tabs = new Tabs("Details of the call", (name, label) => {
       this.body.setAttribute("aria-label", label);
-      this.body.replaceChildren(...inert(this.contents.get(name)));
+      this.body.replaceChildren(...copyable(this.contents.get(name)));
       this.forker.follow(name);
     });
     const loading = make("div", { class: "ab-label" }, "Loading… If a cell is running, this loads when it finishes.");

@@ -60,6 +60,32 @@ function inertNode(node) {
   return copy;
 }
 
+/** @param {string} what @param {() => string} text */
+export function copyButton(what, text) {
+  const onclick = async () => {
+    try {
+      await navigator.clipboard.writeText(text());
+      button.textContent = "Copied";
+    } catch {
+      button.textContent = "Cannot copy: select the text";
+    }
+  };
+  const button = make("button", { type: "button", class: "ab-copy", "aria-label": `Copy ${what}`, onclick }, "Copy");
+  return button;
+}
+
+// Like `inert`, with a button on each code block.
+/** @param {string} html */
+export function copyable(html) {
+  const holder = make("div", {}, ...inert(html));
+  for (const code of holder.querySelectorAll("pre.ab-listing, .ab-md pre")) {
+    const block = make("div", { class: "ab-code" }, copyButton("the code", () => code.textContent));
+    code.replaceWith(block);
+    block.append(code);
+  }
+  return /** @type {Element[]} */ ([...holder.childNodes]);
+}
+
 // A button for an action that cannot be undone. The first click asks, and a second one acts, unless it is a double click.
 /** @param {string} label @param {() => void} act */
 export function confirming(label, act) {

@@ -109,8 +109,10 @@ declare namespace ab {
 
   interface Entry {
     id: string;
-    seq: number;
-    kind: "person" | "agent" | "call" | "model" | "question" | "note" | "handover";
+    parent: string | null;
+    after: string | null;
+    kind: "person" | "agent" | "call" | "model" | "question" | "note" | "handover" | "stretch";
+    opens: boolean;
     position: string | null;
     html: string;
   }
@@ -189,6 +191,7 @@ declare namespace ab {
     since: string | null;
     ended: string | null;
     recorded: boolean;
+    is_finished: boolean;
     summary: string;
     lead: string;
     news: string;

@@ -142,7 +142,7 @@ class TurnMagics(AgentbookMagics):
         self.assign(card.run, args.o)
         if args.o:
             _assigned[first_try(card.run.id)] = (args.o, card.run)
-        card = replace(card, tab="timeline" if args.timeline else "chat")
+        card = replace(card, typed=text, tab="timeline" if args.timeline else "chat")
         if args.wait:
             return shown_until_it_ends(card, waits=card.found is not None)
         return _ShownRun(card)
@@ -216,7 +216,7 @@ class TurnMagics(AgentbookMagics):
             continue_here(run, even_if_halted=True)
         self._update_variables(card.run)
         _make_default(card.run)
-        return card
+        return replace(card, typed=text)
 
     def _update_variables(self, run: Run) -> None:
         """If a later message has started a try, assign it to the variable of the conversation's ``-o``."""

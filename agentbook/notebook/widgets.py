@@ -49,7 +49,7 @@ from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.views import messages
 from agentbook.views.card import Found, Frame, TabName, for_execution
 from agentbook.views.chat import display as chat_display
-from agentbook.views.chat.exchanges import exchange_of
+from agentbook.views.chat.exchanges import exchange_of, frame_below_cell
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.graph import run_graph as graph
 from agentbook.views.html import stylesheet
@@ -234,7 +234,7 @@ class CardWidget(LiveWidget):
         return bool(self._card.message) and self._card.tab == "chat"
 
     def _chat(self) -> chat_display.Chat:
-        return exchange_of(self._views.chat.chat, self._card.message).chat
+        return exchange_of(self._views.chat.chat, self._card.message, self._card.typed).chat
 
     def _static(self) -> dict[str, object]:
         chat = replace(self._chat(), frame=self._frame())
@@ -250,7 +250,9 @@ class CardWidget(LiveWidget):
 
     def _frame(self) -> Frame:
         card = self._card
-        frame = replace(self._chat().frame, fork=self._forks.get(card.run.id))
+        chat = self._chat()
+        frame = frame_below_cell(chat, card.typed) if card.tab == "chat" else chat.frame
+        frame = replace(frame, fork=self._forks.get(card.run.id))
         return for_execution(frame, card.found, self._made, tab=card.tab)
 
     def _present(self, card: RunCard) -> None:
@@ -258,7 +260,9 @@ class CardWidget(LiveWidget):
         self._messages[card.run.id] = card.message
         self._views = _views_of(card.run)
         self._views.chat.reread_tries()
-        self._presenter = CardPresenter(self.send, self._views, self._frame, card.message, runs_again=True)
+        self._presenter = CardPresenter(
+            self.send, self._views, self._frame, card.message, typed=card.typed, runs_again=True
+        )
 
     async def _open(self) -> None:
         _tell_earlier_tries(self._card.run)
@@ -362,6 +366,7 @@ class RunCard:
     Attributes:
         found: The state in which the cell found the run, or None if the cell only displays it.
         message: The request id of the message whose exchange the chat shows; None for the whole conversation.
+        typed: That message as it stands in the cell, which the card does not repeat.
         tab: The tab that is initially open.
     """
 
@@ -369,6 +374,7 @@ class RunCard:
     _: KW_ONLY
     found: Found | None = None
     message: str | None = None
+    typed: str | None = None
     tab: TabName = "chat"
 
     def show(self) -> Future[None]:

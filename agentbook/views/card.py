@@ -37,6 +37,7 @@ class Frame:
         recorded: whether the run had ended before this execution of the cell, and nothing has run since.
         original: the id of the run of which this one is a fork.
         fork: the id of the latest fork that the card has made of this run.
+        is_finished: whether the last exchange has finished. The card then grows until all of it is in sight.
         tries: set if the run is one of several tries.
     """
 
@@ -56,6 +57,7 @@ class Frame:
     recorded: bool = False
     original: str | None = None
     fork: str | None = None
+    is_finished: bool = False
     tries: TryNote | None = None
 
 

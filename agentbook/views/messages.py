@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import fields, is_dataclass
 from functools import cache
-from itertools import compress, count
-from operator import is_not
 from typing import Any
 
 from pydantic import JsonValue
@@ -17,12 +14,6 @@ Message = dict[str, JsonValue]
 def error(request: str, message: str) -> Message:
     """Return the reply to a request that has failed."""
     return {"type": "error", "id": request, "message": message}
-
-
-def kept(old: Sequence[object], new: Sequence[object]) -> int:
-    """Return the length of the common prefix of two sequences, compared by identity."""
-    differing_indexes = compress(count(), map(is_not, old, new))
-    return next(differing_indexes, min(len(old), len(new)))
 
 
 @cache

@@ -69,10 +69,17 @@ def render(value: JsonValue, limits: DisplayLimits) -> str:
     return text(written(value, limits.text)) + render_parts(value, limits)
 
 
-def render_parts(value: JsonValue, limits: DisplayLimits) -> str:
+def has_pictures(value: JsonValue) -> bool:
+    parts: list[RichPart] = []
+    outline(value, parts)
+    return not all(isinstance(part, StoredTable) for part in parts)
+
+
+def render_parts(value: JsonValue, limits: DisplayLimits, *, tables: bool = True, pictures: bool = True) -> str:
     """Render only the tables and pictures in a value."""
     parts: list[RichPart] = []
     outline(value, parts)
+    parts = [part for part in parts if (tables if isinstance(part, StoredTable) else pictures)]
     shown = "".join(_parts(parts[:_PARTS], limits))
     if len(parts) > _PARTS:
         shown += note(f"{len(parts) - _PARTS:,} more tables or images are not shown.")

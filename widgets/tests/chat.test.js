@@ -40,8 +40,10 @@ const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const halt = { kind: "halt", subject: "order-42.agent.1.2", title: "refund may or may not have happened.", detail: "Look.", choices: [], wanted: "", do: "" };
 const entry = (seq, text, more = {}) => {
   const html = `<div><div class="ab-text">${text}</div></div>`;
-  return { id: String(seq), seq, kind: "agent", position: null, html, ...more };
+  return { id: String(seq), parent: null, after: null, kind: "agent", position: null, html, ...more };
 };
+const inOrder = (...entries) => entries.map((each, at) => ({ ...each, after: entries[at - 1]?.id ?? each.after }));
+const texts = (el) => [...el.querySelectorAll(".ab-text")].map((one) => one.textContent);
 const row = (seq, text) => {
   const html = `<div><details class="ab-opens"><summary>${text}</summary><pre>preview</pre></details></div>`;
   return entry(seq, "", { kind: "call", position: `1.${seq}`, html });
@@ -70,11 +72,34 @@ test("what a model, a tool or a person wrote is text", () => {
   assert.ok(el.textContent.includes(HOSTILE));
 });
 
-test("an entry replaces the one of its id, and stands in the order of its record", () => {
-  const { model, el } = open({ entries: [entry(5, "five"), entry(9, "nine")] });
-  model.tell({ type: "entry", entry: entry(7, "seven") });
+test("an entry replaces the one of its id, and stands after the one that it names", () => {
+  const { model, el } = open({ entries: inOrder(entry(5, "five"), entry(9, "nine")) });
+  model.tell({ type: "entry", entry: entry(12, "twelve", { after: "5" }) });
   model.tell({ type: "entry", entry: entry(5, "five, again") });
-  assert.deepEqual([...el.querySelectorAll(".ab-text")].map((one) => one.textContent), ["five, again", "seven", "nine"]);
+  assert.deepEqual(texts(el), ["five, again", "twelve", "nine"]);
+});
+
+test("rows move into a counted line, which opens only if the reader has opened one of them", () => {
+  const html = '<div><details class="ab-counted"><summary>2 calls</summary><div class="ab-inside"></div></details></div>';
+  for (const isReading of [false, true]) {
+    const { model, el } = open({ entries: inOrder(row(2, "a"), row(3, "b")) });
+    el.querySelector(".ab-opens").open = isReading;
+    model.tell({ type: "entry", entry: entry(1, "", { kind: "stretch", html }) });
+    for (const each of inOrder(row(2, "a"), row(3, "b"))) model.tell({ type: "entry", entry: { ...each, parent: "1" } });
+    model.tell({ type: "entry", entry: entry(1, "", { kind: "stretch", html: html.replace("2 calls", "two calls") }) });
+    assert.deepEqual([...el.querySelectorAll(".ab-inside summary")].map((one) => one.textContent), ["a", "b"]);
+    assert.equal(el.querySelector(".ab-counted").open, isReading);
+  }
+});
+
+test("a request has one main action, and More shows the others and the message box", () => {
+  const asks = [{ ...halt, kind: "error" }];
+  const { model, el } = open({ asks, box: { mode: "steer", hint: "", only_if_typed: true } });
+  model.tell({ type: "frame", frame: { ...read("chat").chat.frame, stop: true } });
+  const offered = () => [...el.querySelectorAll(".ab-ask button, .ab-box button")].filter((one) => !one.closest("[hidden]")).map((one) => one.textContent);
+  assert.deepEqual(offered(), ["Resume with the current code", "More"]);
+  button(el, "More").click();
+  assert.deepEqual(offered(), ["Resume with the current code", "More", "Retry the turn", "Steer", "Follow up", "Stop"]);
 });
 
 test("a call that the reader opened stays open when it changes, and when the page reconnects", async () => {
@@ -88,7 +113,7 @@ test("a call that the reader opened stays open when it changes, and when the pag
 });
 
 test("a panel loads when its call opens, and keeps only harmless markup", async () => {
-  const { model, el } = open({ entries: [row(2, "ran"), row(3, "ran")] });
+  const { model, el } = open({ entries: inOrder(row(2, "ran"), row(3, "ran")) });
   el.querySelector(".ab-opens").open = true;
   await toggled(el);
   assert.deepEqual(model.sent.filter(({ type }) => type === "panel").map(({ position }) => position), ["1.2"]);
@@ -133,7 +158,7 @@ test("what every view was told before a view opens is shown in it, with no quest
   const { id: _, ...told } = read("chat");
   model.tell({ ...told, chat: { ...told.chat, entries: [entry(1, "old")] } });
   model.tell({ ...told, chat: { ...told.chat, entries: [entry(80, "one")] } });
-  model.tell({ type: "entry", entry: entry(90, "two") });
+  model.tell({ type: "entry", entry: entry(90, "two", { after: "80" }) });
   model.tell({ type: "error", id: "of another view", message: "no" });
   const el = document.createElement("div");
   chat.render({ model, el });
@@ -428,13 +453,15 @@ test("earlier messages are fetched when the reader asks", () => {
   const el = document.createElement("div");
   chat.render({ model, el });
   const snapshot = read("chat");
-  snapshot.chat.entries = [entry(8, "eight")];
+  snapshot.chat.entries = [entry(8, "eight", { after: "5" })];
   model.tell({ ...snapshot, hidden: 250, id: model.last("snapshot").id });
   const more = el.querySelector(".ab-earlier");
   assert.equal(more.textContent, "Show 250 earlier messages");
+  model.tell({ type: "entry", entry: entry(5, "five", { after: "3" }) });
+  assert.deepEqual(texts(el), ["eight"]);
   more.click();
   assert.equal(model.last("earlier").before, "8");
-  model.tell({ type: "earlier", id: model.last("earlier").id, entries: [entry(3, "three"), entry(5, "five")], hidden: 0 });
+  model.tell({ type: "earlier", id: model.last("earlier").id, entries: inOrder(entry(3, "three"), entry(5, "five")), hidden: 0 });
   assert.deepEqual([...el.querySelectorAll(".ab-text")].map((one) => one.textContent), ["three", "five", "eight"]);
   assert.equal(more.hidden, true);
 });

@@ -71,6 +71,7 @@ class CardPresenter:
     Args:
         frame: returns the chat's frame as this card shows it.
         message: the request id of the message whose exchange the card shows; None for the whole chat.
+        typed: that message as it stands in the card's cell.
         runs_again: whether the card's owner handles ``run_again``, which needs the agent's code.
     """
 
@@ -81,11 +82,13 @@ class CardPresenter:
         frame: Callable[[], Frame] | None = None,
         message: str | None = None,
         *,
+        typed: str | None = None,
         runs_again: bool = False,
     ) -> None:
         self._runs_again = runs_again
         self._message = message
-        self._exchange = exchange_of(views.chat.chat, message)
+        self._typed = typed
+        self._exchange = exchange_of(views.chat.chat, message, typed)
         self._send = send
         self._chat = views.chat
         self._frame = frame or (lambda: views.chat.chat.frame)
@@ -101,7 +104,7 @@ class CardPresenter:
             self._chat.listen(id(self), self._send_all)
         else:
             await self._chat.ready()
-            self._exchange = exchange_of(self._chat.chat, self._message)
+            self._exchange = exchange_of(self._chat.chat, self._message, self._typed)
             snapshot = self._snapshot(request)
             self._chat.listen(id(self), self._update_exchange)
         self._send_all([snapshot])
@@ -115,7 +118,7 @@ class CardPresenter:
         streamed = [change for change in changes if change["type"] in ("draft", "drafts", "alive")]
         if len(streamed) < len(changes):
             old = self._exchange
-            self._exchange = exchange_of(self._chat.chat, self._message)
+            self._exchange = exchange_of(self._chat.chat, self._message, self._typed)
             updates = chat_display.changes(old.chat, self._exchange.chat)
             is_rebuilt = any(update["type"] == "snapshot" for update in updates)
             if is_rebuilt or old.is_current != self._exchange.is_current:
@@ -134,7 +137,7 @@ class CardPresenter:
             await self.open(request)
         elif message.get("type") == "earlier":
             before = str(message.get("before"))
-            chat = exchange_of(self._chat.chat, self._message).chat
+            chat = exchange_of(self._chat.chat, self._message, self._typed).chat
             self._send(await asyncio.to_thread(chat_display.earlier, chat, before, request))
         elif message.get("type") == "panel":
             self._send(await asyncio.to_thread(self._panel, str(message.get("position")), request))

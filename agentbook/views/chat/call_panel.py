@@ -10,6 +10,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from pydantic import JsonValue
 from pydantic_core import from_json, to_json
 
 from agentbook.base import codec
@@ -52,12 +53,34 @@ class Panel:
         self._saved: tuple[Call | None, list[Tab]] | None = None
 
     @cached_property
-    def inline(self) -> str:
-        """The tables and charts that the call returned or displayed, which the chat shows below its row."""
+    def _shown(self) -> list[JsonValue]:
+        """The call's result, followed by the values that it displayed."""
         if self.end is None or self.call.kind == "model":
+            return []
+        return [self.end.value, *self.end.shown]
+
+    @cached_property
+    def has_figures(self) -> bool:
+        return any(map(values.has_pictures, self._shown))
+
+    @cached_property
+    def figures(self) -> str:
+        """The pictures that the call returned or displayed, which stay below its row."""
+        return "".join(values.render_parts(value, SAVED, tables=False) for value in self._shown)
+
+    @cached_property
+    def tables(self) -> str:
+        """The tables that the call returned, and whatever else it displayed. They fold with its row."""
+        if not self._shown:
             return ""
-        displayed = "".join(values.render(value, SAVED) for value in self.end.shown)
-        return values.render_parts(self.end.value, SAVED) + displayed
+        returned, *displayed = self._shown
+        shown = values.render_parts(returned, SAVED, pictures=False)
+        for value in displayed:
+            if values.has_pictures(value):
+                shown += values.render_parts(value, SAVED, pictures=False)
+            else:
+                shown += values.render(value, SAVED)
+        return shown
 
     def saved(self) -> list[Tab]:
         """Return the shorter tabs of a static copy. They are cached, because a copy is rendered at every wait."""
@@ -82,7 +105,9 @@ class Panel:
             yield Tab("response", "Response", _outcome(end or start, limits))
             return
         if end is not None:
-            if limits is LIVE or end.error or not self.inline:  # a saved notebook stores each picture once
+            if (
+                limits is LIVE or end.error or not (self.figures or self.tables)
+            ):  # a saved notebook stores each picture once
                 yield Tab("result", "Result", _outcome(end, limits))
             yield from self._as_read(limits)
         if end is not None and end.printed:

@@ -21,7 +21,7 @@ The reply to ``compare`` has the ``comparison`` with the previous try or a fork'
 
 Every view also receives an initial snapshot without an id, and idempotent updates:
 
-- ``{type: "entry", entry}`` replaces or adds an entry.
+- ``{type: "entry", entry}`` replaces or adds an entry, at the place that its ``parent`` and ``after`` name.
 - ``head``, ``frame``, ``queue``, ``asks`` and ``box`` replace that part of the chat.
 - ``{type: "draft", draft, at}`` replaces a draft's HTML from the UTF-16 offset `at` onwards.
 - ``{type: "drafts", ids}`` lists the drafts that remain.
@@ -32,21 +32,23 @@ Messages to and from the other tabs have ``part: "timeline"`` or ``part: "graph"
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from html import escape
 from os.path import commonprefix
 
 from pydantic import JsonValue
 
 from agentbook.base.notices import printable
-from agentbook.history.calls import Call
 from agentbook.views import markdown, values, words
 from agentbook.views.card import Frame
 from agentbook.views.chat.call_panel import Panel
+from agentbook.views.chat.layout import Placed, arrange
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, InputStatus
 from agentbook.views.html import figure
-from agentbook.views.messages import Message, kept, to_json
+from agentbook.views.messages import Message, to_json
 from agentbook.views.run_head import Head
 from agentbook.views.state import line_html, line_text
 from agentbook.views.tries import TryFacts
@@ -55,6 +57,8 @@ from agentbook.views.words import plural
 
 _INLINE = 100
 _NOTHING = '<p class="ab-dim">No messages yet</p>'
+_INSIDE = '<div class="ab-inside">'
+_MESSAGES = ("person", "agent", "question", "handover")
 _UNSAFE = "After a crash, this call is not started again."
 
 _SAVED_PANELS = 30
@@ -67,9 +71,14 @@ SHOWN = 200
 """The number of entries in a snapshot, and in each page of earlier entries."""
 
 
-@dataclass(frozen=True, slots=True, repr=False)
+@dataclass(frozen=True, repr=False)
 class Chat:
-    """A run as a conversation. `rows` has the `entries`, and one for each model request."""
+    """A run as a conversation.
+
+    Attributes:
+        rows: the `entries`, and one for each model request.
+        finished_at: the sequence of the record that has ended the latest finished exchange; -1 if there is none.
+    """
 
     head: Head
     rows: tuple[Entry, ...]
@@ -78,6 +87,12 @@ class Chat:
     box: Box = field(default_factory=Box)
     frame: Frame = field(default_factory=Frame)
     tries: TryFacts | None = field(default=None, compare=False)
+    finished_at: int = field(default=-1, compare=False)
+
+    @cached_property
+    def layout(self) -> list[Placed]:
+        """The rows and their counted lines, from top to bottom."""
+        return arrange(self.rows, self.finished_at)
 
     @property
     def entries(self) -> tuple[Entry, ...]:
@@ -149,28 +164,63 @@ def _html_news(frame: Frame, *, is_saved: bool) -> str:
 
 
 def _html_conversation(chat: Chat) -> str:
-    entries = _saved_entries(chat)
+    saved = _saved_entries(chat)
+    entries = [placed.entry for placed in saved if placed.entry.kind != "stretch"]
     hidden = len(chat.rows) - len(entries)
     parts: list[str] = []
     if hidden:
         parts.append(f'<p class="ab-dim ab-earlier">… {hidden:,} earlier calls and messages omitted …</p>')
-    parts += _html_entries(entries, _saved_panels(entries))
+    parts.append(_nested(saved, _html_entries(saved, _saved_panels(entries))))
     parts += [_html_input(message) for message in chat.queue if message.unread]
     parts += [_html_ask(ask) for ask in chat.asks]
     effects = chat.frame.tries.effects_html() if chat.frame.tries else ""
     return f'<div class="ab-talk">{"".join(parts) or _NOTHING}</div>{effects}'
 
 
-def _saved_entries(chat: Chat) -> list[Entry]:
-    messages = [entry for entry in chat.rows[:-SHOWN] if entry.kind not in ("call", "model", "note")]
-    entries: list[Entry] = []
+def _saved_entries(chat: Chat) -> list[Placed]:
+    newest, hidden = _page(chat.layout, len(chat.layout))
+    earlier = chat.layout[:hidden]
+    messages = [placed for placed in earlier if placed.parent is None and placed.entry.kind in _MESSAGES]
+    saved: list[Placed] = []
     room = _TEXT_CHARACTERS
-    for entry in reversed([*messages[-SHOWN:], *chat.rows[-SHOWN:]]):
-        room -= len(_html_entry(entry))
+    for placed in reversed([*messages[-SHOWN:], *newest]):
+        room -= len(_html_entry(placed))
         if room < 0:
             break
-        entries.append(entry)
-    return entries[::-1]
+        saved.append(placed)
+    return saved[::-1]
+
+
+def _page(layout: Sequence[Placed], end: int) -> tuple[list[Placed], int]:
+    """Return about `SHOWN` entries before `end` and the rows that contain them, and the number of earlier entries."""
+    start = max(0, end - SHOWN)
+    if start == 0:
+        return list(layout[:end]), 0
+    above: list[Placed] = []
+    parent = layout[start].parent
+    for at in reversed(range(start)):
+        if parent is None:
+            break
+        placed = layout[at]
+        if placed.entry.id != parent:
+            continue
+        parent = placed.parent
+        if not above and (at == start - 1 or placed.entry.kind == "stretch"):
+            start = at  # a counted line has all the calls that it counts
+        else:
+            above.append(placed)
+    return [*reversed(above), *layout[start:end]], start
+
+
+def _nested(layout: Sequence[Placed], rendered: Sequence[str]) -> str:
+    """Join rendered entries, each inside its parent. An entry whose parent is omitted stands at the top."""
+    ids = {placed.entry.id for placed in layout}
+    inside: dict[str | None, list[str]] = defaultdict(list)
+    for placed, shown in zip(reversed(layout), reversed(rendered), strict=True):
+        children = "".join(reversed(inside.pop(placed.entry.id, [])))
+        parent = placed.parent if placed.parent in ids else None
+        inside[parent].append(shown.replace(_INSIDE, _INSIDE + children))
+    return "".join(reversed(inside[None]))
 
 
 def _saved_panels(entries: Sequence[Entry]) -> dict[str, str]:
@@ -190,51 +240,92 @@ def _saved_panels(entries: Sequence[Entry]) -> dict[str, str]:
     return panels
 
 
-def _html_entries(entries: Sequence[Entry], panels: Mapping[str, str]) -> list[str]:
-    """Render entries. If their tables and images exceed the limit, only the newest are included."""
+def _html_entries(layout: Sequence[Placed], panels: Mapping[str, str]) -> list[str]:
+    """Render entries without their children. If their tables and images exceed the limit, only the newest have them."""
     rendered: list[str] = []
     room = _PICTURE_CHARACTERS
-    for entry in reversed(entries):
-        inline = entry.panel.inline if entry.panel else entry.attachments or ""
-        room -= len(inline)
-        if inline and room < 0:
-            inline = _OMITTED
-        rendered.append(_html_entry(entry, inline, panels.get(entry.id, "")))
+    for placed in reversed(layout):
+        entry = placed.entry
+        pictures = entry.panel.figures if entry.panel else entry.attachments or ""
+        tables = entry.panel.tables if entry.panel else ""
+        room -= len(pictures) + len(tables)
+        if (pictures or tables) and room < 0:
+            pictures, tables = "", _OMITTED
+        rendered.append(_html_entry(placed, pictures, tables, panels.get(entry.id, "")))
     return rendered[::-1]
 
 
-def _html_entry(entry: Entry, inline: str = "", panel: str = "") -> str:
+def _html_entry(placed: Placed, pictures: str = "", tables: str = "", panel: str = "") -> str:
+    entry = placed.entry
     if entry.asked:
         return ""
     kind = f"ab-entry ab-{entry.kind}"
     if entry.past:
         kind += " ab-past"
+    if entry.kind == "stretch":
+        return f'<div class="{kind}">{_html_counted_line(entry)}</div>'
     if entry.panel:
-        summary = f'<summary class="ab-called-row">{_called(entry, entry.panel.call)}</summary>'
-        row = f'<details class="ab-opens">{summary}{panel or "".join(_details(entry))}</details>'
-        if entry.remark:
-            row += f'<div class="ab-remark">{escape(entry.remark)}</div>'
-        inline = _html_listings(entry) + inline
-        if inline:
-            row += f'<div class="ab-inline">{inline}</div>'
-        if entry.changed:
-            row += line_html(entry.changed)
-        return f'<div class="{kind}">{row}</div>'
+        if placed.is_folded:
+            kind += " ab-hides-calls"
+        return f'<div class="{kind}">{_html_call(placed, pictures, tables, panel)}</div>'
     if entry.kind in ("note", "handover"):
         return f'<div class="{kind} ab-{entry.tone}">{escape(entry.text)}</div>'
     text = _html_message(entry)
     if entry.note:
         kind += " ab-steer"
         text += f'<div class="ab-delivery">{escape(entry.note)}</div>'
-    return f'<div class="{kind}">{_speaker(entry.who, _by(entry))}{text}{inline}</div>'
+    return f'<div class="{kind}">{_speaker(entry.who, _by(entry))}{text}{tables}{pictures}</div>'
 
 
-def _html_listings(entry: Entry) -> str:
+def _html_counted_line(line: Entry) -> str:
+    row = (
+        f'<span class="ab-tally">{escape(line.text)}</span> '
+        f'<span class="ab-called"><bdi>{escape(line.where)} · {escape(line.who)}</bdi></span> '
+        f'<span class="ab-how ab-{line.tone}">{escape(line.note)}</span>'
+    )
+    return f'<details class="ab-counted"><summary class="ab-called-row">{row}</summary>{_INSIDE}</div></details>'
+
+
+def _html_call(placed: Placed, pictures: str, tables: str, panel: str) -> str:
+    """Render a call as a line that opens. Until its exchange has finished, a tool's work also stands below it."""
+    entry = placed.entry
+    lead = _html_lead(entry)
+    outcome = _html_output(entry) + tables
+    if entry.changed:
+        outcome += line_html(entry.changed)
+    is_in_progress = not placed.is_finished and entry.kind == "call"
+
+    opened = _wrapped("ab-lead", lead)
+    below = pictures
+    if is_in_progress:
+        below = lead + outcome + pictures
+    else:
+        opened += _wrapped("ab-outcome", outcome)
+    opened += panel or "".join(_details(entry))
+    shown = f'<details class="ab-opens"><summary class="ab-called-row">{_called(placed)}</summary>{opened}</details>'
+    shown += _wrapped("ab-remark", escape(entry.remark or ""))
+    shown += _wrapped("ab-inline", below)
+    if placed.inside:
+        shown += f"{_INSIDE}</div>"
+    return shown
+
+
+def _wrapped(kind: str, html: str) -> str:
+    return f'<div class="{kind}">{html}</div>' if html else ""
+
+
+def _html_lead(entry: Entry) -> str:
+    """Render what a call was given, or what it thought."""
     shown = ""
     for label, text in entry.listings:
         if label:
             shown += values.note(label)
         shown += f'<pre class="ab-listing" tabindex="0">{escape(text)}</pre>'
+    return shown
+
+
+def _html_output(entry: Entry) -> str:
+    shown = ""
     if entry.output:
         shown += f'<pre class="ab-output" tabindex="0">{escape(entry.output)}</pre>'
     if entry.listings and entry.error:
@@ -270,18 +361,14 @@ def _by(entry: Entry) -> str | None:
     return None
 
 
-def _label(call: Call) -> str:
-    """Return the start of a row. The position of a step is its name, which follows, so a step shows its order."""
-    if call.kind in ("model", "tool"):
-        return visible(call.position)
-    return f"#{call.order}"
-
-
-def _called(entry: Entry, call: Call) -> str:
-    called = f"<bdi>{escape(entry.call or '')}</bdi>"
+def _called(placed: Placed) -> str:
+    entry = placed.entry
+    called = f'<bdi class="ab-gist">{escape(entry.call or "")}</bdi>'
     if entry.declared == "unsafe":
         called += f' <span class="ab-unsafe" title="{_UNSAFE}">unsafe</span>'
-    row = f'<bdi class="ab-position">{escape(_label(call))}</bdi> <span class="ab-called">{called}</span>'
+    if placed.is_folded:
+        called += f' <span class="ab-tally">{plural(placed.inside, "call")}</span>'
+    row = f'<bdi class="ab-position">{escape(entry.label)}</bdi> <span class="ab-called">{called}</span>'
 
     how = entry.note or ""
     if entry.past:
@@ -290,8 +377,11 @@ def _called(entry: Entry, call: Call) -> str:
         row += '<span class="ab-spoken"> · </span>'
     meaning = words.ORIGINS[entry.origin or "ran"].meaning
     row += f'<span class="ab-how ab-{entry.tone}" title="{escape(meaning)}">{escape(how)}</span>'
-    if entry.error and not entry.listings:
-        row += f' <span class="ab-raised">{escape(entry.error)}</span>'
+    error = entry.error
+    if error and entry.listings:  # the whole traceback follows the code
+        error = error.rpartition("\n")[2] if placed.is_finished else None
+    if error:
+        row += f' <span class="ab-raised">{escape(error)}</span>'
     return row
 
 
@@ -348,8 +438,7 @@ def _text_entry(entry: Entry) -> Iterator[str]:
     past = f" · {words.FROM_FAILED_ATTEMPT}" if entry.past else ""
     match entry.kind:
         case "call":
-            label = _label(entry.panel.call) if entry.panel else ""
-            title = f"  {label} {entry.who}"
+            title = f"  {entry.label} {entry.who}"
             if entry.declared:
                 title += f" {entry.declared}"
             yield words.joined(title, entry.note) + past
@@ -396,29 +485,32 @@ def _one_line(text: str) -> str:
 
 def snapshot(chat: Chat, drafts: Sequence[Draft], request: str | None = None) -> Message:
     """Return a snapshot with the newest entries, for the view that sent `request` or for all views."""
-    newest: Message = {**replace(chat, rows=()).to_json(), "entries": _sent(chat.rows[-SHOWN:])}
+    page, hidden = _page(chat.layout, len(chat.layout))
+    newest: Message = {**replace(chat, rows=()).to_json(), "entries": _sent(page)}
     asked: Message = {} if request is None else {"id": request}
     return {
         "type": "snapshot",
         **asked,
         "chat": newest,
-        "hidden": max(0, len(chat.rows) - SHOWN),
+        "hidden": hidden,
         "drafts": [to_json(draft) for draft in drafts],
     }
 
 
-def _sent(entries: Sequence[Entry]) -> list[JsonValue]:
-    return [
-        {"id": entry.id, "seq": entry.seq, "kind": entry.kind, "position": entry.position, "html": shown}
-        for entry, shown in zip(entries, _html_entries(entries, {}), strict=True)
-    ]
+def _sent(layout: Sequence[Placed]) -> list[JsonValue]:
+    sent: list[JsonValue] = []
+    for placed, shown in zip(layout, _html_entries(layout, {}), strict=True):
+        entry = placed.entry
+        place = {"id": entry.id, "parent": placed.parent, "after": placed.after}
+        opens = entry.request is not None and not entry.note
+        sent.append({**place, "kind": entry.kind, "position": entry.position, "opens": opens, "html": shown})
+    return sent
 
 
 def earlier(chat: Chat, before: str, request: str) -> Message:
-    ids = [entry.id for entry in chat.rows]
-    end = ids.index(before) if before in ids else 0
-    hidden = max(0, end - SHOWN)
-    return {"type": "earlier", "id": request, "entries": _sent(chat.rows[hidden:end]), "hidden": hidden}
+    ids = [placed.entry.id for placed in chat.layout]
+    page, hidden = _page(chat.layout, ids.index(before) if before in ids else 0)
+    return {"type": "earlier", "id": request, "entries": _sent(page), "hidden": hidden}
 
 
 def panel(opened: Panel, request: str) -> Message:
@@ -435,10 +527,9 @@ def done(request: str) -> Message:
 
 def changes(old: Chat, new: Chat, drafts: Sequence[Draft] = ()) -> list[Message]:
     """Return the update messages that turn `old` into `new`."""
-    same = kept(old.rows, new.rows)
-    known = {entry.id: entry for entry in old.rows[same:]}
-    changed = [entry for entry in new.rows[same:] if known.get(entry.id) != entry]
-    removed = known.keys() - {entry.id for entry in new.rows[same:]}  # by a new try of a block
+    known = {placed.entry.id: placed for placed in old.layout}
+    changed = [placed for placed in new.layout if known.pop(placed.entry.id, None) != placed]
+    removed = known.keys()  # by a new try of a block
     if removed or len(changed) > SHOWN:  # a takeover changes the origin of every step of a workflow
         return [snapshot(new, drafts)]
     found: list[Message] = [{"type": "entry", "entry": entry} for entry in _sent(changed)]

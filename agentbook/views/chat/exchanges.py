@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from agentbook.base import ids
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.views import words
+from agentbook.views.card import Frame
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.types import Ask, Box, Entry
 from agentbook.views.tables import approval
@@ -25,12 +26,36 @@ class Exchange:
     is_current: bool
 
 
-def exchange_of(chat: Chat, message: str | None) -> Exchange:
-    """Return the exchange of the message with this request id. For None, return the whole chat."""
+def exchange_of(chat: Chat, message: str | None, typed: str | None = None) -> Exchange:
+    """Return the exchange of the message with this request id. For None, return the whole chat.
+
+    Args:
+        typed: the message as it stands in the card's cell. The card does not repeat it.
+    """
     if message is None:
         return Exchange(chat, is_current=True)
     exchange = _exchange_of(chat, message)
-    return replace(exchange, chat=_with_note(exchange.chat, message))
+    return replace(exchange, chat=_with_note(_without_message(exchange.chat, typed), message))
+
+
+def _without_message(chat: Chat, typed: str | None) -> Chat:
+    """Hide the first message if it equals the cell's. One with inserted variables, or of a fork, says something new."""
+    if typed is None or not chat.rows:
+        return chat
+    first, *rest = chat.rows
+    if first.kind != "person" or first.note or first.attachments or first.text.split() != typed.split():
+        return chat
+    return replace(chat, rows=(replace(first, asked=True), *rest))
+
+
+def frame_below_cell(chat: Chat, typed: str | None) -> Frame:
+    """Return the frame of a notebook's card. If its title only repeats the question, it names the agent instead."""
+    frame = chat.frame
+    title = frame.title.removesuffix("…")
+    questions = [typed or "", *(entry.text for entry in chat.rows[:1] if entry.kind == "person")]
+    if frame.agent and any(" ".join(question.split()).startswith(title) for question in questions):
+        return replace(frame, title=frame.agent, agent="")
+    return frame
 
 
 def as_try(chat: Chat, facts: TryFacts | None) -> Chat:
@@ -122,6 +147,9 @@ def _inactive(chat: Chat, state: str, tone: words.Tone, summary: str = "") -> Ex
         summary=summary,
         stop=False,
         cancel=False,
+        is_finished=True,
     )
     head = replace(chat.head, headline=state)
-    return Exchange(replace(chat, head=head, frame=frame, asks=(), box=Box()), is_current=False)
+    finished_at = max((entry.seq for entry in chat.rows), default=-1)
+    inactive = replace(chat, head=head, frame=frame, asks=(), box=Box(), finished_at=finished_at)
+    return Exchange(inactive, is_current=False)

@@ -57,6 +57,7 @@ from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.values import written
 
 _DETAILS = 4_000
+_EVERYTHING = 1 << 64  # above every sequence
 _ROWS = ("model", "tool", "step", "sleep")
 
 SIGNS = {
@@ -106,7 +107,25 @@ def chat_of(
             news = f"It is a {words.fork(facts.fork.of, facts.fork.at)}.{_copied_calls(history)}"
         frame = replace(frame, lead="This is an experiment.", news=news, original=facts.fork.of)
     entries = _asked_once(_failed_once(entries, asks), asks)
-    return Chat(timeline.head, entries, tuple(inputs), tuple(asks), _box(facts, asks), frame)
+    finished_at = _finished_at(timeline)
+    is_finished = not asks and frame.tone != "busy" and (not entries or entries[-1].seq <= finished_at)
+    frame = replace(frame, is_finished=is_finished)
+    return Chat(timeline.head, entries, tuple(inputs), tuple(asks), _box(facts, asks), frame, finished_at=finished_at)
+
+
+def _finished_at(timeline: Timeline) -> int:
+    """Return the sequence up to which the run's exchanges have finished."""
+    if timeline.head.status in TERMINAL:
+        return _EVERYTHING
+    for event in reversed(timeline.history.events):
+        match event.record:
+            case Commit(action="complete") | Stopped() | Pause(reason="left"):
+                return event.seq
+            case Commit(wait=wait) if wait and wait.modes:
+                return event.seq
+            case _:
+                pass
+    return -1
 
 
 def _copied_calls(history: History) -> str:
@@ -173,7 +192,7 @@ def _box(facts: RunFacts, asks: Sequence[Ask]) -> Box:
     status = facts.status
     if status is None or not facts.listens or facts.replaced:
         return Box()
-    if status not in TERMINAL and any(ask.kind in ("question", "approval", "halt") for ask in asks):
+    if status not in TERMINAL and asks:
         return Box("steer", words.BOX_HALTED, second=True, only_if_typed=True)
     if facts.finished and facts.conversation:
         return Box("follow_up", "Ask something else…")

@@ -11,8 +11,9 @@ from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.forms import FormField, Pieces
 from agentbook.views.state import Phrase
 from agentbook.views.tables import approval
+from agentbook.views.untrusted_text import visible
 
-EntryKind = Literal["person", "agent", "call", "model", "question", "note", "handover"]
+EntryKind = Literal["person", "agent", "call", "model", "question", "note", "handover", "stretch"]
 EntryTone = Literal["ok", "replayed", "again", "bad", "quiet", "running"]
 AskKind = Literal[
     "halt", "question", "approval", "budget", "limit", "error", "mismatch", "rerun", "unreadable", "suspended"
@@ -28,7 +29,7 @@ class Entry:
 
     Attributes:
         id: a stable id. An updated entry replaces the one with the same id.
-        seq: the entry's record, which determines the order; 0 for the run's input.
+        seq: the sequence of the entry's record; 0 for the run's input.
         who: the speaker, or the name of the call.
         where: the turn, and how the entry arrived.
         note: a call's origin or duration in words, or when a steer was read.
@@ -41,7 +42,7 @@ class Entry:
         past: whether the entry belongs to a failed attempt, which the model does not see in later attempts.
         call: a call's name, arguments and result on one line.
         error: a call's error, with the line of user code that raised it.
-        asked: whether an `Ask` or a later entry already shows the same text.
+        asked: whether an `Ask`, a later entry or the card's cell already shows the same text.
         attachments: the HTML of the tables and images in a message or an answer.
         remark: a sentence below a call's row.
         listings: the name and the text of each argument that is code or has several lines. A sole argument has no name.
@@ -77,6 +78,16 @@ class Entry:
     request: str | None = None
     parent: str | None = None
     panel: Panel | None = field(default=None, compare=False, repr=False)
+
+    @property
+    def label(self) -> str:
+        """The start of a call's row. The position of a step is its name, which follows, so a step shows its order."""
+        if self.panel is None:
+            return ""
+        call = self.panel.call
+        if call.kind in ("model", "tool"):
+            return visible(call.position)
+        return f"#{call.order}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +161,7 @@ class Box:
     Attributes:
         mode: how Enter sends the message; None if there is no box.
         second: whether another action takes priority, so that the send button is not highlighted.
-        only_if_typed: whether to hide the box while it is empty, because a question has its own controls.
+        only_if_typed: whether the empty box is hidden until the user asks for more than a request's own actions.
     """
 
     mode: Mode | None = None

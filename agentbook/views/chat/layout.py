@@ -1,0 +1,170 @@
+"""Arranges the entries of a chat, so that finished work takes little room and the answer is in sight.
+
+Work in progress is shown in full. Once its exchange has finished, a call is one line, and a long stretch of routine
+calls is one counted line. A call that was replayed, has failed, is unsafe or has drawn a figure is never hidden.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+from agentbook.views import words
+from agentbook.views.chat.types import Entry
+
+_MANY = 7
+_MOST = 100
+"""The smallest number of calls, and the largest number of entries, in a counted line."""
+
+_REMARK = 300
+"""A text between two calls folds with them if it has at most this many characters. A longer one may be the answer."""
+
+_NAMED = 3
+_COPIED = ("from an earlier try", "from the original")
+
+
+class Placed(NamedTuple):
+    """An entry, and where it is shown.
+
+    Attributes:
+        parent: the id of the sub-agent's row or the counted line that contains it.
+        after: the id of the previous entry with that parent.
+        is_finished: whether its exchange has finished.
+        inside: the number of calls that are nested directly in it.
+        is_folded: whether those calls are hidden until the user opens it.
+    """
+
+    entry: Entry
+    parent: str | None = None
+    after: str | None = None
+    is_finished: bool = False
+    inside: int = 0
+    is_folded: bool = False
+
+
+def arrange(entries: Sequence[Entry], finished_at: int) -> list[Placed]:
+    """Place entries from top to bottom, each after its parent.
+
+    Args:
+        finished_at: the sequence of the record that has ended the latest finished exchange.
+    """
+    return list(_Layout(entries, finished_at).placed())
+
+
+class _Layout:
+    def __init__(self, entries: Sequence[Entry], finished_at: int) -> None:
+        self._finished_at = finished_at
+        self._children: dict[str | None, list[Entry]] = defaultdict(list)
+        earlier = set[str]()
+        for entry in entries:
+            parent = entry.parent if entry.parent in earlier else None
+            self._children[parent].append(entry)
+            earlier.add(entry.id)
+
+    def placed(self, parent: str | None = None) -> Iterator[Placed]:
+        after = None
+        for stretch in self._stretches(self._children[parent]):
+            calls = [entry for entry in stretch if _is_call(entry)]
+            if len(calls) < _MANY:
+                yield from self._each(stretch, parent, after)
+                after = stretch[-1].id
+                continue
+            line = _counted_line(calls)
+            yield Placed(line, parent, after, is_finished=True, inside=len(calls), is_folded=True)
+            yield from self._each(stretch, line.id, None)
+            after = line.id
+
+    def _each(self, entries: Sequence[Entry], parent: str | None, after: str | None) -> Iterator[Placed]:
+        for entry in entries:
+            is_finished = self._is_finished(entry)
+            children = self._children.get(entry.id)
+            if children:
+                is_folded = not _is_open(entry) and self._has_only_routine(entry)
+                yield Placed(entry, parent, after, is_finished, sum(map(_is_call, children)), is_folded)
+                yield from self.placed(entry.id)
+            else:
+                yield Placed(entry, parent, after, is_finished)
+            after = entry.id
+
+    def _is_finished(self, entry: Entry) -> bool:
+        return entry.seq <= self._finished_at
+
+    def _stretches(self, entries: Sequence[Entry]) -> Iterator[Sequence[Entry]]:
+        """Split siblings into stretches that may fold, and single entries."""
+        for origin, group in groupby(self._with_origins(entries), key=lambda pair: pair[0]):
+            stretch = [entry for _, entry in group]
+            size = 1 if origin is None else _MOST
+            for start in range(0, len(stretch), size):
+                yield stretch[start : start + size]
+
+    def _with_origins(self, entries: Sequence[Entry]) -> list[tuple[str | None, Entry]]:
+        """Pair each entry with the origin of the stretch that it may join, or with None if it stays in sight."""
+        pairs: list[tuple[str | None, Entry]] = []
+        origin = None
+        precedes_answer = False
+        for entry in reversed(entries):
+            joins_next_call = entry.asked or (precedes_answer and _is_remark(entry))
+            if not self._is_finished(entry):
+                origin = None
+            elif _is_call(entry):
+                origin = _shared_origin(entry) if self._is_routine(entry) else None
+            elif not joins_next_call:
+                origin = None
+            if entry.kind in ("agent", "person"):
+                precedes_answer = entry.kind == "agent"
+            pairs.append((origin, entry))
+        return pairs[::-1]
+
+    def _is_routine(self, entry: Entry) -> bool:
+        if not _is_call(entry) or entry.panel is None:
+            return False
+        if entry.declared == "unsafe" or entry.past or entry.remark or entry.origin not in ("ran", *_COPIED):
+            return False
+        if entry.panel.call.status != "completed" or entry.panel.has_figures:
+            return False
+        return self._has_only_routine(entry)
+
+    def _has_only_routine(self, entry: Entry) -> bool:
+        return all(child.asked or self._is_routine(child) for child in self._children.get(entry.id, ()))
+
+
+def _is_call(entry: Entry) -> bool:
+    return entry.kind in ("call", "model") and not entry.asked
+
+
+def _is_open(entry: Entry) -> bool:
+    return entry.panel is not None and entry.panel.call.status == "open"
+
+
+def _is_remark(entry: Entry) -> bool:
+    return entry.kind == "agent" and len(entry.text) <= _REMARK and not entry.attachments
+
+
+def _shared_origin(entry: Entry) -> str:
+    """Return the origin that a counted line states for all its calls. That of calls that simply ran is empty."""
+    if entry.origin not in _COPIED or entry.panel is None:
+        return ""
+    if entry.origin == "from the original":
+        return f"{words.ORIGINS[entry.origin].sign} {entry.origin}"
+    return words.origin(entry.panel.call, entry.origin)
+
+
+def _counted_line(calls: Sequence[Entry]) -> Entry:
+    first = calls[0]
+    counts = Counter("model" if entry.kind == "model" else entry.who for entry in calls)
+    names = [name if count == 1 else f"{name} ×{count}" for name, count in counts.most_common(_NAMED)]
+    if len(counts) > _NAMED:
+        names.append("…")
+    origin = _shared_origin(first)
+    return Entry(
+        id=f"{first.id}.stretch",
+        seq=first.seq,
+        kind="stretch",
+        who=", ".join(names),
+        where=f"{first.label} to {calls[-1].label}",
+        text=words.plural(len(calls), "call"),
+        tone="replayed" if origin else "quiet",
+        note=origin,
+    )

@@ -1,0 +1,157 @@
+"""Finished work takes single lines, and routine calls a counted one. What teaches replay stays in sight."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+import pandas as pd
+import pytest
+from bs4 import BeautifulSoup
+from support.views_stories import Story
+
+from agentbook import Image
+from agentbook.base import codec
+from agentbook.base.ids import OPENING
+from agentbook.durable.journal.records import Wait
+from agentbook.views.chat import display
+from agentbook.views.chat.exchanges import exchange_of, frame_below_cell
+from agentbook.views.chat.transcript import build
+from agentbook.views.run_facts import RunFacts
+
+QUESTION = "Which month is the wettest?"
+FACTS = RunFacts(agent="analyst", input=QUESTION, title=QUESTION)
+PICTURE = codec.encode(Image(url="data:image/png;base64,iVBORw0KGgo="))
+TABLE = codec.encode(pd.DataFrame({"month": ["November"], "mm": [160.6]}))
+CODE = {"code": "monthly = rain.mean()\nprint(monthly)"}
+
+
+def turn(story, iteration, text=None):
+    story.turn(iteration).claim("kernel 1", f"{iteration:04x}")
+    story.model(0, response={"text": text, "tool_calls": []})
+
+
+def worked(turns, odd=lambda story: story.tool(1, "query"), remark=None):
+    """A tool call in each turn. That of the fifth turn is `odd`."""
+    story = Story()
+    for iteration in range(turns):
+        turn(story, iteration, remark)
+        if iteration == 4:
+            odd(story)
+        else:
+            story.tool(1, "query")
+        story.commit()
+    return story
+
+
+def answered(story, text="November."):
+    turn(story, story.iteration + 1, text)
+    story.commit(wait=Wait(modes=["follow_up"]))
+    return story
+
+
+def page_of(chat):
+    return BeautifulSoup(display.render_html(chat), "html.parser")
+
+
+def in_sight(chat):
+    """The lines that a reader sees without a click."""
+    page = page_of(chat)
+    for hidden in page.select("details > :not(summary), .ab-spoken, .ab-hides-calls > .ab-inside"):
+        hidden.extract()
+    for picture in page.select("img"):
+        picture.replace_with("(figure)")
+    lines = (" ".join(entry.get_text(" ").split()) for entry in page.select(".ab-entry"))
+    return [re.sub(r" \d+ ms$", "", line) for line in lines]
+
+
+def test_routine_calls_fold_into_a_counted_line_once_the_answer_is_there():
+    story = worked(8, remark="Let me look.")
+    assert len(in_sight(build(story.records, FACTS))) == 25
+
+    chat = build(answered(story).records, FACTS)
+
+    assert in_sight(chat) == [QUESTION, "17 calls 1.0 to 9.0 · model ×9, query ×8", "November."]
+    assert [label.text for label in page_of(chat).select(".ab-counted .ab-position")][-3:] == ["8.0", "8.1", "9.0"]
+
+
+def crashed(story):
+    story.tool(1, "query")
+    story.claim("kernel 2", "beef")
+
+
+@pytest.mark.parametrize(
+    ("odd", "line"),
+    [
+        (lambda story: story.tool(1, "pay", "unsafe"), '5.1 pay() → "ok" unsafe'),
+        (lambda story: story.error(story.intent(1, "query"), "Boom", "no"), "5.1 query() ✗ failed Boom: no"),
+        (lambda story: story.result(story.intent(1, "plot"), PICTURE), "(figure)"),
+        (crashed, '5.1 query() → "ok" ↺ from the journal'),
+    ],
+    ids=["unsafe", "failed", "figure", "replayed"],
+)
+def test_a_notable_call_stays_in_sight_between_counted_lines(odd, line):
+    lines = in_sight(build(answered(worked(10, odd)).records, FACTS))
+
+    assert any(shown.endswith(line) for shown in lines[2:-2]), lines
+    assert " calls 1.0 to " in lines[1]
+    assert " to 11.0 " in lines[-2]
+
+
+@pytest.mark.parametrize(("remark", "answer"), [("A finding. " * 40, "Saved."), ("It is November.", None)])
+def test_a_text_that_may_be_the_answer_is_never_folded(remark, answer):
+    story = worked(8)
+    turn(story, 8, remark)
+    story.tool(1, "save")
+    story.commit()
+
+    assert remark.strip() in in_sight(build(answered(story, answer).records, FACTS))
+
+
+def test_code_and_tables_fold_when_their_exchange_has_finished_and_figures_stay():
+    def analyze(story):
+        story.result(story.intent(1, "python", value=CODE), [TABLE, PICTURE])
+        story.commit()
+
+    story = Story()
+    turn(story, 0)
+    analyze(story)
+    assert re.search(r"print ?\( ?monthly ?\).*160\.6.*\(figure\)", in_sight(build(story.records, FACTS))[2])
+
+    answered(story)
+    story.turn(2).claim("kernel 1", "cafe")
+    story.placed(0, "follow_up", "And the driest?")
+    analyze(story)
+    chat = build(story.records, FACTS)
+
+    finished, in_progress = (line for line in in_sight(chat) if "python" in line)
+    assert ("160.6" in finished, "print" in finished, "(figure)" in finished) == (False, False, True)
+    assert "160.6" in in_progress
+    assert re.search(r"(?s)print\(monthly\).*160\.6", page_of(chat).select_one(".ab-call > details").get_text())
+
+
+def test_the_pages_of_a_long_chat_have_every_row_once_and_whole_counted_lines():
+    chat = build(answered(worked(260)).records, FACTS)
+    reply = display.snapshot(chat, ())
+    pages = [reply["chat"]["entries"]]
+    while reply["hidden"]:
+        reply = display.earlier(chat, pages[0][0]["id"], "request")
+        pages.insert(0, reply["entries"])
+
+    assert len(pages) == 3
+    assert all(page[0]["parent"] is None for page in pages)
+    sent = [entry["id"] for page in pages for entry in page if entry["kind"] != "stretch"]
+    assert sent == [row.id for row in chat.rows]
+
+
+def test_a_card_repeats_neither_the_message_of_its_cell_nor_its_own_first_message():
+    chat = build(answered(worked(1)).records, FACTS)
+
+    def shown(typed):
+        exchange = exchange_of(chat, OPENING, typed).chat
+        return frame_below_cell(exchange, typed).title, QUESTION in in_sight(exchange)
+
+    assert shown(f"{QUESTION}\n") == ("analyst", False)
+    assert shown("Which month is the {extreme}?") == ("analyst", True)
+    titled = replace(chat, frame=replace(chat.frame, title="Rain study"))
+    assert frame_below_cell(titled, QUESTION).title == "Rain study"
