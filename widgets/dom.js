@@ -23,7 +23,7 @@ export const bdi = (text) => make("bdi", {}, text);
 
 const INERT_TAGS = new Set(
   `a b bdi blockquote br code del details div em hr i img ins li mark ol p pre s small span strong summary table tbody
-  td th thead tr ul annotation math mfrac mi mn mo mover mroot mrow msqrt msub msubsup msup mtable mtd mtext mtr
+  td th thead tr ul wbr annotation math mfrac mi mn mo mover mroot mrow msqrt msub msubsup msup mtable mtd mtext mtr
   munder munderover semantics button rect svg`.split(/\s+/),
 );
 const INERT_CLASS = /^(ab|agentbook)-[\w-]+$/; // another class, such as mathjax_process, could mean something to the page

@@ -74,16 +74,17 @@ class Request(ModelRequest):
         return "\n".join(lines)
 
     def _repr_html_(self) -> str:
-        style = "text-align:left;vertical-align:top;white-space:pre-wrap;overflow-wrap:anywhere"
+        style = "text-align:left;vertical-align:top;white-space:pre-wrap;overflow-wrap:break-word"
         rows: list[str] = []
         for label, text in self.sections():
             shown = escape(printable(text))
             if len(text) > _BRIEF:
                 summary = f"{escape(printable(text[:100]))}… ({len(text):,} characters)"
                 shown = f"<details><summary>{summary}</summary>{shown}</details>"
-            heading = f'<th scope="row" style="{style};min-width:7em">{escape(printable(label))}</th>'
-            rows.append(f'<tr>{heading}<td style="{style}">{shown}</td></tr>')
-        table = f'<table aria-label="Model request" style="table-layout:auto">{"".join(rows)}</table>'
+            heading = f'<th scope="row" style="{style};flex:none;width:16em">{escape(printable(label))}</th>'
+            cell = f'<td style="{style};flex:1 1 22em;contain:inline-size">{shown}</td>'
+            rows.append(f'<tr style="display:flex;flex-wrap:wrap">{heading}{cell}</tr>')
+        table = f'<table aria-label="Model request" style="table-layout:auto;width:100%">{"".join(rows)}</table>'
         # Like `guarded` in the views. Every text is already `printable`, so it has no direction override.
         return f'<div class="{" ".join(NO_TYPESETTING)}">{table}</div>'
 

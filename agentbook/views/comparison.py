@@ -14,7 +14,7 @@ from html import escape
 from itertools import groupby, starmap
 
 from agentbook.views import markdown
-from agentbook.views.html import figure
+from agentbook.views.html import breakable, figure
 from agentbook.views.untrusted_text import prose, visible
 from agentbook.views.words import NOT_CALLS, plural
 
@@ -203,8 +203,8 @@ def in_text(text: str, change: str) -> str:
 
 def in_html(text: str, change: str) -> str:
     if not change:
-        return escape(text)
-    return f"<{change}>{escape(text)}</{change}>"
+        return breakable(text)
+    return f"<{change}>{breakable(text)}</{change}>"
 
 
 def marks(pair: Pair, *, removed: bool = True, added: bool = True) -> Iterator[tuple[str, str]]:

@@ -21,6 +21,19 @@ from agentbook.views.widget_sources import module
 SCOPE = "agentbook-run"
 
 _CLASS = re.compile(r"\bab-[\w-]+")
+_LONG_TOKEN = re.compile(r"\S{25,}")
+_BETWEEN_WORDS = re.compile(r"(?<=[(=/])|(?<=[.,:])(?=[^\W\d])")
+
+
+def breakable(text: str) -> str:
+    """Escape text, and let a line end between the words of a long token, such as ``refund_order(customer_id=42)``."""
+    parts: list[str] = []
+    start = 0
+    for token in _LONG_TOKEN.finditer(text):
+        for gap in _BETWEEN_WORDS.finditer(text, token.start() + 1, token.end()):
+            parts.append(text[start : gap.start()])
+            start = gap.start()
+    return "<wbr>".join(map(escape, [*parts, text[start:]]))
 
 
 def guarded(shown: str, *classes: str, attributes: str = "") -> str:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator
 from functools import lru_cache
 from html import escape, unescape
+from itertools import pairwise
 from xml.etree.ElementTree import Element
 
 from markdown_it import MarkdownIt
@@ -104,6 +105,7 @@ def render(text: str) -> str:
     tokens = [token for token in _parser.parse(text) if token.type != "fence" or token.content.strip()]
     for token in tokens:
         _fit(token)
+    _keep_dates_whole(tokens)
     html: str = _parser.renderer.render(tokens, _parser.options, {})
     html = html.replace("<table>", f"{_WIDE}<table>").replace("</table>", "</table></div>")
     # A character entity may have encoded a direction mark.
@@ -139,6 +141,13 @@ def _fit(token: Token) -> None:
     elif "style" in token.attrs:
         style = token.attrs.pop("style")
         token.attrs["class"] = f"ab-md-{str(style).removeprefix('text-align:')}"
+
+
+def _keep_dates_whole(tokens: list[Token]) -> None:
+    """Keep a cell such as ``2015-11-14`` on one line. A browser would break it at its hyphens to narrow the column."""
+    for cell, inline in pairwise(tokens):
+        if cell.type == "td_open" and "-" in inline.content and " " not in inline.content:
+            cell.attrJoin("class", "ab-md-whole")
 
 
 def _is_json(text: str) -> bool:

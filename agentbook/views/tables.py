@@ -10,7 +10,7 @@ from itertools import groupby
 from agentbook.base.mixed_scripts import mixed_words
 from agentbook.base.notices import printable
 from agentbook.durable.journal.approval_requests import MIXED_SCRIPTS, code_in, escape_invisible, is_visible
-from agentbook.views.html import figure
+from agentbook.views.html import breakable, figure
 
 _FOLDED = 400
 """A row of an approval request is collapsed if it has more characters than this."""
@@ -46,7 +46,7 @@ def table(columns: Sequence[str], rows: Rows, *, numbers: bool = False) -> str:
         if not text:
             return "<td></td>"
         title = "" if text.startswith(f"{column} ") else f' title="{escape(column)}"'  # not "turn turn 1"
-        return f"<td{kind}{title}><bdi>{escape(text)}</bdi></td>"
+        return f"<td{kind}{title}><bdi>{breakable(text)}</bdi></td>"
 
     head = "".join(f'<th scope="col"{kind}>{escape(column)}</th>' for column in columns)
     body = "".join(f"<tr>{''.join(map(cell, columns, row))}</tr>" for row in rows)
@@ -59,7 +59,7 @@ def framed(label: str, headline: str, tables: str, alarm: str = "") -> str:
         head += f'<span class="ab-state ab-tone-you">● {escape(alarm)}</span>'
     shown = f'<div class="ab-head">{head}</div>'
     if tables:
-        shown += f'<div class="ab-turn ab-table">{tables}</div>'
+        shown += f'<div class="ab-turn ab-table" tabindex="0">{tables}</div>'
     return figure(label, shown, "lists")
 
 

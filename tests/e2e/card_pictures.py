@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 from support.jupyter_lab import ROOT
+from support.page_layout import broken_words, out_of_reach
 
 pytestmark = [pytest.mark.timeout(900)]
 
@@ -105,24 +106,6 @@ STATES = {
 CRASHES = {"unknown": "%crash inside_tool:refund", "recovered": "%crash inside_tool:write_receipt"}
 TABS = {"Chat": ".ab-entries", "Timeline": ".ab-tab:not([hidden]) table", "Graph": ".ab-tab svg .node"}
 
-FLAWS = """(card) => {
-  const seen = (node) => node.checkVisibility() && !node.closest('.ab-spoken, .ab-named');
-  const clips = (style) => style.overflowX !== 'visible' && style.textOverflow !== 'ellipsis';
-  const wide = [card, ...card.querySelectorAll('*')].filter(
-    (node) => seen(node) && clips(getComputedStyle(node)) && node.scrollWidth > node.clientWidth + 1);
-  const flaws = wide.map((node) => `too wide: ${node.className}`);
-  const texts = document.createTreeWalker(card, NodeFilter.SHOW_TEXT);
-  for (let text; (text = texts.nextNode()); ) {
-    for (const word of seen(text.parentElement) ? text.data.matchAll(/\\w+/g) : []) {
-      const range = new Range();
-      range.setStart(text, word.index);
-      range.setEnd(text, word.index + word[0].length);
-      if (new Set([...range.getClientRects()].map((box) => box.top)).size > 1) flaws.push(`broken: ${word[0]}`);
-    }
-  }
-  return flaws;
-}"""
-
 
 def resize(page, width):
     page.page.set_viewport_size({"width": width, "height": 900})
@@ -160,7 +143,8 @@ def test_each_tab_in_each_state_width_and_theme(open_cells, browser):
         card.evaluate("(card) => card.scrollIntoView({ block: 'center' })")
         picture = b64encode(card.screenshot(path=folder / state / f"{look}.png")).decode()
         sheets[state].append((look, f'<img src="data:image/png;base64,{picture}">'))
-        flaws.extend(f"{state} {look}: {flaw}" for flaw in card.evaluate(FLAWS) + page.violations(card))
+        found = broken_words(card) + out_of_reach(card) + page.violations(card)
+        flaws.extend(f"{state} {look}: {flaw}" for flaw in found)
 
     for theme in ("dark", "light"):
         page.theme(theme.title())

@@ -233,7 +233,7 @@ def _saved_panels(entries: Sequence[Entry]) -> dict[str, str]:
         for at, tab in enumerate(panel.saved()):
             state = " open" if at == 0 else ""
             shown += f'<details class="ab-section"{state}><summary>{escape(tab.label)}</summary>'
-            shown += f'<div class="ab-pane">{tab.html}</div></details>'
+            shown += f'<div class="ab-pane" tabindex="0">{tab.html}</div></details>'
         if shown and len(shown) <= room:
             panels[id_] = f'<div class="ab-panel">{shown}</div>'
             room -= len(shown)

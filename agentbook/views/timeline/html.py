@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from html import escape
+from itertools import dropwhile
 from urllib.parse import quote
 
+from agentbook.views.html import breakable
 from agentbook.views.timeline.bars import Bar
 from agentbook.views.timeline.rows import Mark, Row
 from agentbook.views.timeline.table import CRASH, Column, Section
@@ -26,7 +28,8 @@ def render(sections: Sequence[Section], *, live: bool = False) -> str:
     classes = "ab-timeline"
     if width > 1 or len(sections) > 1:
         classes += " ab-several"
-    return f'<div class="{classes}"><table aria-label="Timeline">{bodies}</table></div>'
+    focus = "" if live else ' tabindex="0"'  # the live tab has a frame that scrolls
+    return f'<div class="{classes}"{focus}><table aria-label="Timeline">{bodies}</table></div>'
 
 
 def _section(section: Section, width: int, live: bool) -> Iterator[str]:
@@ -46,12 +49,18 @@ def _section(section: Section, width: int, live: bool) -> Iterator[str]:
         if row.is_current:
             attributes += ' aria-current="step"'
         turn = row.turn
-        yield f"<tr{attributes}>{_position(row, live)}{_call(row)}"
-        yield from (_cell(row, column) for column in section.columns)
+        columns = _columns_from_first_mark(row, section.columns)
+        yield f"<tr{attributes}>{_position(row, live)}{_call(row, len(section.columns) - len(columns))}"
+        yield from (_cell(row, column) for column in columns)
         yield padding
         if is_timed:
             yield f'<td class="ab-bars">{_bars(row.bars)}</td><td class="ab-duration">{row.took}</td>'
         yield "</tr>"
+
+
+def _columns_from_first_mark(row: Row, columns: Sequence[Column]) -> Sequence[Column]:
+    """Leave out the empty columns of earlier processes, whose room the call takes. A remark keeps all the fences."""
+    return list(dropwhile(lambda column: not column.marks(row), columns)) or columns
 
 
 def _classes(column: Column) -> str:
@@ -63,7 +72,7 @@ def _classes(column: Column) -> str:
 
 
 def _heading(column: Column) -> str:
-    shown = column.title
+    shown = column.title if column.key == CRASH else f'<span class="ab-process">{column.title}</span>'
     if column.fence and column.key != CRASH:
         shown = f'<b class="ab-bad" title="{_FENCE}">fence</b> {shown}'
     if column.state:
@@ -76,7 +85,7 @@ def _position(row: Row, live: bool) -> str:
     if not row.position or (row.is_input and not live):
         return "<td></td>"
     position = escape(visible(row.position))
-    shown = "→" if row.is_input else f"<bdi>{position}</bdi>"
+    shown = "→" if row.is_input else f"<bdi>{breakable(visible(row.position))}</bdi>"
     if live:
         attributes = f'type="button" tabindex="-1" data-position="{quote(row.position)}"'
         if row.is_input:
@@ -87,9 +96,9 @@ def _position(row: Row, live: bool) -> str:
     return f'<th scope="row">{shown}</th>'
 
 
-def _call(row: Row) -> str:
+def _call(row: Row, empty_columns: int) -> str:
     kind = "ab-invocation" if row.position and row.label != "step" else "ab-quiet"
-    label = f'<bdi class="{kind}">{escape(row.label)}</bdi>'
+    label = f'<bdi class="{kind}">{breakable(row.label)}</bdi>'
     if row.unsafe:
         label += ' <span class="ab-unsafe">unsafe</span>'
     if row.result:
@@ -99,7 +108,8 @@ def _call(row: Row) -> str:
         indent = "│&nbsp;" * row.depth
         call = f'<span class="ab-indent" aria-hidden="true">{indent}</span>{call}'
     notes = "".join(map(_mark, row.notes))
-    return f'<td class="ab-subject"><div>{call}</div>{notes}</td>'
+    span = f' colspan="{1 + empty_columns}"' if empty_columns else ""
+    return f'<td class="ab-subject"{span}><div>{call}</div>{notes}</td>'
 
 
 def _cell(row: Row, column: Column) -> str:
@@ -111,7 +121,7 @@ def _mark(mark: Mark) -> str:
     attributes = f'class="ab-{mark.tone}"'
     if mark.tone != "ok" and mark.text in _MEANINGS:
         attributes += f' title="{escape(_MEANINGS[mark.text])}"'
-    return f"<div {attributes}>{escape(mark.text)}</div>"
+    return f"<div {attributes}>{breakable(mark.text)}</div>"
 
 
 def _bars(bars: Sequence[Bar]) -> str:

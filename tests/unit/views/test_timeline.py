@@ -33,7 +33,7 @@ from agentbook.views.untrusted_text import whole
 
 
 def parsed(html: str) -> ElementTree.Element:
-    return ElementTree.fromstring(html.replace("&nbsp;", " "))
+    return ElementTree.fromstring(html.replace("&nbsp;", " ").replace("<wbr>", ""))
 
 
 def cells(html: str) -> list[list[str]]:
@@ -261,7 +261,7 @@ def test_the_slider_shows_the_run_as_it_was_and_what_a_crash_would_do():
         ["2.1", "● ran", "↺ from the journal"],
         ["2.2", "⋯ started", "? outcome unknown: not started again"],
         ["2.3", "⋯ started", "↻ runs again: safe"],
-        ["an unrecorded model request or safe step", "", "runs, even if it was in flight"],
+        ["an unrecorded model request or safe step", "runs, even if it was in flight"],
     ]
 
 
