@@ -144,9 +144,11 @@ export class Asks {
     const [question, ...rows] = ask.html ? /** @type {Element[]} */ (inert(ask.html)) : [make("b", { class: "ab-text" }, ask.title)];
     const marked = (ask.held ?? []).map(([text, tag]) => (["b", "code", "ins", "del"].includes(tag) ? make(/** @type {ab.Mark} */ (tag), {}, text) : text));
     const title = marked.length > 0 ? make("div", { class: "ab-text ab-held" }, ...marked) : question;
+    const shown = rows.filter((row) => title === question || row.matches(".ab-warning")); // a held call has its arguments
+    const label = (question.querySelector("b") ?? question).textContent;
     const detail = ask.detail ? make("div", { class: "ab-text" }, ask.detail) : undefined;
     const answers = make("div", { class: "ab-answers" });
-    const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": question.textContent }, title, ...rows, ...inert(ask.difference ?? ""), detail, answers);
+    const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": label }, title, ...shown, ...inert(ask.difference ?? ""), detail, answers);
     if (!["unreadable", "rerun"].includes(ask.kind)) this.choices(ask, answers);
     return card;
   }

@@ -22,9 +22,9 @@ export function make(tag, attributes = {}, ...children) {
 export const bdi = (text) => make("bdi", {}, text);
 
 const INERT_TAGS = new Set(
-  `a b bdi blockquote br code del details div em hr i img ins li mark ol p pre s small span strong summary table tbody
-  td th thead tr ul wbr annotation math mfrac mi mn mo mover mroot mrow msqrt msub msubsup msup mtable mtd mtext mtr
-  munder munderover semantics button rect svg`.split(/\s+/),
+  `a b bdi blockquote br code dd del details div dl dt em hr i img ins li mark ol p pre s small span strong summary
+  table tbody td th thead tr ul wbr annotation math mfrac mi mn mo mover mroot mrow msqrt msub msubsup msup
+  mtable mtd mtext mtr munder munderover semantics button rect svg`.split(/\s+/),
 );
 const INERT_CLASS = /^(ab|agentbook)-[\w-]+$/; // another class, such as mathjax_process, could mean something to the page
 /** @type {(names: string, pattern: RegExp) => [string, RegExp][]} */
@@ -34,6 +34,8 @@ const INERT_ATTRIBUTES = new Map([
   ["src", /^data:image\/(png|jpeg|gif|webp);base64,[A-Za-z0-9+/=]*$/],
   ["tabindex", /^(0|-1)$/],
   ["type", /^button$/],
+  ["role", /^heading$/],
+  ["aria-level", /^[1-6]$/],
   ...allowing("aria-current aria-hidden aria-label data-column data-position scope", /^/),
   ...allowing("height rx width x", /^[\d.]+%?$/),
   ...allowing("accent alt colspan display linethickness open start stretchy title", /^/),

@@ -158,11 +158,16 @@ class WaitingList(list[Waiting]):
         text = f"{headline}\n{views.tables.text(_COLUMNS, rows)}" if rows else headline
         columns = [column.lower() for column in _COLUMNS]
         # The arguments of a long approval do not fit in a table cell.
-        long = [item for item in self if item.kind == "approval" and "\n" in item.prompt]
+        long = [item for item in self if item.kind == "approval" and "\n" in item.text]
         text += "".join(f"\n\n{item}" for item in long)
-        below = "".join(views.tables.approval(str(item)) for item in long)
+        below = "".join(_approval_html(item) for item in long)
         shown = views.tables.framed("pending", headline, views.tables.table(columns, rows) + below)
         return {"text/html": shown, "text/plain": text}
+
+
+def _approval_html(item: Waiting) -> str:
+    html = views.asks.approval(item.prompt, unsafe=item.unsafe, runs_code=item.runs_code)
+    return views.asks.with_position(html, f"{item.run} {item.label}")
 
 
 async def listed(connection: Connection, wanted: RunFilter, limit: int | None) -> RunList:

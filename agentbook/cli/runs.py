@@ -446,7 +446,7 @@ def pending(book: Book, json: AsJson = False) -> None:
     for item in found:
         age = short_duration(book.core.connection.clock.now() - datetime.fromisoformat(item.since))
         say(f"{item.kind}  run {item.run}  {item.label}  {age} ago", "bold")
-        say(f"    {item.prompt or item.cause}")
+        say(f"    {item.text}".replace("\n  ", "\n      "))
         if item.key:
             say(f"    to find its outcome, look up the key {item.key} at the service that it called")
         if item.until:

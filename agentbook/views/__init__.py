@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from agentbook.views import call_list, costs, dashboard, events, run_facts, state, tables
-    from agentbook.views.chat import forms, transcript
+    from agentbook.views.chat import asks, forms, transcript
     from agentbook.views.chat import types as chat_types
     from agentbook.views.graph import agent_outline, run_graph
     from agentbook.views.timeline import run_timeline
 
 __all__ = [
     "agent_outline",
+    "asks",
     "call_list",
     "chat_types",
     "costs",
@@ -35,6 +36,7 @@ __all__ = [
 
 _IN_SUBPACKAGES = {
     "agent_outline": "graph.agent_outline",
+    "asks": "chat.asks",
     "chat_types": "chat.types",
     "forms": "chat.forms",
     "run_graph": "graph.run_graph",

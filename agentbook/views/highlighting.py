@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from functools import cache, lru_cache
 from html import escape
+from importlib import import_module
 from itertools import groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING
@@ -75,7 +76,11 @@ def highlighted(code: str, language: str | None) -> str:
     shown = "".join(colored(escape(text), kind) for kind, text in tokens(code, language))
     if code.startswith("\n"):
         shown = f"\n{shown}"  # an HTML parser drops the first line break of a <pre>
-    return f'<pre class="ab-listing" tabindex="0">{shown}</pre>'
+    return listing(shown)
+
+
+def listing(html: str) -> str:
+    return f'<pre class="ab-listing" tabindex="0">{html}</pre>'
 
 
 def colored(html: str, kind: str) -> str:
@@ -110,6 +115,4 @@ def _class(kind: str) -> str:
 
 @cache
 def _lexer(language: str) -> Lexer:
-    from pygments.lexers import get_lexer_by_name  # lazy: a lexer compiles its patterns
-
-    return get_lexer_by_name(language)
+    return import_module("pygments.lexers").get_lexer_by_name(language)  # lazy: most views have no code

@@ -17,8 +17,9 @@ from markdown_it import MarkdownIt
 from markdown_it.rules_block import StateBlock
 from markdown_it.rules_inline import StateInline
 from markdown_it.token import Token
-from pydantic_core import from_json
 
+from agentbook.views import values
+from agentbook.views.highlighting import highlighted
 from agentbook.views.untrusted_text import prose
 
 _WIDE = '<div class="ab-md-table" tabindex="0">'
@@ -98,9 +99,10 @@ _parser.block.ruler.before("fence", "formula", _block_formula, {"alt": ["paragra
 
 @lru_cache(maxsize=512)
 def render(text: str) -> str:
-    """Render Markdown, which may be incomplete, as HTML. A JSON object or array is shown verbatim."""
-    if _is_json(text):
-        return f"<pre>{escape(text)}</pre>"
+    """Render Markdown, which may be incomplete, as HTML. A JSON object or array is shown as fields."""
+    structure = values.structure_in(text)
+    if structure is not None:
+        return values.fields(structure, values.LIVE)
     # Small models open a code block before a tool call, which leaves the block empty.
     tokens = [token for token in _parser.parse(text) if token.type != "fence" or token.content.strip()]
     for token in tokens:
@@ -134,10 +136,15 @@ def _fit(token: Token) -> None:
     if token.type == "inline":
         token.children = list(_with_sites(token.children or []))
     elif token.type in ("heading_open", "heading_close"):
+        level = token.tag[1]
         token.tag = "p"  # a heading would appear in the notebook's table of contents
-        token.attrs = {"class": "ab-md-heading"} if token.nesting > 0 else {}
-    elif token.type == "fence":
-        token.info = ""  # front ends render some languages, such as Mermaid
+        if token.nesting > 0:
+            token.attrs = {"class": f"ab-md-heading ab-md-h{level}", "role": "heading", "aria-level": level}
+    elif token.type in ("fence", "code_block"):
+        # The language is not put in the HTML, because front ends render some, such as Mermaid.
+        language = token.info.strip().partition(" ")[0]
+        token.type = "html_block"
+        token.content = highlighted(token.content.removesuffix("\n"), language)
     elif "style" in token.attrs:
         style = token.attrs.pop("style")
         token.attrs["class"] = f"ab-md-{str(style).removeprefix('text-align:')}"
@@ -148,10 +155,3 @@ def _keep_dates_whole(tokens: list[Token]) -> None:
     for cell, inline in pairwise(tokens):
         if cell.type == "td_open" and "-" in inline.content and " " not in inline.content:
             cell.attrJoin("class", "ab-md-whole")
-
-
-def _is_json(text: str) -> bool:
-    try:
-        return isinstance(from_json(text), dict | list)
-    except ValueError:
-        return False

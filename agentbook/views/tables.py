@@ -3,17 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
 from html import escape
-from itertools import groupby
 
-from agentbook.base.mixed_scripts import mixed_words
 from agentbook.base.notices import printable
-from agentbook.durable.journal.approval_requests import MIXED_SCRIPTS, code_in, escape_invisible, is_visible
 from agentbook.views.html import breakable, figure
-
-_FOLDED = 400
-"""A row of an approval request is collapsed if it has more characters than this."""
 
 Rows = Sequence[Sequence[str]]
 
@@ -61,50 +54,6 @@ def framed(label: str, headline: str, tables: str, alarm: str = "") -> str:
     if tables:
         shown += f'<div class="ab-turn ab-table" tabindex="0">{tables}</div>'
     return figure(label, shown, "lists")
-
-
-@lru_cache(maxsize=32)  # live views poll the pending approvals
-def approval(prompt: str) -> str:
-    """Render the text of an approval: its first line, then a row for each further line. Long rows are folded."""
-    title, *lines = prompt.split("\n")
-    rows = "".join(_row(line.strip()) for line in lines)
-    return f'<b class="ab-text">{_marked(title)}</b>{rows}'
-
-
-def _row(line: str) -> str:
-    code = code_in(line)
-    if code is not None:
-        lines = "".join(f"<div>{_code_line(text)}\n</div>" for text in code.removesuffix("\n").split("\n"))
-        return f'<div class="ab-approval-code">{lines}</div>'
-    kind = "ab-argument ab-warning" if line.startswith(MIXED_SCRIPTS) else "ab-argument"
-    if len(line) <= _FOLDED:
-        return f'<div class="{kind}">{_marked(line)}</div>'
-    ends = f"{escape(line[:160])} <i>… show all {len(line):,} characters …</i> {escape(line[-120:])}"
-    return f'<details class="{kind}"><summary><span>{ends}</span></summary>{_marked(line)}</details>'
-
-
-def _code_line(line: str) -> str:
-    """Escape a line of code. Mark the escapes of invisible characters, because the code may hold the same text."""
-    shown = ""
-    for can_be_seen, characters in groupby(line, is_visible):
-        text = "".join(characters)
-        shown += (
-            _marked(text)
-            if can_be_seen
-            else f'<mark class="ab-mixed" title="An invisible character">{escape_invisible(text)}</mark>'
-        )
-    return shown
-
-
-def _marked(line: str) -> str:
-    """Escape a line, and underline the words that mix scripts."""
-    shown = ""
-    end = 0
-    for word in mixed_words(line):
-        shown += escape(line[end : word.start])
-        shown += f'<mark class="ab-mixed" title="Mixed scripts: {escape(str(word))}">{escape(word.text)}</mark>'
-        end = word.start + len(word.text)
-    return shown + escape(line[end:])
 
 
 def _one_line(text: str) -> str:

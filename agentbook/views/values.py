@@ -1,30 +1,50 @@
-"""Renders a serialized value as a notebook would: tables as tables, and pictures as images.
+"""Renders a value with a row for each field: text keeps its lines, code has colors, and a table is a table.
 
 Values are untrusted. All markup is written here and all text is escaped: an object's own HTML or SVG is never used. An
 image is shown only if its bytes are in the journal and in a raster format, so nothing is fetched.
+
+`render` is for reading, and `exact` for deciding: it reveals every character. `written` is the form for a terminal.
 """
 
 from __future__ import annotations
 
+import re
+import sys
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from html import escape
+from itertools import groupby
 from typing import Any, NamedTuple, cast
 
 from pydantic import JsonValue
-from pydantic_core import to_json
+from pydantic_core import from_json
 
 from agentbook.base import codec
-from agentbook.base.codec.arrow_and_images import RichPart, StoredTable, outline
-from agentbook.base.errors import JournalError
+from agentbook.base.codec.arrow_and_images import RichPart, StoredTable, outline, placeholder_of
+from agentbook.base.errors import JournalError, ValueNotJournalable
+from agentbook.base.mixed_scripts import mixed_words
+from agentbook.base.value_lines import as_json, escape_invisible, has_rows, is_visible, lines_of, needs_quotes, rows_of
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.models.messages import Image, with_detected_type
 from agentbook.models.plain_values import as_text, readable
-from agentbook.views.untrusted_text import PROSE, prose, sentence
+from agentbook.views.highlighting import colored, highlighted, language_of, listing, tokens
+from agentbook.views.untrusted_text import PROSE, prose, sentence, visible
 
 _COLUMNS = 40
 _CELL = 200
 _PARTS = 12
 _DECODED_PER_SHOWN = 5_000  # a table is decoded whole, even for its first rows
+_DECODED_CHARACTERS = 200_000
+_FIELDS_PER_ROW = 5
+_DEPTH = 5
+_FOLDED_CHARACTERS = 2_000
+_FOLDED_LINES = 30
+_SERIALIZED = "All of it, as it is serialized"
+_UNREADABLE = (JournalError, ValueNotJournalable, TypeError, ValueError)
+_LARGE = "(a large value: see run.journal())"
+_OPAQUE = re.compile(r"(numpy|pandas)\..*|bytes|bytearray|timedelta|complex|range")
+"""The types whose serialized form says little to a reader."""
+_ALIGNED = re.compile(r"\S(  +|\t+)\S")
 
 
 class DisplayLimits(NamedTuple):
@@ -37,36 +57,276 @@ class DisplayLimits(NamedTuple):
 
 LIVE = DisplayLimits(rows=200, text=100_000, image=8_000_000)
 SAVED = DisplayLimits(rows=20, text=4_000, image=1_000_000)
+MESSAGE = DisplayLimits(rows=50, text=PROSE, image=0)
+WHOLE = DisplayLimits(rows=sys.maxsize, text=sys.maxsize, image=0)
 
 
 def written(value: JsonValue, limit: int = PROSE) -> str:
-    """Format a value as text: a string as it is, anything else as JSON."""
-    if is_blob(value):
-        return "(a large value: see run.journal())"
-    plain = codec.plain(outline(value))
+    """Format a serialized value as text: a string as it is, and anything else with a line for each field."""
+    plain = simple(value)
     if isinstance(plain, str):
         return prose(plain, limit)
-    return prose(_json(plain), limit)
-
-
-def _json(value: JsonValue) -> str:
-    flat = to_json(value, inf_nan_mode="strings").decode("utf-8", "replace")
-    if len(flat) <= 80:
-        return flat
-    return to_json(value, indent=1, inf_nan_mode="strings").decode("utf-8", "replace")
+    lines: list[str] = []
+    for line in lines_of(plain):
+        if limit <= 0:
+            lines.append("… truncated")
+            break
+        lines.append(prose(line, limit))
+        limit -= len(line) + 1
+    return "\n".join(lines)
 
 
 def render(value: JsonValue, limits: DisplayLimits) -> str:
-    """Render a value as HTML. If it holds tables or pictures among other things, these follow its text."""
+    """Render a serialized value as HTML. Its pictures follow its fields."""
     parts: list[RichPart] = []
-    rest = codec.plain(outline(value, parts))
-    if not parts and isinstance(rest, list) and _are_records(rest):
-        return _table(rest[: limits.rows], len(rest))
+    rest = outline(value, parts)
     items = rest if isinstance(rest, list) else [rest]
-    only_parts = parts and len(parts) == len(items) and all(isinstance(item, str) for item in items)
-    if only_parts:
+    if parts and len(parts) == len(items) and all(isinstance(item, str) for item in items):
         return render_parts(value, limits)
-    return text(written(value, limits.text)) + render_parts(value, limits)
+    if isinstance(value, str):
+        return text(prose(value, limits.text))
+    return fields(value, limits) + render_parts(value, limits, tables=False)
+
+
+def fields(value: JsonValue, limits: DisplayLimits, *, name: str = "", runs_code: bool = False) -> str:
+    """Render a serialized value without its pictures. `name` and `runs_code` help to recognize code."""
+    return _Rows(limits, runs_code=runs_code).render(simple(value), name)
+
+
+def exact(arguments: JsonValue, limits: DisplayLimits = WHOLE, *, runs_code: bool = False) -> str:
+    """Render plain JSON so that two different values never look the same."""
+    return _ExactRows(limits, runs_code=runs_code).render(arguments, "")
+
+
+def structure_in(answer: str) -> JsonValue:
+    """Return the object or the list that a text consists of, serialized. Return None for any other text."""
+    if answer.lstrip().startswith(("{", "[")):
+        with suppress(ValueError, ValueNotJournalable):
+            return codec.encode(from_json(answer))
+    return None
+
+
+def is_structure(value: JsonValue) -> bool:
+    """Return whether a serialized value has fields or items to show in rows."""
+    return has_rows(simple(value))
+
+
+class _Placeholder(str):
+    """The text that stands for a table, which HTML shows in its place."""
+
+    __slots__ = ("table",)
+    table: StoredTable
+
+
+def simple(stored: JsonValue) -> JsonValue:
+    """Return a serialized value as plain JSON, with a few words for each table and picture."""
+    if is_blob(stored):
+        return _LARGE
+    return codec.plain(_simplified(stored))
+
+
+def _simplified(stored: JsonValue) -> JsonValue:
+    """Replace the parts of a serialized value that `codec.plain` would leave unreadable."""
+    if isinstance(stored, list):
+        return [_simplified(item) for item in stored]
+    if not isinstance(stored, dict):
+        return stored
+    parts: list[RichPart] = []
+    words = placeholder_of(stored, parts)
+    if parts and isinstance(parts[0], StoredTable):
+        placeholder = _Placeholder(words)
+        placeholder.table = parts[0]
+        return placeholder
+    if words is not None:
+        return words
+    tag = stored.get("$type")
+    if isinstance(tag, str) and _OPAQUE.fullmatch(tag):
+        return _decoded(stored, tag)
+    simplified = {name: _simplified(item) for name, item in stored.items()}
+    return _by_name(simplified) if tag == "dict" else simplified
+
+
+def _by_name(stored: dict[str, JsonValue]) -> JsonValue:
+    """Convert a dict whose keys are not strings, and which is therefore stored as pairs."""
+    pairs: Any = stored.get("items")
+    with suppress(TypeError, ValueError):
+        by_name: dict[str, JsonValue] = {as_text(codec.plain(key)): item for key, item in pairs}
+        if len(by_name) == len(pairs) and not any(name.startswith("$") for name in by_name):
+            return by_name
+    return stored
+
+
+def _decoded(stored: JsonValue, tag: str) -> JsonValue:
+    if len(as_json(stored)) <= _DECODED_CHARACTERS:
+        with suppress(*_UNREADABLE), codec.untrusted():
+            return outline(codec.encode(readable(codec.decode(stored))))
+    return f"({tag})"
+
+
+class _Rows:
+    """Renders one value. Its parts share the limits, so that neither a wide nor a deep value exceeds them."""
+
+    def __init__(self, limits: DisplayLimits, *, runs_code: bool) -> None:
+        self._limits = limits
+        self._runs_code = runs_code
+        self._characters = limits.text
+        self._fields = limits.rows * _FIELDS_PER_ROW
+
+    def render(self, value: JsonValue, name: str) -> str:
+        return f'<div class="ab-data">{self._value(value, name, 0)}</div>'
+
+    def _value(self, value: JsonValue, name: str, depth: int) -> str:
+        if isinstance(value, str):
+            return self._string(value, language_of(name, value, runs_code=self._runs_code and depth <= 1))
+        if not has_rows(value) or depth > _DEPTH:
+            return f'<span class="ab-literal">{self._escaped(self._within_limit(as_json(value)))}</span>'
+        return self._rows(cast("list[JsonValue] | dict[str, JsonValue]", value), name, depth)
+
+    def _rows(self, value: list[JsonValue] | dict[str, JsonValue], name: str, depth: int) -> str:
+        if isinstance(value, list) and _are_records(value) and self._characters > 0:
+            return self._counted(_table(value[: self._limits.rows], len(value)))
+        return self._listed(value, name, depth, exact=False)
+
+    def _listed(self, value: list[JsonValue] | dict[str, JsonValue], name: str, depth: int, *, exact: bool) -> str:
+        is_list = isinstance(value, list)
+        # The outer rows are counted first, so that a large field does not hide those after it.
+        count = min(len(value), max(self._fields, 0), self._limits.rows if is_list else len(value))
+        self._fields -= count
+        rows = ""
+        for _, (label, item) in zip(range(count), rows_of(value, exact=exact), strict=False):
+            shown = self._value(item, name if is_list else label, depth + 1)
+            rows += f"<dt>{self._label(label)}</dt><dd>{shown}</dd>"
+        listed = f'<dl class="ab-fields">{rows}</dl>' if rows else ""
+        if count < len(value):
+            listed += note(f"… {len(value) - count:,} of {len(value):,} are not shown.")
+        return listed
+
+    def _label(self, label: str) -> str:
+        return escape(visible(label))
+
+    def _string(self, value: str, language: str | None) -> str:
+        if isinstance(value, _Placeholder) and self._characters > 0:
+            return self._counted(_stored_table(value.table, self._limits))
+        shown = prose(self._within_limit(value.replace("\r\n", "\n").strip("\n")), sys.maxsize)
+        if language:
+            return highlighted(shown, language)
+        if "\n" in shown:
+            return _text_block(escape(shown), shown)
+        return f'<span class="ab-words">{escape(shown)}</span>' if shown else '<span class="ab-dim">""</span>'
+
+    def _escaped(self, shown: str) -> str:
+        return escape(prose(shown, len(shown)))
+
+    def _within_limit(self, shown: str) -> str:
+        limit = max(self._characters, _CELL)
+        self._characters -= len(shown)
+        if len(shown) <= limit:
+            return shown
+        return f"{shown[:limit]}… truncated: {len(shown):,} characters in total"
+
+    def _counted(self, html: str) -> str:
+        self._characters -= len(html) // 10  # most of a table is markup
+        return html
+
+
+class _ExactRows(_Rows):
+    """Renders a value on which the user decides. Only long text and serialized tables are folded."""
+
+    def _rows(self, value: list[JsonValue] | dict[str, JsonValue], name: str, depth: int) -> str:
+        rows = self._listed(value, name, depth, exact=True)
+        if isinstance(value, dict) and _is_serialized(value):
+            return (
+                f'{fields(value, SAVED)}<details class="ab-disclosure"><summary>{_SERIALIZED}</summary>{rows}</details>'
+            )
+        return rows
+
+    def _label(self, label: str) -> str:
+        return marked(label)
+
+    def _escaped(self, shown: str) -> str:
+        return marked(shown)
+
+    def _string(self, value: str, language: str | None) -> str:
+        shown = self._within_limit(value)
+        if "\n" not in shown and needs_quotes(shown):
+            html = f'<span class="ab-words ab-literal">"{_revealed(shown)}"</span>'
+        elif language:
+            return _numbered(shown, language)
+        elif "\n" in shown:
+            html = _text_block(_revealed(shown), shown)
+        else:
+            # In an address or an id, a fixed width tells "rn" from "m", and "I" from "l".
+            kind = "ab-words" if " " in shown else "ab-words ab-literal"
+            html = f'<span class="{kind}">{_revealed(shown)}</span>'
+        if len(shown) <= _FOLDED_CHARACTERS and shown.count("\n") < _FOLDED_LINES:
+            return html
+        start, end = (escape(escape_invisible(part.replace("\n", " "))) for part in (shown[:160], shown[-120:]))
+        ends = f"{start} <i>… show all {len(shown):,} characters …</i> {end}"
+        return f'<details class="ab-disclosure ab-long"><summary><span>{ends}</span></summary>{html}</details>'
+
+
+def _is_serialized(value: dict[str, JsonValue]) -> bool:
+    """Return whether an object is a table or an array, and nothing more. A model can write any ``$type``."""
+    if not _OPAQUE.fullmatch(str(value.get("$type"))) or len(as_json(value)) > LIVE.image:
+        return False
+    with suppress(*_UNREADABLE), codec.untrusted():
+        return codec.equal(codec.encode(codec.decode(value)), value)
+    return False
+
+
+def _text_block(html: str, shown: str) -> str:
+    kind = "ab-lines ab-literal" if _ALIGNED.search(shown) else "ab-lines"
+    first = "\n" if html.startswith("\n") else ""  # an HTML parser drops the first line break of a <pre>
+    return f'<pre class="{kind}">{first}{html}</pre>'
+
+
+def _numbered(code: str, language: str) -> str:
+    """Render code with line numbers, so that the rest of a wrapped line cannot pose as a new one."""
+    lines = [""]
+    for kind, token in tokens(code, language):
+        first, *further = (colored(marked(part), kind) if part else "" for part in token.split("\n"))
+        lines[-1] += first
+        lines += further
+    *ended, last = lines
+    shown = "".join(f'<span class="ab-code-line">{line}\n</span>' for line in ended)
+    return listing(f'{shown}<span class="ab-code-line">{last}</span>')
+
+
+def _revealed(shown: str) -> str:
+    """Mark a text, and also the spaces at the ends of its lines, and a line break at its end."""
+    lines: list[str] = []
+    for line in shown.split("\n"):
+        words = line.rstrip(" ")
+        lines.append(marked(words) + colored(line[len(words) :], "ab-spaces" if words != line else ""))
+    if not lines[-1] and len(lines) > 1:
+        lines[-2] += '<span class="ab-break"></span>'
+    return "\n".join(lines)
+
+
+def marked(line: str) -> str:
+    """Escape a line. Mark words that mix scripts, and the escapes of invisible characters: text can imitate these."""
+    if is_visible(line):
+        return _with_mixed_words(line)
+    shown = ""
+    for can_be_seen, characters in groupby(line, is_visible):
+        part = "".join(characters)
+        if can_be_seen:
+            shown += _with_mixed_words(part)
+        elif not part.strip("\t"):
+            shown += '<span class="ab-tabulator">\t</span>' * len(part)
+        else:
+            shown += f'<mark class="ab-mixed" title="An invisible character">{escape_invisible(part)}</mark>'
+    return shown
+
+
+def _with_mixed_words(line: str) -> str:
+    shown = ""
+    end = 0
+    for word in mixed_words(line):
+        shown += escape(line[end : word.start])
+        shown += f'<mark class="ab-mixed" title="Mixed scripts: {escape(str(word))}">{escape(word.text)}</mark>'
+        end = word.start + len(word.text)
+    return shown + escape(line[end:])
 
 
 def has_pictures(value: JsonValue) -> bool:
@@ -87,14 +347,16 @@ def render_parts(value: JsonValue, limits: DisplayLimits, *, tables: bool = True
 
 
 def _are_records(rows: list[Any]) -> bool:
-    """Return whether a list holds several flat objects with the same keys."""
+    """Return whether a list holds several objects with the same keys, whose values fit in the cells of a table."""
     if len(rows) < 2 or not all(isinstance(row, dict) for row in rows) or not rows[0]:
         return False
     for row in rows:
         if row.keys() != rows[0].keys():
             return False
-        if any(isinstance(cell, dict | list) for cell in row.values()):
-            return False
+        for cell in row.values():
+            is_long = isinstance(cell, str) and (len(cell) > _CELL or "\n" in cell)
+            if is_long or isinstance(cell, dict | list | _Placeholder):
+                return False
     return True
 
 

@@ -45,7 +45,7 @@ def test_mathjax_leaves_an_approval_alone_and_a_mixed_word_is_marked(open_cells,
     for output in outputs.values():
         expect(output.locator("mark:visible")).to_have_text("p\u0430ypal")
         expect(output.locator(".ab-warning:visible")).to_contain_text("Cyrillic among Latin letters")
-        assert "cents=990000" in output.inner_text()
+        assert "990000" in output.inner_text()
     assert page.page.locator(".agentbook-run mjx-container").count() == 0
     # Other front ends typeset the whole page, with its widgets.
     assert page.page.locator(".agentbook-run:not(.mathjax_ignore, .mathjax_ignore *)").count() == 0
@@ -64,10 +64,10 @@ def test_code_is_shown_in_lines_and_one_click_allows_it_for_the_run(open_cells, 
     page = open_cells("book.start(analyst, 'Add up the orders.')")
     page.run_all()
     card = page.cells.nth(1).locator(".jp-OutputArea")
-    lines = card.locator(".ab-approval-code:visible > div")
-    expect(lines).to_have_count(4)
-    expect(lines.last).to_contain_text('print(f"<b>{cents}</b> cents')
-    expect(lines.last.locator("mark")).to_have_text("\\u202e")
+    lines = card.locator(".ab-ask:visible .ab-code-line")
+    expect(lines).to_have_count(5)  # the code ends with a line break
+    expect(lines.nth(3)).to_contain_text('print(f"<b>{cents}</b> cents')
+    expect(lines.nth(3).locator("mark")).to_have_text("\\u202e")
     page.command("application:toggle-left-area")
     for theme, width in (("Dark", 480), ("Light", 1300)):
         page.theme(theme)
@@ -78,5 +78,5 @@ def test_code_is_shown_in_lines_and_one_click_allows_it_for_the_run(open_cells, 
     card.get_by_role("button", name="Allow for the rest of this run").press("Enter")
 
     expect(card).to_contain_text("It is 1790.")
-    expect(card).to_contain_text("code: 4 lines")
+    expect(card.locator(".ab-question summary")).to_have_text("May python run?")
     shoot(card, "approval-code-answered")

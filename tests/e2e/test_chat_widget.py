@@ -266,7 +266,7 @@ def test_questions_approvals_and_unknown_outcomes_are_settled_in_the_chat(open_c
     asked.get_by_role("textbox").fill("the second one")
     choose(asked.get_by_role("button", name="Answer"))
     asked.locator(".ab-agent", has_text="the second one").wait_for()
-    charged.get_by_role("group", name="May charge(cents=5900) run?").wait_for()
+    charged.get_by_role("group", name="May charge run?").wait_for()
     shoot(charged, "08-chat-approval-light")
     choose(charged.get_by_role("button", name="Deny…"))
     charged.get_by_role("textbox", name="Reason").fill("too much")

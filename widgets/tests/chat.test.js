@@ -305,10 +305,10 @@ function timers() {
 }
 
 test("an approval shows the server's rows and marks, without a class that would let MathJax in", () => {
-  const html = `<b>May send run?</b><details class="ab-argument mathjax_process">to=<mark>x</mark>${HOSTILE}</details>`;
+  const html = `<b>May send run?</b><details class="ab-long mathjax_process">to=<mark>x</mark>${HOSTILE}</details>`;
   const { el } = open({ asks: [{ ...approval("a"), html }] });
   assert.equal(el.querySelector(".ab-ask").ariaLabel, "May send run?");
-  assert.equal(el.querySelector(".ab-argument").outerHTML, '<details class="ab-argument">to=<mark>x</mark><img></details>');
+  assert.equal(el.querySelector(".ab-long").outerHTML, '<details class="ab-long">to=<mark>x</mark><img></details>');
 });
 
 for (const [ask, label, type] of [

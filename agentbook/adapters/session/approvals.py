@@ -114,7 +114,9 @@ class SessionApprovals:
         id_ = approval_id(self._run.step_key(name))
         prompt = question.prompt if question else approval_prompt(call.name, as_json(call.input), reason)
         code = CodeApproval(call.name, held=repetition is not None) if name in self._code_calls else None
-        answer = await self._steps.ask(id_, prompt, bool, repeats=repeats, editable=as_steps.editable(call), code=code)
+        editable = as_steps.editable(call)
+        unsafe = call.policy.replay == "unsafe"
+        answer = await self._steps.ask(id_, prompt, bool, repeats=repeats, editable=editable, code=code, unsafe=unsafe)
         if verdict(answer.value) == "denied":
             return denial_text(answer)
         if question is None or verdict(answer.value) != "approved":
@@ -129,8 +131,9 @@ class SessionApprovals:
         if due is not None:
             value = approved_input(facts, self._run.step_key(name), as_json(call.input))
             prompts.setdefault(due, approval_prompt(call.name, value, INTERRUPTED))
+        code = CodeApproval(call.name, held=True)
         for id_, prompt in prompts.items():
-            answer = await self._steps.ask(id_, prompt, bool, code=CodeApproval(call.name, held=True))
+            answer = await self._steps.ask(id_, prompt, bool, code=code, unsafe=call.policy.replay == "unsafe")
             if verdict(answer.value) == "denied":
                 return denial_text(answer)
         return None

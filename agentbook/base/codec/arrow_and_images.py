@@ -49,6 +49,15 @@ def outline(value: JsonValue, parts: list[RichPart] | None = None) -> JsonValue:
     """Replace each table and picture in a serialized value with a placeholder, and append it to `parts`."""
     if parts is None:
         parts = []
+    if isinstance(value, list):
+        return [outline(item, parts) for item in value]
+    if not isinstance(value, dict):
+        return value
+    return placeholder_of(value, parts) or {name: outline(item, parts) for name, item in value.items()}
+
+
+def placeholder_of(value: JsonValue, parts: list[RichPart]) -> str | None:
+    """Return the text that stands for a table or a picture, and append that to `parts`. For other values, None."""
     match value:
         case {"$type": str(tag), "rows": int(rows)} if tag in ("pandas.DataFrame", "pandas.Series", ARROW):
             parts.append(StoredTable(value, rows))
@@ -64,12 +73,8 @@ def outline(value: JsonValue, parts: list[RichPart] | None = None) -> JsonValue:
             if media_type.startswith("image/"):
                 parts.append(f"data:;base64,{data.replace('-', '+').replace('_', '/')}")
             return f"({media_type})"
-        case list():
-            return [outline(item, parts) for item in value]
-        case dict():
-            return {name: outline(item, parts) for name, item in value.items()}
         case _:
-            return value
+            return None
 
 
 def to_stored(value: Any) -> Fields | None:

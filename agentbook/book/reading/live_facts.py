@@ -24,7 +24,7 @@ from agentbook.base.halt_messages import how_to_resume
 from agentbook.base.notices import printable, what_happened
 from agentbook.book.runtime.core import Core
 from agentbook.durable.calls.mismatches import SET_ORDER, why_abandoned
-from agentbook.durable.journal.approval_requests import without_warning
+from agentbook.durable.journal.approval_requests import read_arguments, without_warning
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import Mismatch, Record
 from agentbook.durable.runs import inputs, storage
@@ -128,19 +128,25 @@ async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
     else:
         title = f"The code ends without calling {recorded}."
         detail = "The effect of the recorded call is not undone."
-    rows = [f"Recorded call: {recorded}"]
+    calls: dict[str, JsonValue] = {"recorded": {"step": refused.recorded}}
     if step is not None:
-        outcome = views.transcript.outcome_line(step.final_record or step.error)
-        rows += [f"· started at {instant(step.start_record.at)}", f"· {outcome}"]
+        outcome = views.transcript.outcome_fields(step.final_record or step.error)
+        calls["recorded"] = {"step": refused.recorded, "started": instant(step.start_record.at), **outcome}
     if refused.attempted:
-        rows += [f"Refused call: {attempted}", *(f"· {line}" for line in printable(refused.arguments).splitlines())]
+        calls["refused"] = {"step": refused.attempted, "arguments": _refused_arguments(refused)}
     offered = [choice for choice in refused.rulings if step or choice == "added"]
     if run.driver != "cell":
         offered = ["resume", *offered]
     buttons = tuple((choices[choice], choice) for choice in offered)
-    return views.chat_types.Ask(
-        "mismatch", waiting.subject, "\n".join([title, *rows]), detail, buttons, since=waiting.since
-    )
+    ask = views.chat_types.Ask("mismatch", waiting.subject, title, detail, buttons, since=waiting.since)
+    return views.asks.about_call(ask, calls)
+
+
+def _refused_arguments(refused: Mismatch) -> JsonValue:
+    try:
+        return read_arguments(refused.arguments.splitlines())
+    except ValueError:
+        return refused.arguments  # they were truncated
 
 
 async def _text_of(connection: Connection, stored: StoredInput) -> str:
@@ -177,6 +183,10 @@ async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
         fields=tuple(views.forms.argument_fields(arguments, waiting.parameters)) or None,
         pretend=arguments is not None,
         runs_code=waiting.runs_code,
+        html=views.asks.approval(title, unsafe=waiting.unsafe, runs_code=waiting.runs_code),
+        lines=waiting.text,
+        position=waiting.position,
+        unsafe=waiting.unsafe,
     )
     if run.fork is None:
         if EARLIER_TRY in title:
@@ -193,14 +203,18 @@ def _halt_detail(halt: Waiting) -> str:
     if what_happened(halt.cause) != what_happened(""):
         return prose(halt.cause, 2_000)
     started = f"It was started at {instant(halt.since)}"
-    if halt.input is not None:
-        arguments = views.transcript.details(codec.encode(halt.input, "input"))
-        started += f" with {arguments}"
     because = f" ({prose(halt.cause, 500)})" if halt.cause else ""
     return (
         f"{started} and no result was recorded{because}. "
         f"Look up its key {visible(halt.key, 700)} at the service that it called, then record the outcome."
     )
+
+
+def _halted_arguments(halt: Waiting) -> dict[str, JsonValue]:
+    arguments = codec.plain(codec.encode(halt.input, "input"))
+    if isinstance(arguments, dict):
+        return {name: value for name, value in arguments.items() if value or name not in ("args", "kwargs")}
+    return {} if arguments is None else {"input": arguments}
 
 
 async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> Ask:
@@ -212,7 +226,9 @@ async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> As
     ask = partial(views.chat_types.Ask, waiting.kind, waiting.subject, do=waiting.code)
     match waiting.kind:
         case "halt":
-            return ask(f"{name} {what_happened(waiting.cause)}.", _halt_detail(waiting), since=waiting.since)
+            title = f"{name} {what_happened(waiting.cause)}."
+            halt = ask(title, _halt_detail(waiting), since=waiting.since, position=waiting.position)
+            return views.asks.about_call(halt, _halted_arguments(waiting))
         case "approval":
             return await _approval_ask(connection, run, waiting)
         case "question":

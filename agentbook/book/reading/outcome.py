@@ -214,7 +214,7 @@ async def figures_of(connection: Connection, runs: Sequence[str], *, values: boo
 def summary(waiting: Waiting, limit: int) -> str:
     """Return what a run asks, or why it is halted, in at most `limit` characters. An approval is never shortened."""
     if waiting.kind == "approval":
-        return waiting.prompt
+        return waiting.text
     return gist(waiting.prompt or waiting.cause, limit)
 
 

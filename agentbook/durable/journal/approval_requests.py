@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Literal, NamedTuple, cast
 
@@ -22,6 +22,7 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.mixed_scripts import mixed_words
+from agentbook.base.value_lines import escape_invisible, has_lines, lines_of
 from agentbook.durable.journal.fold import Facts
 from agentbook.durable.journal.records import Answer, Question, ToolIntent
 
@@ -46,11 +47,10 @@ _AGAIN = "·again-"
 _RESTART = re.compile(rf"{_AGAIN}\d+\Z")
 
 _LINE = 200
-
-_BLANK = re.compile(
-    r"[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
-)
-"""Fillers and variation selectors. Python counts them as printable, but they have no glyph."""
+_LONG_QUESTION = " run with these arguments?"
+_NAME = r'[^\s"=.\[(),]+|"(?:[^"\\]|\\.)*"'
+_PATH = re.compile(rf"(?:{_NAME})(?:\.(?:{_NAME})|\[\d+\])*=")
+_PATH_PART = re.compile(rf"\[(\d+)\]|({_NAME})")
 
 
 def approval_id(key: str) -> str:
@@ -192,7 +192,7 @@ def approval_prompt(name: str, value: JsonValue, reason: str = "") -> str:
     details = [reason] if reason else []
     code = value.get("code") if isinstance(value, dict) else None
     if len(question) > _LINE or (isinstance(code, str) and "\n" in code):
-        question = f"May {name} run with these arguments?"
+        question = f"May {name}{_LONG_QUESTION}"
         details += argument_lines(value)
     elif reason and len(reason) <= _LINE:
         question = f"{question} ({reason})"
@@ -217,16 +217,98 @@ def without_warning(prompt: str) -> str:
     return recorded if last.startswith(MIXED_SCRIPTS) else prompt
 
 
-def code_in(line: str) -> str | None:
-    """Return the argument ``code`` if a line of an `approval_prompt` holds it, and it has several lines."""
-    name, _, value = line.strip().partition("=")
-    if name != "code" or not value.startswith('"'):
-        return None
+class ApprovalRequest(NamedTuple):
+    """The parts of an `approval_prompt`. `reason` and `warning` may be empty."""
+
+    name: str
+    arguments: dict[str, JsonValue]
+    reason: str
+    warning: str
+
+
+@lru_cache(maxsize=32)  # live views poll the pending approvals
+def read_prompt(prompt: str) -> ApprovalRequest | None:
+    """Split a prompt into its parts. Views use the prompt, because it is the one form that every approval records.
+
+    Return None unless every character is accounted for, as when redaction has replaced a part of an escape.
+    """
+    recorded = without_warning(prompt)
+    warning = prompt.removeprefix(recorded).strip()
+    question, *details = recorded.removeprefix("May ").split("\n  ")
     try:
-        code: str = json.loads(value)
+        if question.endswith(_LONG_QUESTION) and "(" not in question:
+            name = question.removesuffix(_LONG_QUESTION)
+            reason = details.pop(0) if details and not _PATH.match(details[0]) else ""
+            return ApprovalRequest(name, read_arguments(details), reason, warning)
+        name, _, rest = question.partition("(")
+        lines: list[str] = []
+        while not rest.startswith(") run?"):
+            _, _, end = _read_argument(rest)
+            lines.append(rest[:end])
+            rest = rest[end:].removeprefix(", ")
+        reason = " ".join([rest.removeprefix(") run?").removeprefix(" (").removesuffix(")"), *details])
+        return ApprovalRequest(name, read_arguments(lines), reason.strip(), warning)
     except ValueError:
-        return None  # redaction has replaced a part of an escape
-    return code if "\n" in code else None
+        return None
+
+
+_Path = tuple[str | int, ...]
+
+
+def read_arguments(lines: Sequence[str]) -> dict[str, JsonValue]:
+    """Reverse `argument_lines`. Raise `ValueError` if the result would not show all that the lines do."""
+    members: list[tuple[_Path, JsonValue]] = []
+    for line in lines:
+        path, value, end = _read_argument(line)
+        if end < len(line):
+            raise ValueError("text follows the value")
+        members.append((path, value))
+    return cast("dict[str, JsonValue]", _nested(members))
+
+
+def _read_argument(text: str) -> tuple[_Path, JsonValue, int]:
+    """Read ``path=value`` at the start of `text`, and return where it ends."""
+    found = _PATH.match(text)
+    if found is None:
+        raise ValueError("expected an argument")
+    path: list[str | int] = []
+    for index, name in _PATH_PART.findall(found[0]):
+        if index:
+            path.append(int(index))
+        else:
+            path.append(json.loads(name) if name.startswith('"') else name)
+    value, end = json.JSONDecoder(object_pairs_hook=_unique).raw_decode(text, found.end())
+    return tuple(path), value, end
+
+
+def _unique(members: list[tuple[str, JsonValue]]) -> JsonValue:
+    by_name = dict(members)
+    if len(by_name) < len(members):
+        raise ValueError("redaction has made two names equal")
+    return by_name
+
+
+def _nested(members: Sequence[tuple[_Path, JsonValue]]) -> JsonValue:
+    if len(members) == 1 and not members[0][0]:
+        return members[0][1]
+    groups: dict[str | int, list[tuple[_Path, JsonValue]]] = {}
+    for path, value in members:
+        if not path:
+            raise ValueError("two values have the same path")
+        groups.setdefault(path[0], []).append((path[1:], value))
+    if groups and groups.keys() == set(range(len(groups))):
+        return [_nested(groups[index]) for index in range(len(groups))]
+    return _unique([(str(name), _nested(group)) for name, group in groups.items()])
+
+
+def prompt_text(prompt: str) -> str:
+    """Return a prompt for a terminal. A short call stays on one line, and any other has a line for each field."""
+    request = read_prompt(prompt)
+    if request is None or not ("\n" in without_warning(prompt) or has_lines(request.arguments)):
+        return prompt
+    reason = f" ({request.reason})" if request.reason else ""
+    fields = lines_of(request.arguments, exact=True) if request.arguments else ()
+    return "\n  ".join(filter(None, [f"May {request.name} run?{reason}", *fields, request.warning]))
 
 
 def call_in(prompt: str) -> str:
@@ -235,7 +317,7 @@ def call_in(prompt: str) -> str:
     short = re.match(r"May (.*\)) run\?", question)
     if short:
         return short[1]
-    name = question.removeprefix("May ").removesuffix(" run with these arguments?")
+    name = question.removeprefix("May ").removesuffix(_LONG_QUESTION)
     arguments = ", ".join(line for line in details if re.match(r"[^ =]+=", line))
     return f"{name}({arguments})"
 
@@ -285,15 +367,3 @@ def _argument_lines(path: str, value: JsonValue) -> list[str]:
 def _json(value: JsonValue) -> str:
     normalized = json.loads(codec.canonical(value))
     return escape_invisible(json.dumps(normalized, ensure_ascii=False, separators=(",", ":")))
-
-
-def is_visible(text: str) -> bool:
-    """Return whether a reader can see every character: no controls, direction marks or unusual spaces."""
-    return text.isprintable() and _BLANK.search(text) is None
-
-
-def escape_invisible(text: str) -> str:
-    """Replace the characters that a reader cannot see with their JSON escapes."""
-    if is_visible(text):
-        return text
-    return "".join(char if is_visible(char) else json.dumps(char)[1:-1] for char in text)

@@ -659,6 +659,7 @@ class Question(_Named, frozen=True):
         parameters: for an approval, the JSON Schema of the arguments. None if they cannot be changed.
         code_tool: for an approval, the name of the tool if it runs code. The answer may then permit that tool.
         held: True if such an approval has a reason besides the tool's own rule, so that no permission replaces it.
+        unsafe: for an approval, True if the call is unsafe. Only views read it.
         after: see `StepAttempt`.
         content: in the stored record only, the reference to a large `prompt`.
     """
@@ -674,6 +675,7 @@ class Question(_Named, frozen=True):
     parameters: JsonValue = None
     code_tool: str | None = None
     held: bool = False
+    unsafe: bool = False
     until: str | None = None
     after: list[int] = Field(default_factory=_no_numbers)
 

@@ -208,6 +208,7 @@ class NamedRecords:
         repeats: Sequence[str] = (),
         editable: Editable | None = None,
         code: CodeApproval | None = None,
+        unsafe: bool = False,
     ) -> Question:
         """Return the recorded question, or record this one. For an approval, `digest` is the digest of the call."""
         # A question from the run's code is always written to completion, so it cannot be pending. Checking for a
@@ -218,7 +219,7 @@ class NamedRecords:
             if existing is not None:
                 return existing
             fields: dict[str, object] = {"id": id, "prompt": prompt, "schema": schema, **(metadata or {})}
-            fields |= _present(digest=digest, repeats=list(repeats) or None)
+            fields |= _present(digest=digest, repeats=list(repeats) or None, unsafe=unsafe or None)
             if editable is not None:
                 fields |= editable._asdict()
             if code is not None:

@@ -20,6 +20,7 @@ from agentbook.base.notices import one_message
 from agentbook.durable.journal.approval_requests import (
     APPROVAL_PREFIX,
     key_of_approval,
+    prompt_text,
     subject_of_approval,
     with_warning,
 )
@@ -75,6 +76,7 @@ class Waiting:
         mismatch: the call that replay rejected, for an ``error``.
         position: the position of the halted call, or of the call to approve, such as ``2.1``. Otherwise "".
         runs_code: True if the call to approve runs code, so that `Run.approve` accepts ``for_run=True``.
+        unsafe: True if the call to approve is unsafe, so that it is not started again after a crash.
     """
 
     kind: WaitingKind
@@ -96,6 +98,7 @@ class Waiting:
     parameters: JsonValue = None
     position: str = ""
     runs_code: bool = False
+    unsafe: bool = False
 
     @property
     def label(self) -> str:
@@ -106,8 +109,15 @@ class Waiting:
             return self.position
         return f"{self.position} {self.name}"
 
+    @property
+    def text(self) -> str:
+        """The `prompt` or the `cause`, for a reader: a long call has a line for each field."""
+        if self.kind == "approval":
+            return prompt_text(self.prompt)
+        return self.prompt or self.cause
+
     def __str__(self) -> str:
-        return one_message(f"run {self.run}, {self.kind} {self.label}: {self.prompt or self.cause}")
+        return one_message(f"run {self.run}, {self.kind} {self.label}: {self.text}")
 
 
 async def list_pending(connection: Connection) -> list[Waiting]:
@@ -385,6 +395,7 @@ def _question(run: str, question: Question) -> Waiting:
             input=codec.plain(question.input),
             parameters=question.parameters,
             runs_code=question.code_tool is not None,
+            unsafe=question.unsafe,
         )
     code = f"book.get({run!r}).answer({question.id!r}, …)"
     command = f"{_shell('answer', run, question.id)} VALUE"

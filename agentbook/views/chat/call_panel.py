@@ -19,13 +19,15 @@ from agentbook.history.model_requests import Request
 from agentbook.models.messages import UNKNOWN_CALL, AssistantMessage, Message, ToolMessage, UserMessage
 from agentbook.models.plain_values import as_text
 from agentbook.views import state, values, words
-from agentbook.views.chat.listings import listed_arguments, listings_of
+from agentbook.views.chat.listings import arguments_html, listed_arguments
+from agentbook.views.highlighting import highlighted
 from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.values import LIVE, SAVED, DisplayLimits, note, text
 from agentbook.views.words import plural
 
 _READ = "As the model read it"
 _OWN_FRAME = re.compile(rf'(?m)^  File "{re.escape(str(Path(__file__).parents[2]))}[/\\].*\n(?:    .*\n)*')
+_BRIEF = DisplayLimits(rows=10, text=4_000, image=0)
 _MESSAGES = 200
 _CHARACTERS = 10_000_000
 
@@ -82,6 +84,24 @@ class Panel:
                 shown += values.render(value, SAVED)
         return shown
 
+    @cached_property
+    def lead(self) -> str:
+        """The arguments of a call that has code or a text of several lines, which the chat shows with its row."""
+        return arguments_html(self.call) if listed_arguments(self.call) else ""
+
+    @cached_property
+    def brief(self) -> str:
+        """The arguments and the result, for a row that opens without its tabs."""
+        shown = ""
+        if self.call.kind == "tool" and self.call.start and not self.lead:
+            shown += note("Arguments") + arguments_html(self.call, _BRIEF)
+        end = self.end
+        if end is None or self.call.kind == "model":
+            return shown
+        if end.error is not None:
+            return shown + note("Result") + text(prose(f"{end.error.type}: {end.error.message}", _BRIEF.text))
+        return shown + note("Result") + values.fields(values.outline(end.value), _BRIEF)
+
     def saved(self) -> list[Tab]:
         """Return the shorter tabs of a static copy. They are cached, because a copy is rendered at every wait."""
         reader = self._reader()
@@ -93,7 +113,7 @@ class Panel:
         """Return the tabs of a live card."""
         events = dict.fromkeys(filter(None, (self.start, self.end)))
         records = (values.outline(from_json(event.record.encode())) for event in events)
-        shown = (text(prose(to_json(record, indent=1).decode(), LIVE.text)) for record in records)
+        shown = (highlighted(prose(to_json(record, indent=1).decode(), LIVE.text), "json") for record in records)
         return [*self._tabs(LIVE), Tab("record", "Record", "".join(shown))]
 
     def _tabs(self, limits: DisplayLimits) -> Iterator[Tab]:
@@ -105,10 +125,10 @@ class Panel:
             yield Tab("response", "Response", _outcome(end or start, limits))
             return
         if end is not None:
-            if (
-                limits is LIVE or end.error or not (self.figures or self.tables)
-            ):  # a saved notebook stores each picture once
+            if limits is LIVE or end.error or not (self.figures or self.tables):
                 yield Tab("result", "Result", _outcome(end, limits))
+            elif values.is_structure(end.value):  # a saved notebook stores each picture and table once
+                yield Tab("result", "Result", values.fields(values.outline(end.value), limits))
             yield from self._as_read(limits)
         if end is not None and end.printed:
             lines = plural(len(end.printed.splitlines()), "line")
@@ -116,19 +136,10 @@ class Panel:
         changes = self.call.events[-1].state_changes
         if changes:
             yield Tab("changed", f"Changed ({len(changes):,})", state.table_html(changes, {}, limits.rows))
-        if start.of in ("tool", "question", "sleep"):
-            yield Tab("arguments", "Arguments", self._arguments(limits))
-
-    def _arguments(self, limits: DisplayLimits) -> str:
-        stored = self.start.value
-        listed = listed_arguments(self.call)
-        if not listed or not isinstance(stored, dict):
-            return text(values.written(stored, limits.text))
-        others = {name: value for name, value in stored.items() if name not in listed}
-        shown = text(values.written(others, limits.text)) if others else ""
-        for label, lines in listings_of(self.call, limits.text):
-            shown += note(label) + text(lines) if label else text(lines)
-        return shown
+        if start.of == "tool":
+            yield Tab("arguments", "Arguments", arguments_html(self.call, limits))
+        elif start.of in ("question", "sleep"):
+            yield Tab("arguments", "Arguments", values.render(start.value, limits))
 
     def _reader(self) -> Call | None:
         """Return the first model call after this tool call has ended."""
@@ -153,7 +164,7 @@ class Panel:
             return
         for message in reversed(request.messages):
             if isinstance(message, ToolMessage) and message.call_id == call.call_id:
-                yield Tab("read", _READ, _content(message, limits))
+                yield Tab("read", _READ, _verbatim(_stored_content(message), limits))
                 return
         yield Tab("read", _READ, note("The next request does not have this result."))
 
@@ -206,7 +217,7 @@ def _model_and_tools(request: Request, limits: DisplayLimits) -> str:
         return note(heading)
     rows = ""
     for tool in request.tools:
-        schema = text(prose(as_text(tool.schema), limits.text))
+        schema = values.fields(codec.encode(tool.schema), limits)
         rows += _row(tool.name, _prose(tool.description, limits) + schema)
     return _folded(heading, rows)
 
@@ -230,21 +241,26 @@ def _messages(messages: Sequence[Message], suffix: str, limits: DisplayLimits) -
 def _content(message: Message, limits: DisplayLimits) -> str:
     if isinstance(message, AssistantMessage):
         return _reply(message.text, [call.model_dump() for call in message.tool_calls], limits)
+    stored = _stored_content(message)
+    if isinstance(stored, str) and message.role == "user":
+        return _prose(stored, limits)
+    return values.render(stored, limits)
+
+
+def _stored_content(message: UserMessage | ToolMessage) -> JsonValue:
     if isinstance(message, UserMessage):
-        content = message.content
-    elif message.error is not None:
-        content = f"{message.error.type}: {message.error.message}"
-    elif message.interrupted:
-        content = UNKNOWN_CALL.format(cause=message.interrupted.cause)
-    else:
-        content = message.output
-    stored = codec.encode(content)
+        return codec.encode(message.content)
+    if message.error is not None:
+        return f"{message.error.type}: {message.error.message}"
+    if message.interrupted:
+        return UNKNOWN_CALL.format(cause=message.interrupted.cause)
+    return codec.encode(message.output)
+
+
+def _verbatim(stored: JsonValue, limits: DisplayLimits) -> str:
+    """Render a result as the text that a model gets."""
     shown = as_text(codec.plain(values.outline(stored)))
-    if isinstance(content, str) and message.role == "user":
-        written = _prose(shown, limits)
-    else:
-        written = text(prose(shown, limits.text))
-    return written + values.render_parts(stored, limits)
+    return text(prose(shown, limits.text)) + values.render_parts(stored, limits)
 
 
 def _reply(spoken: object, calls: Sequence[Any], limits: DisplayLimits) -> str:
@@ -253,8 +269,8 @@ def _reply(spoken: object, calls: Sequence[Any], limits: DisplayLimits) -> str:
         shown += _prose(as_text(spoken), limits)
     for call in calls:
         if hasattr(call, "get"):
-            line = f"{call.get('name')}({as_text(call.get('input'))})"
-            shown += text(prose(line, limits.text))
+            shown += f'<div class="ab-called">{escape(visible(str(call.get("name"))))}</div>'
+            shown += values.fields(codec.encode(call.get("input")), limits)
     return shown or note("(empty)")
 
 

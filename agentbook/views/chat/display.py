@@ -42,8 +42,9 @@ from os.path import commonprefix
 from pydantic import JsonValue
 
 from agentbook.base.notices import printable
-from agentbook.views import markdown, values, words
+from agentbook.views import markdown, words
 from agentbook.views.card import Frame
+from agentbook.views.chat.asks import UNSAFE
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.layout import Placed, arrange
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, InputStatus
@@ -56,10 +57,10 @@ from agentbook.views.untrusted_text import clipped, visible
 from agentbook.views.words import plural
 
 _INLINE = 100
+_VALUE_LINES = 6
 _NOTHING = '<p class="ab-dim">No messages yet</p>'
 _INSIDE = '<div class="ab-inside">'
 _MESSAGES = ("person", "agent", "question", "handover")
-_UNSAFE = "After a crash, this call is not started again."
 
 _SAVED_PANELS = 30
 _PANEL_CHARACTERS = 300_000
@@ -301,7 +302,8 @@ def _html_call(placed: Placed, pictures: str, tables: str, panel: str) -> str:
         below = lead + outcome + pictures
     else:
         opened += _wrapped("ab-outcome", outcome)
-    opened += panel or "".join(_details(entry))
+    if entry.panel:
+        opened += panel or entry.panel.brief
     shown = f'<details class="ab-opens"><summary class="ab-called-row">{_called(placed)}</summary>{opened}</details>'
     shown += _wrapped("ab-remark", escape(entry.remark or ""))
     shown += _wrapped("ab-inline", below)
@@ -316,12 +318,7 @@ def _wrapped(kind: str, html: str) -> str:
 
 def _html_lead(entry: Entry) -> str:
     """Render what a call was given, or what it thought."""
-    shown = ""
-    for label, text in entry.listings:
-        if label:
-            shown += values.note(label)
-        shown += f'<pre class="ab-listing" tabindex="0">{escape(text)}</pre>'
-    return shown
+    return entry.panel.lead if entry.panel else ""
 
 
 def _html_output(entry: Entry) -> str:
@@ -334,6 +331,8 @@ def _html_output(entry: Entry) -> str:
 
 
 def _html_message(entry: Entry) -> str:
+    if entry.fields:
+        return entry.fields
     if entry.kind == "agent":
         return f'<div class="ab-md">{markdown.render(entry.text)}</div>'
     return _lines(entry.text)
@@ -365,7 +364,7 @@ def _called(placed: Placed) -> str:
     entry = placed.entry
     called = f'<bdi class="ab-gist">{escape(entry.call or "")}</bdi>'
     if entry.declared == "unsafe":
-        called += f' <span class="ab-unsafe" title="{_UNSAFE}">unsafe</span>'
+        called += f" {UNSAFE}"
     if placed.is_folded:
         called += f' <span class="ab-tally">{plural(placed.inside, "call")}</span>'
     row = f'<bdi class="ab-position">{escape(entry.label)}</bdi> <span class="ab-called">{called}</span>'
@@ -383,12 +382,6 @@ def _called(placed: Placed) -> str:
     if error:
         row += f' <span class="ab-raised">{escape(error)}</span>'
     return row
-
-
-def _details(entry: Entry) -> Iterator[str]:
-    for label, text in (("Arguments", entry.arguments), ("Result", entry.result)):
-        if text is not None:
-            yield f'<div class="ab-label">{label}</div><pre tabindex="0">{escape(text)}</pre>'
 
 
 def _html_ask(ask: Ask) -> str:
@@ -417,8 +410,8 @@ def render_text(chat: Chat) -> str:
     if hidden > 0:
         lines += ["", f"… {plural(hidden, 'earlier message')} …"]
     for entry in chat.entries[-SHOWN:]:
-        is_repeated_error = entry.asked and entry.tone == "bad"
-        if not is_repeated_error:
+        is_long_approval = entry.kind == "question" and entry.fields is not None
+        if not (entry.asked and (entry.tone == "bad" or is_long_approval)):
             lines += ["", *_text_entry(entry)]
     for ask in chat.asks:
         lines += ["", *_text_ask(ask)]
@@ -454,25 +447,36 @@ def _text_entry(entry: Entry) -> Iterator[str]:
 
 def _text_call(entry: Entry) -> Iterator[str]:
     is_sole_listing = bool(entry.listings) and not entry.listings[0][0]
-    if entry.arguments not in (None, "null", "{}") and not is_sole_listing:
-        yield f"with {_one_line(entry.arguments or '')}"
-    for label, text in entry.listings:
-        if label:
-            yield f"{label}:"
-        yield from (f"│ {line}" for line in text.split("\n"))
+    if is_sole_listing:
+        yield from (f"│ {line}" for line in entry.listings[0][1].split("\n"))
+    elif entry.arguments not in (None, "null", "{}"):
+        yield from _text_value("with", entry.arguments or "", is_whole=bool(entry.listings))
     output = "\n".join(filter(None, [entry.output, entry.error])) if entry.listings else ""
     if output:
         yield from (f"→ {line}" for line in output.split("\n"))
     elif entry.result is not None:
-        yield f"→ {_one_line(entry.result)}"
+        yield from _text_value("→", entry.result)
     if entry.changed:
         yield line_text(entry.changed)
     if entry.remark:
         yield entry.remark
 
 
+def _text_value(sign: str, text: str, *, is_whole: bool = False) -> Iterator[str]:
+    """Yield the lines of a value, aligned after `sign`. Unless `is_whole`, yield only the start of its first lines."""
+    lines = text.split("\n")
+    if not is_whole:
+        more = [f"… {plural(len(lines) - _VALUE_LINES, 'more line')}"] if len(lines) > _VALUE_LINES else []
+        lines = [clipped(line, _INLINE) for line in lines[:_VALUE_LINES]] + more
+    yield f"{sign} {lines[0]}"
+    yield from (f"{' ' * len(sign)} {line}" for line in lines[1:])
+
+
 def _text_ask(ask: Ask) -> Iterator[str]:
-    yield f"‖ {ask.title}".replace("\n", "\n    │ ")
+    if ask.lines:
+        yield f"‖ {ask.lines}".replace("\n", "\n  ")
+    else:
+        yield f"‖ {ask.title}".replace("\n", "\n    │ ")
     if ask.detail:
         yield from (f"    {line}" for line in ask.detail.split("\n"))
     if ask.do:

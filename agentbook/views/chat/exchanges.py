@@ -9,9 +9,9 @@ from agentbook.base import ids
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.views import words
 from agentbook.views.card import Frame
+from agentbook.views.chat.asks import approval, with_position
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.types import Ask, Box, Entry
-from agentbook.views.tables import approval
 from agentbook.views.tries import TryFacts
 
 OPENING = ids.OPENING
@@ -86,9 +86,8 @@ def _with_difference(ask: Ask, facts: TryFacts) -> Ask:
     if ask.kind != "approval" or ask.subject not in facts.held:
         return ask
     difference = facts.held[ask.subject]
-    # Between the arguments of a long call, the earlier call would read as one of them.
-    rows = [row for row in ask.title.split("\n") if row.strip() != difference.reason]
-    return replace(ask, html=approval("\n".join(rows)), difference=difference.html())
+    html = approval(ask.title, unsafe=ask.unsafe, runs_code=ask.runs_code, known_reason=difference.reason)
+    return replace(ask, html=with_position(html, ask.position), difference=difference.html())
 
 
 def _with_note(chat: Chat, message: str | None) -> Chat:

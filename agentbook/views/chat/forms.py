@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from pydantic import JsonValue
 
 from agentbook.base import codec
-from agentbook.durable.journal.approval_requests import argument_lines, call_text, escape_invisible, is_visible
+from agentbook.base.value_lines import escape_invisible, has_lines, is_visible
+from agentbook.durable.journal.approval_requests import argument_lines, call_text
 from agentbook.views.untrusted_text import sentence, visible
 
 LONGEST = 50_000
@@ -86,7 +87,7 @@ def held_call(prompt: str, arguments: JsonValue, original: JsonValue, routine: s
 
     Return nothing if the call does not fit on one line. Every reason in the prompt is kept, except the `routine` one.
     """
-    if "\n" in prompt or not isinstance(arguments, dict):
+    if "\n" in prompt or not isinstance(arguments, dict) or has_lines(arguments):
         return ()
     name, found, reason = prompt.removeprefix("May ").partition(f"{call_text('', arguments)} run?")
     if not found:

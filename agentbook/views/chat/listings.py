@@ -1,4 +1,4 @@
-"""A call with an argument of several lines, such as code or a letter, reads like a cell: that text, then its output."""
+"""A call with code or an argument of several lines, such as a letter, reads like a cell: that text, then its output."""
 
 from __future__ import annotations
 
@@ -6,17 +6,37 @@ from pydantic import JsonValue
 
 from agentbook.base.notices import UNCHANGED
 from agentbook.history.calls import Call
+from agentbook.views import values
+from agentbook.views.highlighting import language_of
 from agentbook.views.untrusted_text import prose, visible
 
 _MOST_LISTINGS = 4
 _CHARACTERS = 10_000
+_IN_ROW = 60
+_LIMITS = values.DisplayLimits(rows=20, text=_CHARACTERS, image=0)
 
 
 def listed_arguments(call: Call) -> dict[str, str]:
-    """Return the arguments of a tool call that are strings of several lines, or code."""
-    strings = [(name, value) for name, value in _arguments(call).items() if isinstance(value, str)]
-    found = [(name, value) for name, value in strings if call.runs_code or "\n" in value.strip()]
+    """Return the arguments of a tool call that are strings of several lines, or code that does not fit in its row."""
+    found: list[tuple[str, str]] = []
+    for name, value in _arguments(call).items():
+        if not isinstance(value, str):
+            continue
+        is_long_code = len(value) > _IN_ROW and language_of(name, value) is not None
+        if call.runs_code or is_long_code or "\n" in value.strip():
+            found.append((name, value))
     return dict(found[:_MOST_LISTINGS])
+
+
+def arguments_html(call: Call, limits: values.DisplayLimits = _LIMITS) -> str:
+    """Render a call's arguments as fields. A sole argument that is listed needs no label."""
+    stored = call.start.value if call.start else None
+    listed = listed_arguments(call)
+    if listed and len(_arguments(call)) == 1:
+        ((name, text),) = listed.items()
+        return values.fields(text, limits, name=name, runs_code=call.runs_code)
+    pictures = values.render_parts(stored, limits, tables=False) if limits.image else ""
+    return values.fields(stored, limits, runs_code=call.runs_code) + pictures
 
 
 def _arguments(call: Call) -> dict[str, JsonValue]:
@@ -26,13 +46,13 @@ def _arguments(call: Call) -> dict[str, JsonValue]:
     return stored
 
 
-def listings_of(call: Call, limit: int = _CHARACTERS) -> tuple[tuple[str, str], ...]:
+def listings_of(call: Call) -> tuple[tuple[str, str], ...]:
     """Return the label and the text of each of the `listed_arguments`. A call's sole argument needs no label."""
     has_labels = len(_arguments(call)) > 1
     listings: list[tuple[str, str]] = []
     for name, text in listed_arguments(call).items():
         label = visible(name) if has_labels else ""
-        listings.append((label, _lines(text, limit)))
+        listings.append((label, _lines(text)))
     return tuple(listings)
 
 
@@ -62,5 +82,5 @@ def error_of(call: Call) -> str | None:
     return _lines(message)
 
 
-def _lines(text: str, limit: int = _CHARACTERS) -> str:
-    return prose(text.replace("\r\n", "\n").strip("\n"), limit)
+def _lines(text: str) -> str:
+    return prose(text.replace("\r\n", "\n").strip("\n"), _CHARACTERS)

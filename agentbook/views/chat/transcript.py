@@ -13,14 +13,11 @@ from itertools import chain, takewhile
 from operator import attrgetter, itemgetter
 
 from pydantic import JsonValue
-from pydantic_core import from_json
 
-from agentbook.base.codec.arrow_and_images import RichPart, outline
 from agentbook.base.usage import read_usage
-from agentbook.durable.journal.approval_requests import code_in, key_of_approval, without_warning
+from agentbook.durable.journal.approval_requests import key_of_approval, prompt_text, without_warning
 from agentbook.durable.journal.block_steps import SENT
 from agentbook.durable.journal.error_locations import place_in_user_code
-from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import (
     TERMINAL,
     Answer,
@@ -45,6 +42,8 @@ from agentbook.history.run_history import History, outcome_in
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.views import state, values, words
 from agentbook.views.card import frame_of
+from agentbook.views.chat import utterances
+from agentbook.views.chat.asks import earlier_approval, placed
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.latest_try import latest_try
@@ -106,6 +105,7 @@ def chat_of(
         if facts.fork.of:
             news = f"It is a {words.fork(facts.fork.of, facts.fork.at)}.{_copied_calls(history)}"
         frame = replace(frame, lead="This is an experiment.", news=news, original=facts.fork.of)
+    asks = [placed(ask, history) for ask in asks]
     entries = _asked_once(_failed_once(entries, asks), asks)
     finished_at = _finished_at(timeline)
     is_finished = not asks and frame.tone != "busy" and (not entries or entries[-1].seq <= finished_at)
@@ -229,7 +229,8 @@ class Transcript:
         self._edits: dict[int, str] = {}  # the agent's changed parts, by the sequence at which they are shown
         self._unplaced_edit = ""
         self._failed: dict[tuple[int, int], int] = {}
-        self._agent_texts: list[tuple[int, str]] = []
+        self._agent_texts: list[tuple[int, JsonValue]] = []
+        self._parsed: set[int] = set()  # the replies that a typed answer replaces
 
     def fill(self, record: Record) -> None:
         """Update the entries of an earlier record, now that its large values have been loaded."""
@@ -310,8 +311,8 @@ class Transcript:
         if value is None:
             return ()
         if self._input is None or self._input[0] != value:
-            entry = Entry("0", 0, "person", YOU, "", _message_text(value), position="", attachments=_attachments(value))
-            self._input = value, entry
+            entry = Entry("0", 0, "person", YOU, "", utterances.message_text(value), position="")
+            self._input = value, utterances.with_value(entry, value)
         return (self._input[1],)
 
     def _handover(self, handover: Handover) -> Iterator[Entry]:
@@ -340,9 +341,11 @@ class Transcript:
         if event.call and event.of in _ROWS and not event.hidden and event.kind != "emitted":
             yield from self._row_at(event, event.call)
         if event.of == "model" and event.kind == "failed":
-            cut = _spoken(event.value)
+            cut = utterances.spoken(event.value)
             if cut:
-                yield replace(self._entry(event, "agent", self._agent, cut, how="truncated"), id=f"{event.seq}.cut")
+                yield replace(
+                    self._entry(event, "agent", self._agent, written(cut), how="truncated"), id=f"{event.seq}.cut"
+                )
         if isinstance(event.record, Stopped) and event.record.text:
             stopped = self._entry(event, "agent", self._speaker(event), prose(event.record.text), how="stopped")
             yield replace(stopped, id=f"{event.seq}.stopped")
@@ -366,11 +369,13 @@ class Transcript:
             case Call(kind="model") if event.error:
                 return self._note(event, "bad", sentence(event.error.message, 400))
             case Call(kind="model"):
-                spoken = _spoken(event.value)
-                if not spoken:
+                spoken = utterances.spoken(event.value)
+                if spoken in (None, ""):
                     return self._other(event)
                 self._swap_text(event, spoken)
-                return self._entry(event, "agent", self._speaker(event), spoken)
+                if event.seq in self._parsed:
+                    return None
+                return utterances.with_value(self._entry(event, "agent", self._speaker(event), written(spoken)), spoken)
             case Call(kind="tool") if event.name == FINAL_ANSWER and event.kind == "returned" and not event.reuses:
                 return self._answered(event, event.value)
             case _:
@@ -380,13 +385,14 @@ class Transcript:
         record = event.record
         match record:
             case Question() if key_of_approval(record.id) is not None:
-                text = _approval_text(record.prompt)
-                return self._entry(event, "question", self._speaker(event), text, how="asks for approval")
+                return self._approval(event, record)
             case Question():
                 return self._entry(event, "question", self._speaker(event), prose(record.prompt), how="asks")
             case Answer() if key_of_approval(record.id) is None:
                 text = words.yes_or_no(record.value) or written(record.value)
-                return self._entry(event, "person", _sender(record.by), text, how="answer")
+                return utterances.with_value(
+                    self._entry(event, "person", _sender(record.by), text, how="answer"), record.value
+                )
             case Answer():
                 text = words.decision(record)
                 if record.reason:
@@ -396,6 +402,13 @@ class Transcript:
                 return self._answered(event, record.output)
             case _:
                 return self._note_of(event)
+
+    def _approval(self, event: Event, question: Question) -> Entry:
+        text = _approval_text(question.prompt)
+        entry = self._entry(event, "question", self._speaker(event), text, how="asks for approval")
+        if "\n" not in text:
+            return entry
+        return replace(entry, fields=earlier_approval(question.prompt, runs_code=question.code_tool is not None))
 
     def _note_of(self, event: Event) -> Entry | None:
         record = event.record
@@ -440,7 +453,9 @@ class Transcript:
             is_run_input = self._input is not None and self._input[0] == event.value
             if is_run_input:
                 return None
-            return self._entry(event, "person", YOU, written(event.value))
+            return utterances.with_value(
+                self._entry(event, "person", YOU, utterances.message_text(event.value)), event.value
+            )
         if placed.mode == "follow_up":
             self._swap_text(event, "")  # the next answer is shown even if it equals the last one
         turn = event.call.turn if event.call else 1
@@ -448,8 +463,10 @@ class Transcript:
             turn += 1  # it has joined after this turn's request
         read = f"steer, read at turn {turn}" if placed.mode == "steer" else ""
         how = placed.mode.replace("_", "-")
-        entry = self._entry(event, "person", _sender(placed.by), _message_text(event.value), how=how, note=read)
-        return replace(entry, attachments=_attachments(event.value), request=placed.request_id)
+        entry = self._entry(
+            event, "person", _sender(placed.by), utterances.message_text(event.value), how=how, note=read
+        )
+        return replace(utterances.with_value(entry, event.value), request=placed.request_id)
 
     def _row_at(self, event: Event, call: Call) -> Iterator[Entry]:
         """Yield the row of a call, if `event` is its place in the conversation."""
@@ -531,11 +548,15 @@ class Transcript:
         return _origin_words("interrupted")
 
     def _answered(self, event: Event, output: JsonValue) -> Entry | None:
-        answer = written(output)
-        previous = self._swap_text(event, answer)
-        if previous is not None and _same(previous, answer):
+        answer = utterances.typed(output)
+        seq, previous = self._swap_text(event, answer)
+        if seq and utterances.are_same(previous, answer):
             return None
-        return replace(self._entry(event, "agent", self._speaker(event), answer), attachments=_attachments(output))
+        source = self._history.event_at(seq)
+        if source is not None and source.of == "model" and utterances.was_parsed_from(previous, answer):
+            self._parsed.add(seq)
+            self._entries_at[seq] = tuple(self._entries(seq))
+        return utterances.with_value(self._entry(event, "agent", self._speaker(event), written(answer)), answer)
 
     def _speaker(self, event: Event) -> str:
         """Return the name of the agent that is active at `event`. Defaults to the run's own agent."""
@@ -546,15 +567,15 @@ class Transcript:
         _, name = agents[at - 1]
         return visible(name)
 
-    def _swap_text(self, event: Event, text: str) -> str | None:
-        """Store `text` as the agent's message at `event`, and return the agent's previous message, if any."""
+    def _swap_text(self, event: Event, text: JsonValue) -> tuple[int, JsonValue]:
+        """Store `text` as the agent's message at `event`. Return its previous message with its sequence, or with 0."""
         texts = self._agent_texts
         at = bisect_left(texts, event.seq, key=itemgetter(0))
         if at < len(texts) and texts[at][0] == event.seq:
             texts[at] = (event.seq, text)
         else:
             texts.insert(at, (event.seq, text))
-        return texts[at - 1][1] if at else None
+        return texts[at - 1] if at else (0, None)
 
     def _note(self, event: Event, tone: EntryTone, text: str) -> Entry:
         return replace(self._entry(event, "note", "", text), tone=tone)
@@ -567,19 +588,6 @@ class Transcript:
         return Entry(str(event.seq), event.seq, kind, who, where, text, note=note, position=position)
 
 
-def _message_text(value: JsonValue) -> str:
-    """Format a user's message. A list of texts and pictures reads as one text, and not as JSON."""
-    attached: list[RichPart] = []
-    parts = outline(value, attached)
-    if attached and isinstance(parts, list) and all(isinstance(part, str) for part in parts):
-        return prose(" ".join(str(part).strip(" ") for part in parts))
-    return written(value)
-
-
-def _attachments(value: JsonValue) -> str | None:
-    return values.render_parts(value, values.SAVED) or None
-
-
 def _turn_title(event: Event) -> str:
     iteration, attempt = event.turn
     turn = event.call.turn if event.call else iteration + 1
@@ -589,13 +597,7 @@ def _turn_title(event: Event) -> str:
 
 
 def _approval_text(prompt: str) -> str:
-    """Return an approval's prompt with only the length of its code, which the request and the call's row show."""
-    question, *details = prompt.split("\n")
-    for at, line in enumerate(details):
-        code = code_in(line)
-        if code is not None:
-            details[at] = f"  code: {words.plural(len(code.splitlines()), 'line')}"
-    return prose("\n".join([question, *details]))
+    return prose(prompt_text(prompt), _DETAILS)
 
 
 def _sender(by: str | None) -> str:
@@ -623,7 +625,8 @@ def _call_line(call: Call) -> str:
         line = visible(call.position)
     end = call.end
     if end and end.kind == "returned" and not (elided and isinstance(end.value, str)):
-        line += f" → {words.brief(end.value)}"
+        result = values.simple(end.value)
+        line += f" → {words.brief(end.value if isinstance(result, str) else result)}"
     return line
 
 
@@ -674,22 +677,6 @@ def _error_lines(end: Event) -> str | None:
     return "\n".join(sentence(line, 300) for line in lines if line)
 
 
-def _spoken(response: JsonValue) -> str:
-    text = response
-    if isinstance(response, dict) and not is_blob(response):
-        text = response.get("text")
-    return "" if text is None else written(text)
-
-
-def _same(text: str, answer: str) -> bool:
-    if text == answer:
-        return True
-    try:
-        return bool(from_json(text) == from_json(answer))
-    except ValueError:
-        return False
-
-
 def _outcome(end: Event) -> str:
     if end.error is None:
         return details(end.value)
@@ -698,14 +685,14 @@ def _outcome(end: Event) -> str:
     return _raised(end.error)
 
 
-def outcome_line(record: Record | None) -> str:
-    """Summarize a step's outcome on one line."""
+def outcome_fields(record: Record | None) -> dict[str, JsonValue]:
+    """Describe a step's outcome with plain values."""
     if record is None:
-        return "no result is recorded"
+        return {"result": "not recorded"}
     _, value, error = outcome_in(record)
     if error:
-        return f"raised {sentence(_raised(error), _DETAILS)}"
-    return f"returned {words.brief(value, _DETAILS)}"
+        return {"raised": _raised(error)}
+    return {"returned": values.simple(value)}
 
 
 def _raised(error: ErrorInfo) -> str:

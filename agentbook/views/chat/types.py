@@ -10,7 +10,6 @@ from agentbook.history.calls import Origin
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.forms import FormField, Pieces
 from agentbook.views.state import Phrase
-from agentbook.views.tables import approval
 from agentbook.views.untrusted_text import visible
 
 EntryKind = Literal["person", "agent", "call", "model", "question", "note", "handover", "stretch"]
@@ -35,15 +34,16 @@ class Entry:
         note: a call's origin or duration in words, or when a steer was read.
         tone: the color of `note`, or of an entry that is a note.
         position: the position of the entry's call; empty for the run's input.
-        arguments: a call's arguments.
-        result: a call's return value or error.
+        arguments: a call's arguments, as text.
+        result: a call's return value or error, as text.
         child: the id of a sub-agent's run.
         parent: the id of the sub-agent's row under which the entry is nested.
         past: whether the entry belongs to a failed attempt, which the model does not see in later attempts.
         call: a call's name, arguments and result on one line.
         error: a call's error, with the line of user code that raised it.
         asked: whether an `Ask`, a later entry or the card's cell already shows the same text.
-        attachments: the HTML of the tables and images in a message or an answer.
+        fields: the HTML that replaces the `text` of a typed answer, a message with fields, or an approval.
+        attachments: the HTML of the other tables and images in a message or an answer.
         remark: a sentence below a call's row.
         listings: the name and the text of each argument that is code or has several lines. A sole argument has no name.
         output: what a call with listings has printed, and the text that it has returned.
@@ -70,6 +70,7 @@ class Entry:
     call: str | None = None
     error: str | None = None
     asked: bool = False
+    fields: str | None = None
     attachments: str | None = None
     remark: str | None = None
     listings: tuple[tuple[str, str], ...] = ()
@@ -121,7 +122,7 @@ class Ask:
             fixed or the turn retried, ``mismatch`` if replay refused a call, ``rerun`` if an override is recorded and
             the cell must be run again. The other kinds are self-explanatory.
         subject: the id that the user's reply refers to.
-        title: a one-line description. A long approval or a mismatch has further lines for its calls.
+        title: a one-line description, or the whole prompt of an approval.
         choices: the possible answers or overrides, each as a label and a value.
         wanted: a description of the expected answer; empty for any text.
         do: the Python call that resolves the request.
@@ -131,7 +132,10 @@ class Ask:
         runs_code: whether an approval may allow its tool for the rest of the run.
         held: for a call that a fork holds, the text that replaces `title`; empty if `title` is shown.
         difference: for a call that a try holds, the HTML that compares it with an earlier call.
-        html: the `title` of an approval or a mismatch, with one element for each line.
+        html: the title and the fields of a request that is about a call.
+        lines: the same as text.
+        position: the position of the call, if it is known.
+        unsafe: whether the call to approve is unsafe.
     """
 
     kind: AskKind
@@ -148,10 +152,9 @@ class Ask:
     held: Pieces | None = None
     difference: str | None = None
     html: str | None = None
-
-    def __post_init__(self) -> None:
-        if self.html is None and self.kind in ("approval", "mismatch"):
-            object.__setattr__(self, "html", approval(self.title))
+    lines: str = field(default="", compare=False)
+    position: str = field(default="", compare=False)
+    unsafe: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ import PIL.Image
 import polars as pl
 import pydantic_ai
 import pytest
+from pydantic import BaseModel
 from pydantic_ai.models.test import TestModel as CallsEveryTool
 
 from agentbook import Agent, Durable, Image, ModelReply, ScriptedModel, ToolCall, UsageError, tool, workflow
@@ -67,7 +68,8 @@ def test_result_is_a_table_beside_what_was_shown_and_read(book, start):
     saved = run.chat._repr_mimebundle_()["text/html"]
     assert call["result"].count("<img") == saved.count("<img") == 1
     assert "<script" not in saved + str(call) + str(panels(run, "model"))
-    assert saved.count("2755</td>") == 1 + (start is by_step)  # the workflow also answers with the table
+    # The workflow also answers with the table, and the next request of an `Agent` holds its rows.
+    assert saved.count("2755</td>") == 1 + (start is not by_pydantic_ai)
     if start is not by_step:
         assert "revenue&quot;:2755" in call["read"]
         request = panels(run, "model")[1]["request"]
@@ -148,3 +150,19 @@ def test_tables_are_bounded(value, rows):
 )
 def test_only_embedded_raster_images_are_shown(url):
     assert re.findall(r"<(\w+)", values.render(encode(Image(url=url)), values.LIVE)) == ["div"]
+
+
+class Refund(BaseModel):
+    cents: int
+    reason: str = "damaged"
+
+
+@pytest.mark.parametrize(
+    "reply", [ToolCall("final_answer", {"cents": 5}), '{"cents": 5}', '```json\n{"cents": 5}\n```']
+)
+def test_a_typed_answer_is_shown_once_as_fields(book, reply):
+    run = book.start(Agent("a", model=ScriptedModel([reply]), output=Refund), "?")
+    run.wait()
+    (answer,) = [entry for entry in run.chat.entries if entry.kind == "agent"]
+    assert answer.text == "cents: 5\nreason: damaged"
+    assert re.findall("<dt>(.*?)</dt>", answer.fields) == ["cents", "reason"]

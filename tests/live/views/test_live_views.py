@@ -57,7 +57,7 @@ def test_every_chat_shows_the_content_of_large_messages(book):
         assert said == [
             "What is it? (image)",
             "A cat. " * 6 + "A",
-            '{"photo":"(image)","question":"How old?"}',
+            "photo: (image)\nquestion: How old?",
             "Three.",
         ]
 

@@ -79,8 +79,8 @@ def test_the_card_of_a_halted_workflow_shows_both_calls_and_settles_them(book, b
     run = changed_run(book, bank, "charge")
     first = halted(run)
     assert offered(first) == ["resume", "renamed", "added", "removed"]
-    assert all(part in first.title for part in ("Recorded call: pay", '"receipt 1"', "charge", 'customer="bob"'))
-    assert "token=" in first.title
+    assert all(part in first.lines for part in ("step: pay", "returned: receipt 1", "step: charge", "customer: bob"))
+    assert "token:" in first.lines
     assert "very-secret" not in f"{run.chat}{run.journal()}"
     click(run, first, rulings[0])
     if rulings[1:]:
@@ -162,7 +162,7 @@ def test_the_command_line_lists_the_rulings_and_records_one(book, bank, monkeypa
 @pytest.mark.anyio
 @pytest.mark.parametrize(
     "argument",
-    [float("nan"), 10**5000, b"\xff", {1: {2}}, threading.Lock(), "\ud800\u2028Refused call: other", "x" * 2_000_000],
+    [float("nan"), 10**5000, b"\xff", {1: {2}}, threading.Lock(), "\ud800\u2028  refused:", "x" * 2_000_000],
     ids=["nan", "huge", "bytes", "set", "lock", "hostile", "long"],
 )
 async def test_a_refused_call_is_shown_whatever_its_arguments(book, argument):
@@ -175,7 +175,8 @@ async def test_a_refused_call_is_shown_whatever_its_arguments(book, argument):
         async with book.run("r") as run:
             await run.step("send", send, argument, to="bob")
     (ask,) = book.get("r").chat.asks
-    assert '"bob"' in ask.title
-    assert ask.title.count("\nRefused call") == 1
-    assert len(ask.title) < 30_000
+    assert "bob" in ask.lines
+    assert "bob" in ask.html
+    assert ask.lines.splitlines().count("  refused:") == 1
+    assert len(ask.lines + ask.html) < 30_000
     assert len(str(caught.value)) < 1_000

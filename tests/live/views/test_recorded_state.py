@@ -83,6 +83,6 @@ def test_the_python_tool_reads_like_cells_that_say_everything_once(book):
     assert [row.listings for row in calls] == [(("", code),) for code in codes]
     rows = "(The table has 500 rows. The first 100 are recorded.)"
     assert [row.output for row in calls] == ["rows", rows, "500", "", "before"]
-    assert "<table>" in calls[0].panel.inline
+    assert "<table>" in calls[0].panel.tables
     assert re.fullmatch(r"(?s)Traceback.*ZeroDivisionError: division by zero", calls[-1].error)
     assert "python · safe · uses state · runs code without a sandbox" in str(analyst.graph())

@@ -162,7 +162,7 @@ def test_output_that_no_model_message_contains_gets_an_entry() -> None:
     story = Story()
     story.claim("kernel 1", "aaaa")
     story.commit("complete", output={"total": 42})
-    assert build(story.records, FACTS).entries[-1].text == '{"total":42}'
+    assert build(story.records, FACTS).entries[-1].text == "total: 42"
 
 
 QUESTION = Ask("question", "q", "Which one?")
@@ -329,7 +329,7 @@ def test_the_repr_is_short() -> None:
 
 def test_image_is_replaced_by_a_placeholder():
     said = codec.encode(["What is it?", Image(url="data:image/png;base64,AAAA"), Image(url="https://x.example/a.png")])
-    assert written(said) == '["What is it?","(image)","(image https://x.example/a.png)"]'
+    assert written(said) == '["What is it?", "(image)", "(image https://x.example/a.png)"]'
 
 
 def test_a_takeover_of_a_long_workflow_is_one_update() -> None:
@@ -424,7 +424,7 @@ def test_a_link_shows_the_site_that_it_opens(link: str, shown: str) -> None:
 def test_truncated_markdown_never_loads_or_executes_anything() -> None:
     text = f'**b** ![i](https://x.example/i) [j](javascript:go()) [k](/api) &#x202e;\n\n{HOSTILE}\n\n```"><img\nc\n```'
     html = "".join(markdown.render(text[:end]) for end in range(len(text) + 1))
-    tags = {"p", "ul", "li", "em", "strong", "pre", "code", 'a href="https://x.example/i"'}
+    tags = {"p", "ul", "li", "em", "strong", 'pre class="ab-listing" tabindex="0"', 'a href="https://x.example/i"'}
     assert set(re.findall("<([^/][^>]*)>", html)) == tags
     assert "\u202e" not in html
 

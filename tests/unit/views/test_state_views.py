@@ -166,8 +166,7 @@ def test_an_argument_of_several_lines_is_a_block_with_the_output_below_it(outcom
     act(story, 1, {"path": "a.py", "code": "if x:\n    y\n"}, **outcome)
     chat = transcript.build(story.records)
 
-    shown = text_of(
-        chat._repr_mimebundle_()["text/html"], ".ab-call .ab-called, .ab-raised, .ab-inline > :not(.ab-state-line)"
-    )
-    assert shown == ['act(path="a.py", code=…)', "code", "if x:\n    y", output]
-    assert "│ if x:\n      │     y\n" in str(chat)
+    parts = ".ab-call .ab-called, .ab-raised, .ab-inline :is(dt, dd, .ab-output)"
+    shown = text_of(chat._repr_mimebundle_()["text/html"], parts)
+    assert shown == ['act(path="a.py", code=…)', "path", "a.py", "code", "if x:\n    y", output]
+    assert "code:\n             │ if x:\n             │     y\n" in str(chat)

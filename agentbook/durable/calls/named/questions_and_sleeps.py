@@ -104,6 +104,7 @@ class QuestionsAndSleeps:
         step: StepCall | None = None,
         editable: Editable | None = None,
         code: CodeApproval | None = None,
+        unsafe: bool = False,
     ) -> object:
         """Implement `WorkflowContext.ask`. If `raw`, use `name` as the full question id and return the `Answer`.
 
@@ -144,7 +145,14 @@ class QuestionsAndSleeps:
             try:
                 if id_ not in self._named.facts.questions:
                     question = self._named.put_question(
-                        id_, prompt, json_schema, metadata=metadata, repeats=repeats, editable=editable, code=code
+                        id_,
+                        prompt,
+                        json_schema,
+                        metadata=metadata,
+                        repeats=repeats,
+                        editable=editable,
+                        code=code,
+                        unsafe=unsafe,
                     )
                     await self._write(id_, question)
                 del metadata, json_schema, editable  # suspended code must not keep these alive

@@ -313,7 +313,8 @@ class StepRunner:
         prompt = approval_prompt(name, named_arguments(call, self._journal.writer.redactor), reason)
         id_ = approval_id(step_key(self._place.run, self._place.step, call.name))
         offer = editable(call, self._journal.writer.redactor)
-        answer = cast("Answer", await self._waits.ask(id_, prompt, bool, raw=True, step=call, editable=offer))
+        asking = self._waits.ask(id_, prompt, bool, raw=True, step=call, editable=offer, unsafe=call.replay == "unsafe")
+        answer = cast("Answer", await asking)
         # The prompt omits captured values. If they have changed since the answer, the step is held again.
         if self._steps.facts.questions[answer.id].digest == call.digest:
             self._steps.decisions[call.name, call.digest] = answer

@@ -219,6 +219,7 @@ class Approvals:
             repeats=repeats,
             editable=editable,
             code=CodeApproval(name, held=bool(reason)) if _asks_for_code(prepared) else None,
+            unsafe=prepared.policy.replay == "unsafe",
         )
 
     async def _ask_to_restart(self, prepared: PreparedCall, key: str, id_: str) -> None:
@@ -231,6 +232,7 @@ class Approvals:
             approval_requests.APPROVAL_SCHEMA,
             digest=approval_requests.approval_digest(name, value),
             code=CodeApproval(name, held=True),
+            unsafe=prepared.policy.replay == "unsafe",
         )
 
     async def record_restart(self, answer: Answer) -> None:

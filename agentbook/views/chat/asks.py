@@ -1,0 +1,99 @@
+"""The HTML of the requests that are about a call: an approval, an unknown outcome, and a refused call.
+
+The first element is the title. The arguments follow in their exact form, because the user decides on them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import lru_cache
+from html import escape
+from itertools import islice
+
+from pydantic import JsonValue
+
+from agentbook.base.value_lines import lines_of
+from agentbook.durable.journal.approval_requests import approval_id, read_prompt, without_warning
+from agentbook.history.positions import without_approval
+from agentbook.history.run_history import History
+from agentbook.views import values
+from agentbook.views.chat.types import Ask
+from agentbook.views.untrusted_text import clipped, visible
+
+UNSAFE = '<span class="ab-unsafe" title="After a crash, this call is not started again.">unsafe</span>'
+_IN_TURN = re.compile(r"(\A|/)\d+\.\d")
+_LINE = 2_000
+_LINES = 100
+_TITLE = '<div class="ab-asked">'
+
+
+@lru_cache(maxsize=32)  # live views poll the pending approvals
+def approval(prompt: str, *, unsafe: bool = False, runs_code: bool = False, known_reason: str = "") -> str:
+    """Render an approval's prompt in full, except for a `known_reason`, which the caller shows in its own way."""
+    request = read_prompt(prompt)
+    recorded = without_warning(prompt)
+    if request is None:
+        title, *lines = recorded.split("\n  ")
+        shown = _title(title, unsafe)
+        shown += "".join(f'<div class="ab-reason">{values.marked(line)}</div>' for line in lines)
+    else:
+        shown = _title(f"May {request.name} run?", unsafe)
+        if request.reason not in ("", known_reason):
+            shown += f'<div class="ab-reason">{values.marked(request.reason)}</div>'
+        if request.arguments:
+            shown += values.exact(request.arguments, runs_code=runs_code)
+    warning = prompt.removeprefix(recorded).strip()
+    if warning:
+        shown += f'<div class="ab-reason ab-warning">{escape(warning)}</div>'
+    return shown
+
+
+def earlier_approval(prompt: str, *, runs_code: bool) -> str | None:
+    """Render an approval in the conversation. Its arguments are folded, because the call's row has them too."""
+    request = read_prompt(prompt)
+    if request is None:
+        return None
+    reason = f" ({request.reason})" if request.reason else ""
+    title = values.marked(f"May {request.name} run?{reason}")
+    arguments = values.exact(request.arguments, values.SAVED, runs_code=runs_code)
+    return f'<details class="ab-disclosure"><summary>{title}</summary>{arguments}</details>'
+
+
+def about_call(ask: Ask, fields: Mapping[str, JsonValue]) -> Ask:
+    """Add to a halt the plain values that describe its calls."""
+    html = _title(ask.title, unsafe=False)
+    if not fields:
+        return replace(ask, html=html)
+    html += values.exact(dict(fields), values.LIVE)
+    lines = (clipped(line, _LINE) for line in islice(lines_of(dict(fields), exact=True), _LINES + 1))
+    shown = [ask.title, *lines]
+    if len(shown) > _LINES + 1:
+        shown[-1] = "… truncated"
+    return replace(ask, html=html, lines="\n  ".join(shown))
+
+
+def placed(ask: Ask, history: History) -> Ask:
+    """Add the position of the call that an approval or a halt is about. Omit that of a step, which is its name."""
+    if ask.html is None or ask.kind not in ("approval", "halt"):
+        return ask
+    keys = (ask.subject, approval_id(ask.subject))
+    found = (without_approval(call.position) for call in reversed(history.calls) if call.key in keys)
+    position = ask.position or next(found, "")
+    if not _IN_TURN.search(position):
+        position = ""
+    return replace(ask, position=position, html=with_position(ask.html, position))
+
+
+def with_position(html: str, position: str) -> str:
+    """Put a call's position before the title."""
+    if not position:
+        return html
+    label = f'<bdi class="ab-position">{escape(visible(position))}</bdi> '
+    return _TITLE + label + html.removeprefix(_TITLE)
+
+
+def _title(title: str, unsafe: bool) -> str:
+    tag = f" {UNSAFE}" if unsafe else ""
+    return f'{_TITLE}<b class="ab-text">{values.marked(title)}</b>{tag}</div>'

@@ -1,0 +1,65 @@
+"""What the user and the agent say in a chat: a text, or a value with fields, such as a typed answer."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from pydantic import JsonValue
+
+from agentbook.base import codec
+from agentbook.base.codec.arrow_and_images import RichPart, outline
+from agentbook.durable.journal.payloads import is_blob
+from agentbook.views import values
+from agentbook.views.chat.types import Entry
+from agentbook.views.untrusted_text import prose
+
+
+def message_text(value: JsonValue) -> str:
+    return _captioned(value) or values.written(value)
+
+
+def _captioned(value: JsonValue) -> str:
+    """Return a list of texts and pictures as one text. For any other value, return an empty string."""
+    attached: list[RichPart] = []
+    parts = outline(value, attached)
+    if attached and isinstance(parts, list) and all(isinstance(part, str) for part in parts):
+        return prose(" ".join(str(part).strip(" ") for part in parts))
+    return ""
+
+
+def with_value(entry: Entry, value: JsonValue) -> Entry:
+    """Add the fields, tables and pictures of a message or an answer."""
+    if _captioned(value) or not values.is_structure(value):
+        return replace(entry, attachments=values.render_parts(value, values.SAVED) or None)
+    pictures = values.render_parts(value, values.SAVED, tables=False)
+    return replace(entry, fields=values.fields(value, values.MESSAGE), attachments=pictures or None)
+
+
+def spoken(response: JsonValue) -> JsonValue:
+    """Return what a model has said in a response, apart from its tool calls."""
+    if isinstance(response, dict) and not is_blob(response):
+        return typed(response.get("text"))
+    return typed(response)
+
+
+def typed(answer: JsonValue) -> JsonValue:
+    """Return the value that a model has written as JSON, or else the answer as it is."""
+    if isinstance(answer, str):
+        return values.structure_in(answer) or answer
+    return answer
+
+
+def are_same(said: JsonValue, answer: JsonValue) -> bool:
+    return codec.equal(codec.plain(said), codec.plain(answer))
+
+
+def was_parsed_from(reply: JsonValue, answer: JsonValue) -> bool:
+    """Return whether a reply is the JSON of a typed answer. Validation may have added defaults and converted values."""
+    if isinstance(reply, str):
+        reply = typed(reply.strip().removeprefix("```").removeprefix("json").removesuffix("```"))
+    parsed = codec.plain(answer)
+    if isinstance(reply, dict) and isinstance(parsed, dict):
+        return bool(reply) and reply.keys() <= parsed.keys()
+    if isinstance(reply, dict) and len(reply) == 1:  # the schema of a list or a number is wrapped in an object
+        (reply,) = reply.values()
+    return not isinstance(reply, str) and are_same(reply, answer)
