@@ -224,13 +224,6 @@ class History:
         """Return the process that made a claim, or None for the claim id of an operator's record."""
         return self._log.process_of(self.claims.original(claim))
 
-    def replayed_at(self, handover: Handover) -> list[Call]:
-        """Return the calls, without inputs, whose outcomes the new process took from the journal."""
-        claim = handover.claim
-        in_turn = (call for call in self.calls if call.iteration == claim.iteration and call.kind != "input")
-        earlier = (call for call in in_turn if call.events[0].seq < claim.seq)
-        return [call for call in earlier if call.origins.get(handover.after.number) == "from the journal"]
-
     def call_at(self, position: str) -> Call | None:
         """Return the call that has this `Call.own_position`."""
         return self._positions.calls.get(position)

@@ -82,6 +82,7 @@ class LiveRun:
         self._read_error = ""
         self.inputs_changed = True
         self._growing = TimelineBuilder(self.history)
+        self._sub_agents = SubAgents(book.core, self.add_to)
         self._building = asyncio.Lock()  # no record is added meanwhile
         self._catching_up = asyncio.Lock()  # or views that open together would each read the whole journal
         self._views: dict[LiveView, asyncio.Event] = {}
@@ -288,6 +289,8 @@ class LiveRun:
             return True
         holder = await self._holder(run)
         known = facts(self.book.core, run, holder)
+        complete = self._caught_up(run.shown)  # a record that arrives later may name a sub-agent that is not read yet
+        await self._sub_agents.read(self.history, run.status)
         views = list(self._views)
         for view in views:
             await view.reload(run)
@@ -295,7 +298,7 @@ class LiveRun:
             if known.no_holder and self._probe.is_outdated:
                 known = replace(known, no_holder=False)  # the probe may have come between two turns
                 self.mark_changed()
-            if len(self.records) > _LONG:
+            if len(self.records) + self._sub_agents.records > _LONG:
                 timeline, took = await asyncio.to_thread(self._build, known, views)
             else:
                 timeline, took = self._build(known, views)
@@ -303,7 +306,6 @@ class LiveRun:
             self.trouble = self._read_error
         else:
             self.trouble = self._read_error or trouble_of(self.book)
-        complete = self._caught_up(run.shown)
         started = time.thread_time()
         for view in views:
             view.publish(view.rebuild(timeline))
@@ -322,7 +324,7 @@ class LiveRun:
 
     def _build(self, known: RunFacts, views: Sequence[LiveView]) -> tuple[Timeline, float]:
         started = time.thread_time()
-        timeline = self._growing.build(known)
+        timeline = self._growing.build(known).adopt(partial(self._sub_agents.timeline, no_holder=known.no_holder))
         for view in views:
             view.prepare(known, timeline)
         return timeline, time.thread_time() - started
@@ -416,17 +418,13 @@ class LiveTimeline(LiveView):
         self.timeline = Timeline(
             Head(live.run, None, "unknown", "unknown", "unknown"), History(), RunFacts(run=live.run)
         )
-        self._sub_agents = SubAgents(live.book.core, live.add_to)
         self._state: object = None
-
-    async def reload(self, run: RunSnapshot) -> None:
-        await self._sub_agents.read(self.live.history, run.status)
 
     def troubled(self) -> list[ViewMessage]:
         return []  # the card's header reports it
 
     def rebuild(self, timeline: Timeline) -> list[ViewMessage]:
-        self.timeline = timeline.adopt(partial(self._sub_agents.timeline, no_holder=timeline.facts.no_holder))
+        self.timeline = timeline
         state = [(part.head, part.facts.refused) for part in timeline.tree()]  # a head counts its records
         if state == self._state:
             return []

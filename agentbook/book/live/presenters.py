@@ -15,7 +15,7 @@ from dataclasses import replace
 from agentbook.agents.worker.try_ledger import code_of
 from agentbook.base import system
 from agentbook.base.errors import JournalUnavailable
-from agentbook.book import Book, Run
+from agentbook.book import Book
 from agentbook.book.live.book_follower import LiveRuns
 from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline, LiveView
 from agentbook.book.live.graph_presenter import GraphPresenter
@@ -148,13 +148,10 @@ class CardPresenter:
             tab.close()
 
     def _panel(self, position: str, request: str) -> Message:
-        live = self._chat.live
-        call = live.history.call_at(position)
-        if call is not None:
-            return chat_display.panel(Panel(call, live.history.calls), request) | self._again(call)
-        for call in Run(live.book, live.run).calls():
-            if call.position == position and call.parent:
-                return chat_display.panel(Panel(call, call.parent.children), request) | self._again(call)
+        for history in self._chat.live.history.tree():
+            call = next((call for call in history.calls if call.position == position), None)
+            if call is not None:
+                return chat_display.panel(Panel(call, history.calls), request) | self._again(call)
         return {"type": "error", "id": request, "message": "This call is not recorded yet."}
 
     def _again(self, call: Call) -> Message:

@@ -167,7 +167,13 @@ class Readable(ABC):
     def chat(self) -> Chat:
         """The run's conversation, with its calls, queued inputs and open questions."""
         inputs, asks = self._beside()
-        return views.transcript.build(*self._to_show(), inputs, asks)
+        return views.transcript.build(*self._to_show(), inputs, asks, self._timeline_to_show)
+
+    def _timeline_to_show(self, run: str) -> Timeline | None:
+        child = self._child(run)
+        if child is None:
+            return None
+        return views.run_timeline.build(*child._to_show())
 
     def calls(self) -> CallList:
         """Return the model calls, tool calls, steps, questions, sleeps and inputs of the run and of its sub-agents.

@@ -409,10 +409,14 @@ def render_text(chat: Chat) -> str:
     hidden = len(chat.entries) - SHOWN
     if hidden > 0:
         lines += ["", f"… {plural(hidden, 'earlier message')} …"]
+    margins: dict[str | None, str] = {}  # by parent
+    for entry in chat.entries:
+        margins[entry.id] = margins.get(entry.parent, "") + "    "
     for entry in chat.entries[-SHOWN:]:
         is_long_approval = entry.kind == "question" and entry.fields is not None
         if not (entry.asked and (entry.tone == "bad" or is_long_approval)):
-            lines += ["", *_text_entry(entry)]
+            margin = margins.get(entry.parent, "")
+            lines += ["", *(margin + line for line in _text_entry(entry))]
     for ask in chat.asks:
         lines += ["", *_text_ask(ask)]
     if tries:

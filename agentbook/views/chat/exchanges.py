@@ -62,9 +62,7 @@ def as_try(chat: Chat, facts: TryFacts | None) -> Chat:
     """Add to the whole chat of a run what is known about its cell's other tries."""
     if facts is None:
         return chat
-    # A sub-agent's calls have no rows, so the row of the sub-agent speaks for them.
-    remarks = {position.partition("/")[0]: text for position, text in facts.remarks.items()} | dict(facts.remarks)
-    rows = tuple(_with_reuse(entry, remarks, facts.reused_within) for entry in chat.rows)
+    rows = tuple(_with_reuse(entry, facts.remarks, facts.reused_within) for entry in chat.rows)
     asks = tuple(_with_difference(ask, facts) for ask in chat.asks)
     box = chat.box if facts.is_newest else Box()
     return _with_note(replace(chat, rows=rows, asks=asks, box=box, tries=facts), None)

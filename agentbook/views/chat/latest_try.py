@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
 
@@ -22,8 +24,14 @@ def latest_try(entries: tuple[Entry, ...], history: History) -> tuple[Entry, ...
         return entries
     effects: list[Entry] = []
     replayed: list[tuple[tuple[int, int], Entry]] = []
-    new = [entry for entry in entries if entry.seq > latest.seq]
-    for entry in entries[: len(entries) - len(new)]:
+    new: list[Entry] = []
+    nested: dict[str | None, list[Entry]] = defaultdict(list)
+    for entry in entries:
+        nested[entry.parent].append(entry)
+    for entry in nested[None]:
+        if entry.seq > latest.seq:
+            new.append(entry)
+            continue
         event = history.event_at(entry.seq)
         call = event.call if event else None
         if call is None or call.kind == "question":  # it would read as if it had been asked again
@@ -35,7 +43,13 @@ def latest_try(entries: tuple[Entry, ...], history: History) -> tuple[Entry, ...
             effects.append(_as_earlier(entry, call))
     replayed.sort(key=lambda placed: placed[0])
     own = sorted([entry for _, entry in replayed] + new, key=attrgetter("seq"))
-    return (*effects, *_opening(latest), *own)
+    return tuple(_with_nested([*effects, *_opening(latest), *own], nested))
+
+
+def _with_nested(entries: Sequence[Entry], nested: Mapping[str | None, Sequence[Entry]]) -> Iterator[Entry]:
+    for entry in entries:
+        yield entry
+        yield from _with_nested(nested.get(entry.id, ()), nested)
 
 
 def _step_of(call: Call) -> str:

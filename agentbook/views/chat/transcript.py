@@ -9,8 +9,8 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import chain, takewhile
-from operator import attrgetter, itemgetter
+from itertools import islice, takewhile
+from operator import itemgetter
 
 from pydantic import JsonValue
 
@@ -39,6 +39,7 @@ from agentbook.durable.journal.records import (
 from agentbook.history.calls import PROMPT, Call, Event, Origin
 from agentbook.history.processes import Handover
 from agentbook.history.run_history import History, outcome_in
+from agentbook.history.story import ran_again_at, replayed_at, story_of
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.views import state, values, words
 from agentbook.views.card import frame_of
@@ -50,7 +51,7 @@ from agentbook.views.chat.latest_try import latest_try
 from agentbook.views.chat.listings import error_of, listed_arguments, listings_of, output_of
 from agentbook.views.chat.types import YOU, Ask, Box, Entry, EntryKind, EntryTone, InputStatus
 from agentbook.views.run_facts import RunFacts
-from agentbook.views.timeline.run_timeline import Timeline
+from agentbook.views.timeline.run_timeline import Child, Timeline
 from agentbook.views.timeline.run_timeline import build as timeline_of
 from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.values import written
@@ -77,10 +78,11 @@ def build(
     facts: RunFacts | None = None,
     inputs: Sequence[InputStatus] = (),
     asks: Sequence[Ask] = (),
+    child: Child = lambda _: None,
 ) -> Chat:
-    """Build the chat of a run from all its records."""
+    """Build the chat of a run from all its records, and from the timelines of its sub-agents."""
     facts = facts or RunFacts()
-    timeline = timeline_of(records, facts)
+    timeline = timeline_of(records, facts).adopt(child)
     return chat_of(Transcript(timeline.history), timeline, facts, inputs, asks)
 
 
@@ -210,10 +212,15 @@ def details(value: JsonValue) -> str:
 
 
 class Transcript:
-    """Builds the chat entries of a run as its journal grows, rebuilding only the entries that changed."""
+    """Builds the chat entries of a run as its journal grows, rebuilding only the entries that changed.
 
-    def __init__(self, history: History) -> None:
+    The story of the run (`history/story.py`) orders them. Each sub-agent has its own transcript, which `is_nested`.
+    """
+
+    def __init__(self, history: History, *, is_nested: bool = False) -> None:
         self._history = history
+        self._is_nested = is_nested
+        self._sub_agents: dict[History, Transcript] = {}
         self._read = 0
         self._rolled_back = 0
         self._entries_at: dict[int, tuple[Entry, ...]] = {}
@@ -226,6 +233,7 @@ class Transcript:
         self._first_calls: dict[int, int] = {}  # sequences, by iteration
         self._open: set[Call] = set()
         self._handovers: dict[int, Handover] = {}
+        self._handover_lines: dict[int, tuple[Entry, ...]] = {}
         self._edits: dict[int, str] = {}  # the agent's changed parts, by the sequence at which they are shown
         self._unplaced_edit = ""
         self._failed: dict[tuple[int, int], int] = {}
@@ -248,7 +256,9 @@ class Transcript:
         elif isinstance(event.record, Commit) and event.record.action == "fail":
             self._failed[event.turn] = event.seq
             earlier = takewhile(lambda other: other.turn[0] >= event.turn[0], reversed(self._history.events))
-            self._dirty.update(other.seq for other in earlier if other.turn == event.turn)
+            for other in earlier:
+                if other.turn == event.turn:
+                    self._dirty.update(other.call.seqs if other.call else [other.seq])
 
     def _read_events(self) -> None:
         events = self._history.events
@@ -287,6 +297,43 @@ class Transcript:
             self._unplaced_edit = ""
 
     def entries(self, timeline: Timeline, facts: RunFacts) -> tuple[Entry, ...]:
+        """Return the entries of the run, and those of the sub-agents that its `timeline` has adopted."""
+        for part in islice(timeline.tree(), 1, None):
+            self._update_sub_agent(part)
+        first = self._first(facts.input)
+        self._update(timeline, facts)
+        return (*first, *self._in_order())
+
+    def _update_sub_agent(self, timeline: Timeline) -> None:
+        history = timeline.history
+        if history not in self._sub_agents:
+            self._sub_agents[history] = Transcript(history, is_nested=True)
+        transcript = self._sub_agents[history]
+        if transcript._read < len(history.events):
+            # A new record can change what the holder at that time has replayed, and what the one before it has.
+            seqs = list(self._handovers)
+            holder = bisect_left(seqs, history.events[transcript._read].seq)
+            self._dirty.update(seqs[max(holder - 2, 0) :])
+        transcript._update(timeline, timeline.facts)
+
+    def _in_order(self) -> list[Entry]:
+        ordered: list[Entry] = []
+        parents: dict[Call | None, str | None] = {None: None}
+        for history, event, under, call, handover in story_of(self._history):
+            parent = parents[under]
+            if call is not None:
+                parents[call] = _row_id(call) if call.child else parent  # the steps inside a tool are not indented
+            transcript = self._sub_agents.get(history, self)
+            known = transcript._handover_lines if handover else transcript._entries_at
+            entries = known.get(event.record.seq)
+            if not entries:
+                continue
+            if entries[0].parent != parent:
+                entries = known[event.seq] = tuple(replace(entry, parent=parent) for entry in entries)
+            ordered += entries
+        return ordered
+
+    def _update(self, timeline: Timeline, facts: RunFacts) -> None:
         self._read_events()
         agent = visible(facts.agent or "agent")
         if agent != self._agent:
@@ -301,11 +348,20 @@ class Transcript:
             if has_changed or call.status != "open":
                 self._open.remove(call)
                 self._dirty.update(call.seqs)
-        first = self._first(facts.input)
         for seq in sorted(self._dirty):
-            self._entries_at[seq] = tuple(self._entries(seq))
+            self._entries_at[seq] = tuple(filter(self._shows, self._entries(seq)))
+            if seq in self._handovers and not self._is_nested:
+                self._handover_lines[seq] = tuple(self._handover(self._handovers[seq]))
         self._dirty.clear()
-        return (*first, *chain.from_iterable(self._entries_at.values()))
+
+    def _shows(self, entry: Entry) -> bool:
+        """Leave out the prompt, the replies and the remarks of a sub-agent, which its row and its parent show."""
+        if not self._is_nested or entry.panel or entry.tone in ("bad", "compensated"):
+            return True
+        event = self._history.event_at(entry.seq)
+        if event is None or event.call is None or entry.kind == "agent":
+            return False
+        return not (event.of == "input" and event.name == PROMPT)
 
     def _first(self, value: JsonValue) -> tuple[Entry, ...]:
         if value is None:
@@ -320,7 +376,7 @@ class Transcript:
         claim = handover.claim
         is_within_turn = self._first_calls.get(claim.iteration, claim.seq) < claim.seq
         if is_within_turn or handover.is_takeover:
-            text = words.handover(handover, len(self._history.replayed_at(handover)))
+            text = words.handover(handover, len(replayed_at(self._history, handover)))
             tone = "bad" if handover.is_takeover else "quiet"
             yield Entry(f"{claim.seq}.fence", claim.seq, "handover", "", "", text, tone)
 
@@ -328,11 +384,6 @@ class Transcript:
         if seq in self._edits:
             text = f"{self._agent} has changed: {sentence(self._edits[seq], 200)}"
             yield Entry(f"{seq}.edit", seq, "note", "", "", text, "quiet")
-        if seq in self._handovers:
-            yield from self._handover(self._handovers[seq])
-            for call in sorted(self._open, key=attrgetter("order")):
-                if self._restarted_at(call) == seq:
-                    yield replace(self._row(_place_of(call), call), seq=seq)
         event = self._history.event_at(seq)
         if event is not None:
             yield from self._event_entries(event)
@@ -430,10 +481,12 @@ class Transcript:
                 text = f"{words.rollback(record.saga)} started after {words.in_short(record.cause)}"
                 return self._note(event, "bad", text)
             case SagaCompensated(error=error, skipped=None):
-                text = f"compensation of {visible(self._history.name_at(record.of))}"
+                text = f"compensation of {words.compensated(record, self._history)}"
                 if error:
                     return self._note(event, "bad", f"{text} failed: {words.in_short(error)}")
-                return self._note(event, "ok", text)
+                if record.partial:
+                    text += f" {words.PARTLY_COMPENSATED}"
+                return self._note(event, "compensated", text)
             case Pause(reason="halt"):
                 return self._note(event, "again", "halted: resolve the unknown outcome of a call")
             case Pause(reason="parked"):
@@ -469,23 +522,14 @@ class Transcript:
         return replace(utterances.with_value(entry, event.value), request=placed.request_id)
 
     def _row_at(self, event: Event, call: Call) -> Iterator[Entry]:
-        """Yield the row of a call, if `event` is its place in the conversation."""
-        if event is not _place_of(call):
+        """Yield the row of a call, if `event` is its first. The row describes the call's latest execution."""
+        if event is not next(other for other in call.events if not other.hidden):
             return
         self._origins[call.iteration][call] = call.origin
         if call.status == "open":
             self._open.add(call)
-        if self._restarted_at(call) is None:
-            yield self._row(event, call)
-
-    def _restarted_at(self, call: Call) -> int | None:
-        """Return the sequence of the handover after which a call is running again, and has no new record yet."""
-        if call.status != "open" or call.origin != "ran again":
-            return None
-        for seq, handover in reversed(self._handovers.items()):
-            if handover.claim.iteration == call.iteration and seq > _place_of(call).seq:
-                return seq
-        return None
+        again = self._history.event_at(ran_again_at(self._history, call))
+        yield self._row(again or event, call)
 
     def _row(self, event: Event, call: Call) -> Entry:
         origin = call.origin
@@ -507,11 +551,11 @@ class Transcript:
             error = _error_lines(end)
         listings = listings_of(call)
         return Entry(
-            id=f"call-{call.order}",
+            id=_row_id(call),
             seq=event.seq,
             kind=kind,
             who=who,
-            where=_turn_title(event),
+            where=_turn_title(event, call),
             tone=tone,
             note=note,
             position=call.position,
@@ -583,14 +627,14 @@ class Transcript:
     def _entry(
         self, event: Event, kind: EntryKind, who: str, text: str = "", *, how: str = "", note: str = ""
     ) -> Entry:
-        where = words.joined(_turn_title(event), how)
+        where = words.joined(_turn_title(event, event.call), how)
         position = event.call.position if event.call else None
         return Entry(str(event.seq), event.seq, kind, who, where, text, note=note, position=position)
 
 
-def _turn_title(event: Event) -> str:
+def _turn_title(event: Event, call: Call | None) -> str:
     iteration, attempt = event.turn
-    turn = event.call.turn if event.call else iteration + 1
+    turn = call.turn if call else iteration + 1
     if attempt > 1:
         return f"turn {turn} · attempt {attempt}"
     return f"turn {turn}"
@@ -604,12 +648,10 @@ def _sender(by: str | None) -> str:
     return YOU if by is None else visible(by, 60)
 
 
-def _place_of(call: Call) -> Event:
-    """Return the event at which a call is listed. A call that ran again follows the takeover."""
-    events = [event for event in call.events if not event.hidden and event.kind != "emitted"]
-    if events[0].claim == events[-1].claim or "ran again" not in call.origins.values():
-        return events[0]
-    return next(event for event in events if event.claim == events[-1].claim)
+def _row_id(call: Call) -> str:
+    if call.parent is None:
+        return f"call-{call.order}"
+    return f"{_row_id(call.parent)}-{call.order}"
 
 
 def _call_line(call: Call) -> str:

@@ -13,7 +13,7 @@ from agentbook.views.state import Phrase
 from agentbook.views.untrusted_text import visible
 
 EntryKind = Literal["person", "agent", "call", "model", "question", "note", "handover", "stretch"]
-EntryTone = Literal["ok", "replayed", "again", "bad", "quiet", "running"]
+EntryTone = Literal["ok", "replayed", "again", "compensated", "bad", "quiet", "running"]
 AskKind = Literal[
     "halt", "question", "approval", "budget", "limit", "error", "mismatch", "rerun", "unreadable", "suspended"
 ]
@@ -28,7 +28,7 @@ class Entry:
 
     Attributes:
         id: a stable id. An updated entry replaces the one with the same id.
-        seq: the sequence of the entry's record; 0 for the run's input.
+        seq: the sequence of the entry's record, or of the one by which its call ran again; 0 for the run's input.
         who: the speaker, or the name of the call.
         where: the turn, and how the entry arrived.
         note: a call's origin or duration in words, or when a steer was read.

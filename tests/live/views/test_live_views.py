@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import suppress
 
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 
-from agentbook import Agent, Image, ScriptedModel, ToolCall, handler, sub_agent, tool
+from agentbook import Agent, Image, SagaAborted, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline
 from agentbook.book.reading.live_facts import facts_now
 from agentbook.book.run import as_loaded
@@ -83,6 +84,44 @@ def test_the_live_timeline_follows_the_calls_of_a_sub_agent(book):
     gate.set()
     wait_until(lambda: view.timeline.head.status == "completed")
     assert book.core.service.call(origins)["1.1/1.1"] == "● ran"
+
+
+def test_every_chat_shows_the_compensations_of_a_sub_agent_while_its_workflow_continues(book):
+    fail, finish = threading.Event(), threading.Event()
+
+    @tool(replay="unsafe", compensate=lambda result: None)
+    def room() -> str:
+        """Book a room."""
+        return "booked"
+
+    def pay() -> None:
+        fail.wait(DEADLINE)
+        raise ValueError("Declined.")
+
+    hotels = Agent("hotels", model=ScriptedModel([ToolCall("room"), "Done."]), tools=[room])
+
+    @workflow()
+    async def trip(run, city):
+        with suppress(SagaAborted):
+            async with run.saga() as saga:
+                await run.agent("stay", hotels, city)
+                await saga.do("pay", pay)
+        await run.step("report", finish.wait, DEADLINE)
+
+    def told(chat):
+        return [(row.parent, row.position or row.text) for row in chat.entries]
+
+    run = book.start(trip, "Oslo")
+    live = LiveChat(LiveRun(book, run.id))
+    book.core.service.call(live.ready)
+    wait_until(lambda: (None, "pay") in told(live.chat))
+    assert ("call-1", "stay/1.1") in told(live.chat)
+    fail.set()
+    wait_until(lambda: (None, "compensation of stay/1.1 room") in told(live.chat))
+    finish.set()
+    run.wait()
+    wait_until(lambda: live.chat.head.status == "completed")
+    assert told(live.chat) == told(run.chat) == told(as_loaded(run).chat)
 
 
 def test_call_to_an_unknown_tool_is_shown_as_neither_safe_nor_unsafe(book):

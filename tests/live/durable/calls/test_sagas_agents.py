@@ -348,5 +348,5 @@ def test_the_compensated_calls_can_be_read(book, world):
     aborted(run)
     text = str(run.timeline)
     assert "rollback" in text
-    assert "compensate flight" in text
+    assert "compensate 1.1 flight" in text
     assert run.graph().to_mermaid()

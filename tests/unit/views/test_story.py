@@ -1,0 +1,194 @@
+"""`run.calls()`, the chat, the timeline and the graph tell one story (internals/story.md)."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+from support.views_stories import Story
+
+from agentbook.durable.journal.records import (
+    ErrorInfo,
+    Resolution,
+    SagaCompensated,
+    SagaFailed,
+    StepAttempt,
+    StepError,
+    StepValue,
+    ToolIntent,
+)
+from agentbook.history.run_history import History
+from agentbook.history.story import call_tree
+from agentbook.views.chat import transcript
+from agentbook.views.graph.run_graph import of_run
+from agentbook.views.run_facts import RefusedWrite, RunFacts
+from agentbook.views.timeline.run_timeline import Timeline, TimelineBuilder, build
+
+DECLINED = ErrorInfo(type="Declined", message="")
+
+
+class Tree:
+    """The journals of a run and its sub-agents, which share one stream."""
+
+    def __init__(self) -> None:
+        self.runs: dict[str, Story] = {}
+        self._seqs = count(1)
+
+    def __getitem__(self, run: str) -> Story:
+        """Return a journal, ready to append the next record of the stream."""
+        story = self.runs.setdefault(run, Story(run))
+        story.next = next(self._seqs)
+        return story
+
+    def timeline(self, run: str = "r") -> Timeline:
+        return build(self.runs[run].records).adopt(self.timeline)
+
+    def rows(self) -> list[str]:
+        return ["  " * row.depth + (row.position or row.label) for row in self.timeline().rows()]
+
+    def chat(self):
+        return transcript.build(self.runs["r"].records, child=self.timeline)
+
+
+def step(name: str, **fields: object) -> StepAttempt:
+    return StepAttempt.model_validate({"name": name, "replay": "unsafe", "args": "", **fields})
+
+
+def trip() -> Tree:
+    """A saga whose worker is lost inside a sub-agent, and whose last step fails."""
+    tree = Tree()
+    tree["r"].claim("kernel 1", "a")
+    flight = tree["r"].add(step("flight", saga="saga"))
+    tree["r"].add(StepValue(name="flight", value=1))
+    stay = tree["r"].add(step("stay", replay="safe", child="c", within=["saga"]))
+    tree["c"].claim("kernel 1", "b")
+    tree["c"].model(0)
+    find = tree["c"].intent(1, "find")
+    tree["r"].claim("kernel 2", "c")
+    tree["c"].claim("kernel 2", "d")
+    tree["c"].result(find)
+    room = tree["c"].intent(2, "room", "unsafe")
+    tree["c"].result(room)
+    tree["c"].commit("complete", output="Booked.")
+    tree["r"].add(StepValue(name="stay", value="Booked."))
+    tree["r"].add(step("card", saga="saga"))
+    tree["r"].add(StepError(name="card", error=DECLINED, outcome="failed"))
+    tree["r"].add(SagaFailed(cause=DECLINED, saga="saga"))
+    tree["c"].turn(1).claim("kernel 2", "e")
+    tree["c"].add(SagaFailed(cause=DECLINED))
+    tree["c"].add(SagaCompensated(of=room.seq))
+    tree["c"].commit("abort")
+    tree["r"].add(SagaCompensated(of=stay.seq))
+    tree["r"].add(SagaCompensated(of=flight.seq))
+    tree["r"].commit("abort")
+    return tree
+
+
+@pytest.mark.rule("one-story")
+def test_all_views_tell_a_takeover_in_a_sub_agent_and_a_rollback_once_and_in_order():
+    tree = trip()
+    assert tree.rows() == [
+        "saga",
+        "  flight",
+        "  stay",
+        "    stay/1.0",
+        "    fence at record 5",
+        "    stay/1.1",
+        "    stay/1.2",
+        "  card",
+        "  rollback after Declined",
+        "  compensate stay/1.2 room",
+        "  compensate flight",
+        "rolled back",
+    ]
+    assert [(row.parent, row.position or row.text) for row in tree.chat().rows] == [
+        (None, "flight"),
+        (None, "stay"),
+        ("call-2", "stay/1.0"),
+        ("call-2", "Process 1 was lost. Process 2 took over and replayed 2 calls."),
+        ("call-2", "stay/1.1"),
+        ("call-2", "stay/1.2"),
+        (None, "card"),
+        (None, "rollback started after Declined"),
+        (None, "compensation of stay/1.2 room"),
+        (None, "compensation of flight"),
+    ]
+    assert "\n      stay/1.2 room unsafe" in str(tree.chat())
+    graph = of_run(tree.timeline(), folded=False)
+    titles = {node.id: node.lines[0] for node in graph.nodes}
+    assert list(titles.values())[5:-1] == [
+        "stay/1.2 room",
+        "card",
+        "rollback",
+        "compensate stay/1.2 room",
+        "compensate flight",
+    ]
+    assert [titles[edge.target] for edge in graph.edges if "fence" in edge.label] == ["stay/1.1 find"]
+    assert "1 takeover" in of_run(tree.timeline(), folded=True).nodes[0].label
+
+
+def test_a_growing_chat_with_a_sub_agent_equals_one_that_is_built_at_once():
+    records = sorted((record for story in trip().runs.values() for record in story.records), key=lambda one: one.seq)
+    builders = {run: TimelineBuilder(History()) for run in ("r", "c")}
+    growing = transcript.Transcript(builders["r"].history)
+    so_far = Tree()
+    so_far.runs = {run: Story(run) for run in builders}
+    for record in records:
+        builders[record.run].history.add(record)
+        so_far.runs[record.run].records.append(record)
+        timeline = builders["r"].build(RunFacts()).adopt(lambda run: builders[run].build(RunFacts()))
+        assert transcript.chat_of(growing, timeline, RunFacts()) == so_far.chat()
+
+
+def test_a_process_that_wakes_up_is_refused_once_for_the_whole_tree():
+    tree = trip()
+
+    def refused(run: str, what: str) -> Timeline:
+        records = tree.runs[run].records
+        return build(records, RunFacts(refused=(RefusedWrite(records[0].claim, what),)))
+
+    timeline = refused("r", "").adopt(lambda run: refused(run, "the result of find"))
+    cells = [mark.text for row in timeline.rows() for mark in row.cells.values()]
+    assert [text for text in cells if text.startswith("⊘")] == ["⊘ write refused"]
+
+
+def test_the_calls_of_concurrent_sub_agents_follow_their_own_rows():
+    tree = Tree()
+    tree["r"].claim("kernel 1", "a")
+    for run in "bc":
+        tree["r"].add(step(run, replay="safe", child=run))
+        tree[run].claim("kernel 1", run)
+    for position, run in enumerate("cbcb"):
+        tree[run].model(position)
+    calls = call_tree(History(tree.runs["r"].records), lambda run: History(tree.runs[run].records))
+    expected = ["b", "b/1.1", "b/1.3", "c", "c/1.0", "c/1.2"]
+    assert [call.position for call in calls] == [row.strip() for row in tree.rows()] == expected
+    assert [row.position for row in tree.chat().rows] == expected
+
+
+def test_a_heading_is_opened_again_after_another_row():
+    story = Story("r")
+    story.claim("kernel 1", "a")
+    for name, saga in (("flight", "trip"), ("log", None), ("hotel", "trip")):
+        story.add(StepValue(name=name, value=1, saga=saga))
+    rows = [row.position or row.label for row in build(story.records).rows()]
+    assert rows == ["saga trip", "flight", "log", "saga trip", "hotel"]
+
+
+def test_a_halt_in_a_sub_agent_is_told_once_and_before_the_calls_that_follow_it():
+    tree = Tree()
+    tree["r"].claim("kernel 1", "a")
+    tree["r"].add(ToolIntent(position=1, name="clerk", input=None, replay="safe", key="k", child="c"))
+    tree["c"].claim("kernel 1", "b")
+    pay = tree["c"].intent(1, "pay", "unsafe")
+    for run in "cr":
+        tree[run].pause("halt", subjects=[pay.key])
+    tree["c"].add(Resolution(of=pay.seq, outcome="happened", value=1, by="ann"), claim="e" * 32)
+    tree["r"].claim("kernel 1", "c")
+    tree["c"].claim("kernel 1", "d")
+    tree["c"].model(2)
+    rows = tree.rows()
+    assert [row for row in rows if "halted" in row] == ["  halted: pay may or may not have happened"]
+    assert (rows[1], rows[-1]) == ("  1.1/1.1", "  1.1/1.2")
+    chat = [row.position if row.panel else row.text.partition(":")[0] for row in tree.chat().rows]
+    assert chat == ["1.1", "1.1/1.1", "halted", "pay", "1.1/1.2"]
