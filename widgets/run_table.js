@@ -61,6 +61,7 @@ export class RunTable {
   setColumns(headings) {
     const cells = headings.map((heading) => make("th", { scope: "col" }, heading));
     this.columns = cells.map((cell) => cell.textContent);
+    cells.forEach((cell) => (cell.dataset.name = cell.textContent));
     this.head.replaceChildren(...cells);
   }
 
@@ -112,19 +113,24 @@ class RunRow {
   constructor(table) {
     this.table = table;
     this.button = make("button", { class: "ab-run", type: "button", onclick: () => this.toggle() });
-    this.cells = table.columns.slice(1).map((name) => make("td", { "data-name": name }));
-    const name = make("th", { scope: "row" }, this.button);
-    this.root = make("tbody", {}, make("tr", { class: "ab-line" }, name, ...this.cells));
+    this.name = make("th", { scope: "row" }, this.button);
+    this.root = make("tbody", {}, make("tr", { class: "ab-line" }, this.name));
   }
 
   /** @param {Line} line */
   show(line) {
-    if (JSON.stringify(line) === JSON.stringify(this.line)) return;
+    const { columns } = this.table; // a batch gets its columns from its first answers
+    const shown = JSON.stringify([line, columns]);
+    if (shown === this.shown) return;
+    this.shown = shown;
     this.line = line;
     this.button.replaceChildren(bdi(line.name));
     this.button.title = line.run;
     if (!line.size) this.button.setAttribute("aria-expanded", Boolean(this.below));
-    this.table.cellsOf(line).forEach((parts, at) => this.cells[at].replaceChildren(...parts.filter(Boolean)));
+    while (this.name.nextSibling) this.name.nextSibling.remove();
+    const cell = (parts, at) => make("td", { "data-name": columns[at + 1] }, ...parts.filter(Boolean));
+    this.name.after(...this.table.cellsOf(line).map(cell));
+    this.below?.firstElementChild.setAttribute("colspan", String(columns.length));
   }
 
   toggle() {

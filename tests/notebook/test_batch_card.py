@@ -123,7 +123,7 @@ def test_an_output_whose_class_was_edited_is_still_compared(kernel):
             "due = book.map(Agent('due', model=model, output=Due), ['a'], name='due')"
         )
     updates = [heard.content["data"] for heard in kernel.heard if heard.kind == "update_display_data"]
-    assert "[-{'cents': 590}-] {+Due(euros=590)+}" in updates[-1]["text/plain"]
+    assert "{+590+}  [-cents: 590-]" in updates[-1]["text/plain"]
 
 
 @pytest.mark.slow

@@ -14,15 +14,19 @@ import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
+from datetime import date
+from decimal import Decimal
+from enum import Enum
 from html import escape
 from itertools import starmap
 from typing import Literal, NamedTuple, get_args
 
 from agentbook.base.notices import redacted
+from agentbook.book.batches.answer_columns import WHOLE, AnswerColumns, Fields, Path, columns_for, flattened
 from agentbook.book.batches.batch import BatchRow, Results, Score
 from agentbook.views import tables, words
 from agentbook.views.comparison import in_html, in_text, word_diff
-from agentbook.views.html import figure
+from agentbook.views.html import breakable, figure
 from agentbook.views.tries import because
 from agentbook.views.untrusted_text import clipped, gist, sentence, visible
 from agentbook.views.widget_sources import module
@@ -35,6 +39,7 @@ _LONGEST_REASON = 400
 _COMPARED = 2_000  # characters of two outputs that are searched for their difference
 _CONTEXT = 30
 _MOST_PIECES = 13
+_OWN_COLUMNS = ("case", "input", "output", "expected", "score", "status", "tools")
 
 _brief = reprlib.Repr()
 _brief.maxdict = _brief.maxlist = 20
@@ -68,15 +73,22 @@ class _Cell(NamedTuple):
         if self.was is not None:
             html += f'<bdi class="ab-{self.style}">{"".join(starmap(in_html, _edits(self.was, self.text)))}</bdi>'
         elif self.text:
-            html += f'<bdi class="ab-{self.style}">{escape(self.text)}</bdi>'
+            html += f'<bdi class="ab-{self.style}">{breakable(self.text)}</bdi>'
         if self.note:
-            html += f" <small><bdi>{escape(self.note)}</bdi></small>"
+            html += f" <small><bdi>{breakable(self.note)}</bdi></small>"
         return html
 
     def __str__(self) -> str:
         if self.was is None:
             return joined(self.text, self.note)
         return joined("".join(starmap(in_text, _edits(self.was, self.text))), self.note)
+
+
+class _Layout(NamedTuple):
+    """The columns that the rows of a batch need at the moment."""
+
+    answer: AnswerColumns
+    has_expected: bool
 
 
 def _edits(old: str, new: str) -> list[tuple[str, str]]:
@@ -224,14 +236,15 @@ class BatchCard:
         The rows of the `opened` runs stay, so that new failures do not displace a run that the user is reading.
         If `is_folded`, unchanged rows are left out.
         """
-        found = self._rows(text)
+        layout = self._layout()
+        found = self._rows(layout, text)
         if is_folded and not text:
             limit = self._unfolded(found, limit)
         shown = found[:limit] + [row for row in found[limit:] if row.run in opened]
         hidden = [row for row in found[limit:] if row.run not in opened]
         lines: list[object] = []
         for row in shown:
-            cells = [cell.to_html() for cell in self._cells(row)]
+            cells = [cell.to_html() for cell in self._cells(row, layout)]
             lines.append({"run": row.run, "name": _name(row), "cells": cells})
         return {
             "type": "snapshot",
@@ -239,7 +252,7 @@ class BatchCard:
             "head": self._head(""),
             "summary": self._summary(),
             "fraction": self._fraction(),
-            "columns": self._columns(),
+            "columns": self._columns(layout),
             "lines": lines,
             "more": len(hidden),
             "fold": self.folded(hidden, is_rest=True) if self._is_compared else "",
@@ -250,25 +263,26 @@ class BatchCard:
 
     def to_bundle(self, graph: str = "") -> dict[str, str]:
         """Return the static card as HTML and text. `graph` is the HTML of the batch's graph, if it has been drawn."""
-        found = self._rows()
+        layout = self._layout()
+        found = self._rows(layout)
         rows = found[: self._unfolded(found, _STATIC_ROWS)]
         hidden = found[len(rows) :]
         parts = [f'<div class="ab-top">{self._head(self._position())}</div>']
         if not self._batch.tally.is_over:
             parts.append(f'<progress value="{self._fraction()}" aria-label="Progress"></progress>')
-        parts += [self._summary(), self._table(rows)]
+        parts += [self._summary(), self._table(rows, layout)]
         omitted = ""
         if hidden and self._is_compared:
             omitted = self.folded(hidden, is_rest=True)
-            inside = self._table(hidden[:_STATIC_ROWS]) + _bar(self._omitted(len(hidden) - _STATIC_ROWS))
+            inside = self._table(hidden[:_STATIC_ROWS], layout) + _bar(self._omitted(len(hidden) - _STATIC_ROWS))
             parts.append(f'<details class="ab-fold"><summary>{omitted}</summary>{inside}</details>')
         else:
             omitted = self._omitted(len(hidden))
             parts.append(_bar(omitted))
         html = figure(self.title, "".join(parts) + graph, "chat", "graph")
 
-        cells = [[_name(row), *map(str, self._cells(row))] for row in rows]
-        table = tables.text(self._columns(), cells) if rows else ""
+        cells = [[_name(row), *map(str, self._cells(row, layout))] for row in rows]
+        table = tables.text(self._columns(layout), cells) if rows else ""
         averages = [joined(f"{name} {value}", remark) for name, value, remark in self._averages()]
         named = joined(self.title, _text(self._batch.about)) if self._is_comparison else self.title
         why = self._why().replace("\0", "`")
@@ -378,18 +392,18 @@ class BatchCard:
     def _started(self) -> list[BatchRow]:
         return [row for row in self._batch.rows if row.status not in (None, "skipped") or row.is_started]
 
-    def _rows(self, text: str = "") -> list[BatchRow]:
+    def _rows(self, layout: _Layout, text: str = "") -> list[BatchRow]:
         rows = self._started()
         wanted = text.casefold().split()
         if wanted:
-            rows = [row for row in rows if self._contains(row, wanted)]
+            rows = [row for row in rows if self._contains(row, layout, wanted)]
         rows.sort(key=lambda row: self._verdict(row).rank)
         if self._is_compared:
             rows.sort(key=lambda row: _CHANGES.index(self._change(row)))
         return rows
 
-    def _contains(self, row: BatchRow, wanted: Sequence[str]) -> bool:
-        texts = [f"{cell.was or ''} {cell.text} {cell.note}" for cell in self._cells(row)]
+    def _contains(self, row: BatchRow, layout: _Layout, wanted: Sequence[str]) -> bool:
+        texts = [f"{cell.was or ''} {cell.text} {cell.note}" for cell in self._cells(row, layout)]
         shown = " ".join([_name(row), *texts]).casefold()
         return all(word in shown or word == row.run.casefold() for word in wanted)
 
@@ -407,20 +421,35 @@ class BatchCard:
             return _Verdict(2, "with a warning", "!", "again")
         return _FINISHED
 
-    def _columns(self) -> list[str]:
-        columns = ["case", "output", "expected", "score"] if self._is_evaluation else ["input", "output", "status"]
+    def _layout(self) -> _Layout:
+        rows = self._batch.rows
+        answers = [flattened(row.output) for row in rows if row.output is not None]
+        earlier = (flattened(row.before.output) for row in rows if row.before and row.has_other_result)
+        answer = columns_for(answers, earlier)
+        if not answer.paths:
+            return _Layout(answer, self._is_evaluation)
+        return _Layout(answer, any(row.expected is not None and not _expected_fields(row) for row in rows))
+
+    def _columns(self, layout: _Layout) -> list[str]:
+        columns = ["case" if self._is_evaluation else "input", *map(_heading, layout.answer.paths)]
+        if layout.answer.has_rest:
+            columns.append("other output" if layout.answer.paths else "output")
+        if layout.has_expected:
+            columns.append("expected")
+        columns.append("score" if self._is_evaluation else "status")
         return columns if self._is_comparison else [*columns, "tools"]
 
-    def _cells(self, row: BatchRow) -> list[_Cell]:
+    def _cells(self, row: BatchRow, layout: _Layout) -> list[_Cell]:
         """Return the cells that follow a row's name."""
         verdict = self._verdict(row)
         is_current = row.number == self._batch.number
         before = row.before if is_current else None
-        output = _Cell(_text(row.output))
-        if before is not None and row.has_other_result:
-            output = _compared(before, row)
-        if row.error:
-            output = output._replace(note=gist(row.error, 200))
+        replaced = before if row.has_other_result else None
+        if layout.answer.paths:
+            cells = _field_cells(row, replaced, layout.answer)
+        else:
+            cells = [_compared(row.output, replaced.output) if replaced else _Cell(_text(row.output))]
+        remark = _remark(row, replaced, cells)
         earlier = row.other_scores if before else {}
         described = [score for score in row.scores if score.value is not True]
         notes = [_describe(score, earlier.get(score.name)) for score in described]
@@ -431,9 +460,13 @@ class BatchCard:
             word = self._word_of_change(verdict, self._verdict(before))
         elif is_current and before is None and row.status and self._has_earlier_rows:
             notes.append("new")
-        cells = [output, _Cell(f"{verdict.sign} {word}", verdict.tone, joined(*notes))]
-        if self._is_evaluation:
-            cells.insert(1, _expected(row))
+        if layout.answer.paths:
+            notes.insert(0, remark)  # it is about no single field
+        else:
+            cells[0] = cells[0]._replace(note=remark)
+        if layout.has_expected:
+            cells.append(_expected(row))
+        cells.append(_Cell(f"{verdict.sign} {word}", verdict.tone, joined(*notes)))
         if not self._is_comparison:
             calls = [_with_count(name, count) for name, count in row.tools.items()]
             cells.append(_Cell(_text(", ".join(calls)), "position"))
@@ -450,15 +483,15 @@ class BatchCard:
             return "now passes" if now == _PASSED else "now fails"
         return f"{now.word} (was {before.word})"
 
-    def _table(self, rows: Sequence[BatchRow]) -> str:
+    def _table(self, rows: Sequence[BatchRow], layout: _Layout) -> str:
         if not rows:
             return ""
-        columns = self._columns()
-        head = "".join(f'<th scope="col">{column}</th>' for column in columns)
+        columns = list(map(escape, self._columns(layout)))
+        head = "".join(f'<th scope="col" data-name="{column}">{column}</th>' for column in columns)
         body = ""
         for row in rows:
             name = f"<summary><bdi>{escape(_name(row))}</bdi></summary><small>run {escape(row.run)}</small>"
-            labeled = zip(columns[1:], self._cells(row), strict=True)
+            labeled = zip(columns[1:], self._cells(row, layout), strict=True)
             cells = "".join(f'<td data-name="{column}">{cell.to_html()}</td>' for column, cell in labeled)
             body += f'<tr class="ab-line"><th scope="row"><details>{name}</details></th>{cells}</tr>'
         return f'<div class="ab-runs"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
@@ -468,16 +501,83 @@ def _bar(text: str) -> str:
     return f'<div class="ab-bar">{text}</div>' if text else ""
 
 
-def _compared(before: BatchRow, row: BatchRow) -> _Cell:
-    """Return the output of a row whose result has changed."""
-    old = _text(before.output, _COMPARED)
-    new = _text(row.output, _COMPARED)
-    note = f"before: {gist(before.error, 200)}" if before.error else ""
-    if old != new:
-        return _Cell(new, note=note, was=old)
-    if before.status == row.status == "completed" and before.error == row.error:
-        note = "differs in its type, its spaces or a part that is not shown"
-    return _Cell(_text(row.output), note=note)
+def _compared(value: object, earlier: object) -> _Cell:
+    """Return the cell of a value, with the earlier one if that reads differently."""
+    old = _text(earlier, _COMPARED)
+    new = _text(value, _COMPARED)
+    return _Cell(_text(value)) if old == new else _Cell(new, was=old)
+
+
+def _remark(row: BatchRow, replaced: BatchRow | None, cells: Sequence[_Cell]) -> str:
+    """Return a row's error, or what the cells of its output cannot say about the result that it has `replaced`."""
+    if row.error:
+        return gist(row.error, 200)
+    if replaced is None:
+        return ""
+    if replaced.error:
+        return f"before: {gist(replaced.error, 200)}"
+    if replaced.status == row.status == "completed" and all(cell.was is None for cell in cells):
+        return "differs in its type, its spaces or a part that is not shown"
+    return ""
+
+
+def _field_cells(row: BatchRow, replaced: BatchRow | None, columns: AnswerColumns) -> list[_Cell]:
+    """Return a cell for each field of a typed answer, with the expected value below one that differs from it."""
+    fields = flattened(row.output)
+    earlier = flattened(replaced.output) if replaced else fields
+    expected = _expected_fields(row) or fields
+    cells: list[_Cell] = []
+    for path in columns.paths:
+        cell = _compared(_plain(fields.get(path)), _plain(earlier.get(path)))
+        if _differs(path, fields, expected):
+            cell = cell._replace(note=f"expected {_text(_plain(expected.get(path))) or 'nothing'}")
+        cells.append(cell)
+    if columns.has_rest:
+        cells.append(_rest_cell(*map(columns.rest, (fields, earlier, expected))))
+    return cells
+
+
+def _rest_cell(fields: Fields, earlier: Fields, expected: Fields) -> _Cell:
+    """Return the cell of all values without a column. If some have changed, it has only these."""
+    changed = [path for path in {**fields, **earlier} if _differs(path, fields, earlier)]
+    shown = changed or list(fields)
+    cell = _compared(_listed(fields, shown), _listed(earlier, shown))
+    wrong = [path for path in expected if _differs(path, fields, expected)]
+    return cell._replace(note=f"expected {_text(_listed(expected, wrong))}") if wrong else cell
+
+
+def _differs(path: Path, left: Fields, right: Fields) -> bool:
+    if left.get(path) is right.get(path):
+        return False
+    return _text(_plain(left.get(path)), _COMPARED) != _text(_plain(right.get(path)), _COMPARED)
+
+
+def _listed(fields: Fields, paths: Sequence[Path]) -> str:
+    parts: list[str] = []
+    for path in paths:
+        if path in fields:
+            text = _text(_plain(fields[path]), _COMPARED)
+            parts.append(text if path == WHOLE else f"{'.'.join(path)}: {text}")
+    return joined(*parts)
+
+
+def _plain(value: object) -> object:
+    """Return a field's value as a table shows it, without the name of its class."""
+    if isinstance(value, Enum):
+        return value.value
+    return str(value) if isinstance(value, date | Decimal) else value
+
+
+def _heading(path: Path) -> str:
+    name = visible(redacted(".".join(path)), 40)
+    return f"output.{name}" if name.casefold() in _OWN_COLUMNS else name  # a field must not pose as the verdict
+
+
+def _expected_fields(row: BatchRow) -> Fields:
+    """Return the fields of the expected output, if they can be compared with those of the output."""
+    fields = flattened(row.expected)
+    is_alike = row.output is None or type(row.output).__name__ == type(row.expected).__name__
+    return fields if is_alike and WHOLE not in fields else {}
 
 
 def _scores_by_name(rows: Sequence[BatchRow]) -> dict[str, list[float | str]]:
