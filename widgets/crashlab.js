@@ -1,7 +1,7 @@
 // The crash laboratory: the card with one more bar. `agentbook/notebook/laboratory_widget.py` sends its messages.
 
 import { Card } from "./card.js";
-import { make } from "./dom.js";
+import { counting, make } from "./dom.js";
 import { keep, rendering } from "./shell.js";
 
 const LABORATORY_BUTTONS = {
@@ -22,6 +22,7 @@ class LaboratoryBar {
     this.host = host;
     this.element = element;
     this.wasWorking = true;
+    this.pressed = new Date().toISOString();
     element.append(make("div", { class: "ab-bar" }, "Loading the crash laboratory…"));
     host.send({ type: "snapshot" });
   }
@@ -32,6 +33,7 @@ class LaboratoryBar {
   receive(message) {
     if (message.type === "snapshot" && !this.choices) this.build(message);
     if (!this.choices || message.type === "snapshot") return;
+    if (message.type === "progress") return void this.status.replaceChildren(message.status, counting(this.pressed));
     this.sending = false;
     if (message.type === "state") this.state = message;
     this.show();
@@ -64,17 +66,19 @@ class LaboratoryBar {
   }
 
   /** @param {ab.LaboratoryForm} choices */
-  makeSettings({ agents, failpoints, declarations }) {
+  makeSettings({ agents, declarations }) {
     this.selects = {};
     const choice = (name, label, options) => {
       this.selects[name] = make("select", { class: "ab-field", "aria-label": label }, ...options.map(settingOption));
       return make("label", {}, `${label} `, this.selects[name]);
     };
+    this.saga = make("input", { type: "checkbox" });
     const fault = make(
       "div",
       {},
       choice("agent", "Agent", agents.map(({ name }) => [name])),
-      choice("failpoint", "Failpoint", Object.keys(failpoints).map((name) => [name])),
+      make("label", {}, this.saga, " as a saga"),
+      choice("failpoint", "Failpoint", []),
       choice("tool", "Tool", []),
       choice("how", "The process is", SIGNALS),
     );
@@ -82,20 +86,30 @@ class LaboratoryBar {
     const declaration = choice("declaration", "refund is declared", Object.entries(declarations));
     this.goals = make("div", {}, this.goal, declaration, choice("prediction", "I predict", PREDICTIONS));
     this.selects.agent.addEventListener("change", () => this.chooseAgent());
+    this.saga.addEventListener("change", () => this.offerFailpoints(this.selects.failpoint.value));
     this.chooseAgent();
     fault.addEventListener("change", () => this.show());
     return make("details", { class: "ab-settings" }, make("summary", {}, "Failpoints and goals"), fault, this.goals);
   }
 
   chooseAgent() {
-    const { agent, failpoint, tool } = this.selects;
+    const { agent, tool } = this.selects;
     this.agent = this.choices.agents.find(({ name }) => name === agent.value);
-    const { name, tools, own } = this.agent;
+    const { name, tools, own, compensates } = this.agent;
     tool.replaceChildren(settingOption(["", "any"]), ...tools.map((each) => settingOption([each])));
     tool.value = tools.at(-1) ?? "";
-    failpoint.value = "inside_tool";
+    this.saga.checked = compensates;
+    this.saga.parentElement.hidden = !compensates;
+    this.offerFailpoints();
     this.text.placeholder = `Message ${name}…`;
     this.goals.hidden = own; // only the example has a bank
+  }
+
+  offerFailpoints(chosen = "") {
+    const { failpoint } = this.selects;
+    this.failpoints = { ...this.choices.failpoints, ...(this.saga.checked ? this.choices.rollback : {}) };
+    failpoint.replaceChildren(...Object.keys(this.failpoints).map((name) => settingOption([name])));
+    failpoint.value = chosen in this.failpoints ? chosen : "inside_tool";
   }
 
   settings() {
@@ -139,9 +153,10 @@ class LaboratoryBar {
     const [label, verb] = how === "stall" ? ["Run and freeze", "freezes"] : ["Run and crash", "kills"];
     this.buttons[0].textContent = label;
     this.selects.tool.parentNode.hidden = tool === undefined;
-    const who = this.agent.own ? `${this.agent.name} really executes its tools` : "An example clerk refunds an order";
+    const saga = this.saga.checked ? ", as a saga" : "";
+    const who = this.agent.own ? `${this.agent.name} really executes its tools${saga}` : "An example clerk refunds an order";
     const where = tool ? ` in ${tool},` : "";
-    const when = this.choices.failpoints[failpoint].replace(", ", " and ");
+    const when = this.failpoints[failpoint].replace(", ", " and ");
     const plan = `“${label}” ${verb} its process${where} when ${when}`;
     this.plan.textContent = `${who}. ${plan}. With “Run”, you choose the moment.`;
   }
@@ -149,8 +164,9 @@ class LaboratoryBar {
   press(name) {
     if (this.sending) return;
     this.sending = true;
+    this.pressed = new Date().toISOString();
     this.status.textContent = "Waiting for the process…";
-    const begin = () => ({ type: "begin", text: this.text.value, ...this.settings() });
+    const begin = () => ({ type: "begin", text: this.text.value, saga: this.saga.checked, ...this.settings() });
     if (name === "crash") this.host.send(begin());
     else if (name === "run") this.host.send({ ...begin(), failpoint: "" });
     else this.host.send({ type: name });

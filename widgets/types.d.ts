@@ -326,16 +326,18 @@ declare namespace ab {
     name: string;
     tools: string[];
     own: boolean;
+    compensates: boolean;
   }
 
   interface LaboratoryForm {
     agents: LaboratoryAgent[];
     failpoints: Record<string, string>;
+    rollback: Record<string, string>;
     declarations: Record<string, string>;
   }
 
   type LaboratoryState = Typed<"state", { actions: string[]; status: string; counter: string; effects: string; goal: string }>;
-  type LaboratoryMessage = Typed<"snapshot", LaboratoryForm> | LaboratoryState | Failure;
+  type LaboratoryMessage = Typed<"snapshot", LaboratoryForm> | Typed<"progress", { status: string }> | LaboratoryState | Failure;
 
   // The gateway's page: agentbook/gateway/page.py.
 

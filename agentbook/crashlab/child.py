@@ -56,11 +56,12 @@ def _work(config: dict[str, Any]) -> None:
             book.register(*served)
         if config["start"] is not None:
             as_try = None if config["as_try"] is None else Try.model_validate(config["as_try"])
-            modes = {"conversation": config["conversation"], "as_try": as_try}
+            modes = {"conversation": config["conversation"], "saga": config["saga"], "as_try": as_try}
             state = config["state"] and pickle.loads(base64.b64decode(config["state"]))  # noqa: S301
             Starter(book.core).start(
                 served[0], config["input"], config["start"], None, None, modes, detached=False, state=state
             )
+        Path(config["ready_file"]).write_text("ready", "utf-8")
         # Returns when the parent closes the pipe or dies.
         os.read(parent, 1)
 

@@ -108,11 +108,13 @@ class HolderProcess:
         process: The underlying process.
         fault: The fault armed in the child, if any.
         error_file: The file to which the child writes a fatal error.
+        ready_file: The file to which the child writes once it has started.
     """
 
     process: subprocess.Popen[bytes] | Forked
     fault: Fault | None = None
     error_file: Path | None = None
+    ready_file: Path | None = None
 
     def __repr__(self) -> str:
         return f"<process {self.pid}: {self.state}>"
@@ -129,6 +131,11 @@ class HolderProcess:
         if code is not None:
             return "killed" if code == system.KILLED else "ended"
         return "stalled" if system.is_suspended(self.pid) else "running"
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the process is still importing its code, opening its book or starting its run."""
+        return self.state == "running" and self.ready_file is not None and not self.ready_file.stat().st_size
 
     @property
     def fatal_error(self) -> str:
@@ -152,6 +159,11 @@ class HolderProcess:
         code = self.process.wait(timeout)
         self.end()  # closes the pipe to the process
         return code
+
+    def wait_started(self) -> None:
+        """Wait while the process `is_starting`. There is no time limit, because an import can take minutes."""
+        while self.is_starting:
+            time.sleep(0.01)
 
     def wait_stalled(self, timeout: float = 30.0) -> None:
         """Wait until a ``stall`` fault has suspended the process.
@@ -207,6 +219,7 @@ def holder(
     input: object = None,  # noqa: A002 - the standard term
     state: Mapping[str, object] | InitialState | None = None,
     conversation: bool = False,
+    saga: bool = False,
     as_try: Try | None = None,
     environment: dict[str, str] | None = None,
     effects: Path | None = None,
@@ -224,6 +237,7 @@ def holder(
         input: The input of that run. It must be JSON-serializable.
         state: The variables and files that it starts with, as in `Book.start`.
         conversation: Whether that run waits for follow-ups.
+        saga: Whether that run of an agent is a saga, as in `Book.start`.
         as_try: Set by ``%crash``, if that run is a try of a cell.
         environment: Additional environment variables for the child.
         effects: A file to which the child adds a name whenever it starts a tool or step that is not read-only.
@@ -261,13 +275,15 @@ def holder(
         "input": input,
         "state": None if state is None else pickled(state, "state="),
         "conversation": conversation,
+        "saga": saga,
         "as_try": None if as_try is None else as_try.model_dump(),
         "origin": None if origin is None else origin.model_dump(),
     }
     process = fork({**environment_variables(), **(environment or {})})
     error_file = temporary_file(process)
-    send_json(process, {**config, "error_file": str(error_file)})
-    return HolderProcess(process, fault, error_file)
+    ready_file = temporary_file(process)
+    send_json(process, {**config, "error_file": str(error_file), "ready_file": str(ready_file)})
+    return HolderProcess(process, fault, error_file, ready_file)
 
 
 def temporary_file(owner: object) -> Path:
@@ -400,6 +416,7 @@ def two_holders(
     input: object = None,  # noqa: A002 - the standard term
     *,
     at: Fault | str = "inside_tool",
+    saga: bool = False,
     run_id: str | None = None,
     book: Book | None = None,
 ) -> TwoHolders:
@@ -412,6 +429,7 @@ def two_holders(
         what: The agent, handler or workflow. This process stops executing its runs until you call `Book.register`.
         input: The run's input. It must be JSON-serializable.
         at: The failpoint at which to suspend the child, such as ``inside_tool:refund``. See `failpoints`.
+        saga: Whether the run of an agent is a saga, as in `Book.start`.
         run_id: The run's id. Defaults to a new one.
         book: The book to use. Defaults to the currently open book.
 
@@ -428,17 +446,20 @@ def two_holders(
         refused: ...
     """
     fault = parse_fault(at, "stall") if isinstance(at, str) else replace(at, kind="stall")
-    runnable = check_startable(what)
+    runnable = check_startable(what, saga=saga)
     run_id = new_run_id() if run_id is None else check_run_id(run_id)
     if book is None:
         book = current()
     book.unregister(runnable)
     settings, url = joining(book)
-    first = holder(runnable, settings=settings, url=url, engine=False, fault=fault, start=run_id, input=input)
+    first = holder(
+        runnable, settings=settings, url=url, engine=False, fault=fault, start=run_id, input=input, saga=saga
+    )
     pair = TwoHolders(Run(book, run_id), first, runnable)
     try:
+        pair.first.wait_started()
         pair.first.wait_stalled()
-    except TimeoutError:
+    except BaseException:
         pair.end()
         raise
     return pair

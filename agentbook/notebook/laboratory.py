@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -15,25 +16,30 @@ from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.agents import Agent, SubAgent
 from agentbook.agents.authoring.runnables import prepare
 from agentbook.base.errors import AgentbookError, RunNotFound, UsageError
+from agentbook.base.failpoints import SAGA_FAILPOINTS
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run
 from agentbook.book.commands import operations
 from agentbook.book.initial_state import InitialState
 from agentbook.book.run import execute
 from agentbook.book.runtime.notebook_origin import acting_for
+from agentbook.book.starting import check_startable
 from agentbook.crashlab import Fault, HolderProcess, failpoints, holder
 from agentbook.crashlab.faults import place
 from agentbook.crashlab.processes import joining, temporary_file
 from agentbook.durable.journal.records import TERMINAL
 from agentbook.durable.runs.snapshots import Origin, Try
+from agentbook.notebook.cell_requests import is_unattended
 from agentbook.views.untrusted_text import visible
 
 _START_SECONDS = 30.0
+"""How long a process that has started may take to get a run."""
+_SLOW_SECONDS = 5.0
 _WOKEN_SECONDS = 10.0
 _POLL_SECONDS = 0.05
 _STATUS_POLL_SECONDS = 0.5
 _ACTIVE = ("running", "rolling_back")
-_TOOL_FAILPOINTS = ("after_intent", "inside_tool", "after_result")
+_TOOL_FAILPOINTS = ("after_intent", "inside_tool", "after_result", "inside_undo", "after_compensated")
 
 _WAIT = "wait"
 """The only action before a pause. It has no button, so that a kill lands exactly at the failpoint."""
@@ -81,7 +87,7 @@ class Laboratory:
             as_try=as_try,
             state=None if state.digest is None else state,
         )
-        _await_owner(Run(book, run_id), child, previous_owner)
+        _await_owner(Run(book, run_id), child, previous_owner, report_in_cell)
         self._children[run_id] = child
         book.last_run = run_id
         how = "will be killed (SIGKILL)" if fault.kind == "crash" else "will be stopped (SIGSTOP)"
@@ -145,6 +151,11 @@ class Laboratory:
 laboratory = Laboratory()
 
 
+def report_in_cell(progress: str) -> None:
+    if not is_unattended():  # the saved output must not depend on the machine's speed
+        echo(progress)
+
+
 def check_tool(agent: BaseAgent, fault: Fault) -> None:
     """Reject a fault at a tool that the agent lacks, because the run would have all its effects without stopping."""
     if fault.tool is None or fault.failpoint not in _TOOL_FAILPOINTS:
@@ -193,18 +204,40 @@ def _describe_outcome(run: str, child: HolderProcess, fault: Fault) -> str:
             return f"Run {run} did not reach {place(fault)}, so process {child.pid} was not interrupted."
 
 
-def _await_owner(run: Run, child: HolderProcess, previous_owner: str | None) -> None:
-    """Wait until a child has taken a run, or raise `AgentbookError` with the child's last error."""
+def _await_start(child: HolderProcess, report: Callable[[str], None]) -> None:
+    """Wait until a child has started or died, however long that takes. End the child if the user interrupts."""
+    slow = time.monotonic() + _SLOW_SECONDS
+    try:
+        while child.is_starting and time.monotonic() < slow:
+            time.sleep(_POLL_SECONDS)
+        if child.is_starting:
+            report(f"Process {child.pid} is still starting: it imports the agent's modules, or the machine is busy…")
+        child.wait_started()
+    except BaseException:
+        child.end()
+        raise
+
+
+def _await_owner(run: Run, child: HolderProcess, previous_owner: str | None, report: Callable[[str], None]) -> None:
+    """Wait until a child has taken a run, or raise `AgentbookError` with the reason why it has not."""
+    _await_start(child, report)
     deadline = time.monotonic() + _START_SECONDS
     expired = False
     while _owner(run.book, run.id) == previous_owner:
         if expired:
+            reason = child.fatal_error or _why_not_taken(child)
             child.end()
-            reason = child.fatal_error or "another process holds the run"
             raise AgentbookError(f"Process {child.pid} could not start run {run.id}: {reason}")
         time.sleep(_POLL_SECONDS)
         # Check for exit before reading the owner: the child may take the run and die between two polls.
         expired = child.process.poll() is not None or time.monotonic() > deadline
+
+
+def _why_not_taken(child: HolderProcess) -> str:
+    code = child.process.poll()
+    if code is None:
+        return "another process holds the run"
+    return f"it exited with code {code} while it was starting, for example in an import or for lack of memory"
 
 
 def _wake_until_fenced(run: Run, child: HolderProcess) -> str | None:
@@ -231,6 +264,7 @@ class Plan:
         origin: The cell that the run belongs to.
         pauses: Whether the fault is a stall that only waits for the user, who then kills or continues the process.
         steer: A message that the user is invited to send during that pause.
+        saga: Whether the run is a saga. It then ends with its answer or its rollback, and takes no follow-up.
     """
 
     agent: BaseAgent
@@ -239,23 +273,32 @@ class Plan:
     fault: Fault | None
     pauses: bool = False
     steer: str | None = None
+    saga: bool = False
 
     def __post_init__(self) -> None:
-        if self.fault is not None:
-            check_tool(self.agent, self.fault)
+        check_startable(self.agent, saga=self.saga)
+        if self.fault is None:
+            return
+        check_tool(self.agent, self.fault)
+        if self.fault.failpoint in SAGA_FAILPOINTS and isinstance(self.agent, Agent) and not self.saga:
+            raise UsageError(f"Only a saga reaches {self.fault.failpoint}, so nothing was started. Add --saga.")
 
 
 class Experiment:
     """One run of the crash laboratory, and the processes that execute it in turn. All methods block.
 
+    Args:
+        report: Tells the user that a process is slow to start.
+
     Attributes:
         is_struck: Whether a process has been killed or frozen.
     """
 
-    def __init__(self, run: Run, plan: Plan) -> None:
+    def __init__(self, run: Run, plan: Plan, report: Callable[[str], None]) -> None:
         prepare(plan.agent, run.book.core.redactor)  # reports a missing API key without a traceback from the child
         self.run = run
         self.plan = plan
+        self.report = report
         self.is_struck = False
         self._book = run.book
         self._fault = plan.fault  # until the user has acted on it
@@ -326,6 +369,8 @@ class Experiment:
             return self._outcome or f"The agent is running in a process of its own (PID {process.pid})."
         if fault:
             return f"The run ended without reaching {place(fault)}."
+        if self.is_struck and self.plan.fault and self.plan.fault.failpoint == "inside_undo":
+            return f"{self._outcome} A compensation that is not recorded runs again, so it must be idempotent."
         return self._outcome or "The run has ended without a crash."
 
     def _describe_pause(self, fault: Fault) -> str:
@@ -385,6 +430,7 @@ class Experiment:
         self._book.unregister(self.plan.agent)  # or this kernel would compete for the run
         with acting_for(self.plan.origin):
             self._start_process()
+        _await_start(self._processes[-1], self.report)
         # Not `Run.resume`, which would register the notebook's agent here and compete with that process.
         execute(self.run, operations.resume, force=True, remote=True)
 
@@ -393,10 +439,11 @@ class Experiment:
         self._book.core.service.call(_release, self._book, self.run.id, self.plan.agent.name)
         previous_owner = _owner(self._book, self.run.id)
         turn = "named" if self._processes else "unnamed"
-        origin = self.plan.origin.model_copy(update={"turn": turn, "finishes": True})
+        origin = self.plan.origin.model_copy(update={"turn": turn, "finishes": not self.plan.saga})
+        modes = {"conversation": not self.plan.saga, "saga": self.plan.saga}
         with acting_for(origin):
-            self._start_process(fault=self._fault, start=self.run.id, input=self.plan.text, conversation=True)
-        _await_owner(self.run, self._processes[-1], previous_owner)
+            self._start_process(fault=self._fault, start=self.run.id, input=self.plan.text, **modes)
+        _await_owner(self.run, self._processes[-1], previous_owner, self.report)
 
     def _start_process(self, **options: Any) -> None:
         settings, url = joining(self._book)

@@ -9,7 +9,9 @@ from dataclasses import asdict, dataclass, replace
 from html import escape
 
 from agentbook.agents.authoring import BaseAgent
+from agentbook.agents.authoring.agents import Agent, SubAgent
 from agentbook.base.errors import UsageError
+from agentbook.base.failpoints import SAGA_FAILPOINTS
 from agentbook.base.ids import new_run_id
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run
@@ -17,7 +19,7 @@ from agentbook.crashlab import Fault, failpoints
 from agentbook.crashlab.tutorial.shop import Clerk
 from agentbook.notebook.cell_requests import executing_cell, is_unattended
 from agentbook.notebook.example_agent import DECLARATIONS, EXAMPLE, ClerkExperiment, Goals, example_clerk
-from agentbook.notebook.laboratory import Experiment, Plan
+from agentbook.notebook.laboratory import Experiment, Plan, report_in_cell
 from agentbook.notebook.widgets import CardWidget, RunCard
 from agentbook.views.card import Frame
 from agentbook.views.html import figure
@@ -66,7 +68,12 @@ class ExperimentWidget(CardWidget):
         """Show an experiment from now on. Call this on the service loop."""
         await self._switch_to(RunCard(experiment.run))
         self.experiment = experiment
+        experiment.report = self._report
         await self._watch()
+
+    def _report(self, progress: str) -> None:
+        """Show progress in the bar. Any thread may call this."""
+        self._service.loop.call_soon_threadsafe(self.send, {"type": "progress", "part": _PART, "status": progress})
 
     def _static(self) -> dict[str, object]:
         return _with_bar(super()._static(), self._bar)
@@ -183,6 +190,7 @@ class LaboratoryWidget(ExperimentWidget):
         return {
             "agents": agents,
             "failpoints": {name: failpoints()[name] for name in _TRACK},
+            "rollback": SAGA_FAILPOINTS,
             "declarations": DECLARATIONS,
         }
 
@@ -203,8 +211,8 @@ class LaboratoryWidget(ExperimentWidget):
             of_clerk = ClerkExperiment(fault, declaration, agent.bank, prediction)
         if self.experiment is not None:
             await asyncio.to_thread(self.experiment.end)
-        plan = Plan(agent, text, self._origin, fault)
-        experiment = await asyncio.to_thread(Experiment, Run(self._book, new_run_id()), plan)
+        plan = Plan(agent, text, self._origin, fault, saga=message.get("saga") is True)
+        experiment = await asyncio.to_thread(Experiment, Run(self._book, new_run_id()), plan, self._report)
         self._of_clerk = of_clerk
         await self.follow(experiment)
 
@@ -232,7 +240,16 @@ def _fault_in(message: Mapping[str, object]) -> Fault | None:
 def _offered(name: str, agent: BaseAgent) -> dict[str, object]:
     """Describe an agent for the laboratory's form. Unsafe tools sort last, as the form preselects the last tool."""
     tools = sorted(agent.replays, key=lambda tool: agent.replays[tool] != "safe")
-    return {"name": name, "tools": tools, "own": name != EXAMPLE}
+    return {"name": name, "tools": tools, "own": name != EXAMPLE, "compensates": _compensates(agent)}
+
+
+def _compensates(agent: BaseAgent) -> bool:
+    """Return whether an agent could be a saga with something to roll back."""
+    if not isinstance(agent, Agent):
+        return False
+    return any(
+        _compensates(tool.agent) if isinstance(tool, SubAgent) else tool.compensation for tool in agent.toolbox.values()
+    )
 
 
 def _with_bar(card: Mapping[str, object], bar: _Bar) -> dict[str, object]:
@@ -268,7 +285,7 @@ def show_experiment(book: Book, plan: Plan, run_id: str, *, again: bool) -> Run:
     if experiment is not None:
         experiment.end()
     run = Run(book, new_run_id() if is_recorded else run_id)
-    experiment = Experiment(run, plan)
+    experiment = Experiment(run, plan, report_in_cell)
     if is_unattended():
         experiment.play()
     widget = ExperimentWidget(book)

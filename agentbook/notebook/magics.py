@@ -607,10 +607,11 @@ class CrashMagics(AgentbookMagics):
         --kernel  kills this kernel, in whichever run gets there first: with crashlab.crash("FAILPOINT"): …
         off       disarms the crash
 
-        %crash run AGENT "TEXT" [--pause FAILPOINT[:TOOL]] [--steer "TEXT"] [--again] [-o NAME]
+        %crash run AGENT "TEXT" [--pause FAILPOINT[:TOOL]] [--steer "TEXT"] [--saga] [--again] [-o NAME]
         runs an agent in a child process, which waits at the failpoint (by default, after the first tool's result) until
         you kill it or let it continue. --steer suggests a message to send meanwhile. Under nbconvert, the cell sends
         that message itself, or else kills the process and takes over. Only --again repeats the run in the same book.
+        --saga starts the agent as a saga, whose rollback can pause too, as in --pause inside_undo.
 
         %crash explore AGENT [INPUT] --check FUNCTION [--reset FUNCTION] [--stand-ins DICT] [--live NAMES] [--at FAULTS]
         crashes an agent or workflow at every point of a run, and tests an invariant. It calls the tools many times, so
@@ -646,7 +647,7 @@ class CrashMagics(AgentbookMagics):
     crash.__doc__ = f"{(crash.__doc__ or '').rstrip()}\n\n{_FAILPOINTS}"
 
     def _run_and_pause(self, line: str) -> None:
-        usage = "AGENT TEXT [--pause FAILPOINT] [--steer TEXT] [--again] [-o NAME]"
+        usage = "AGENT TEXT [--pause FAILPOINT] [--steer TEXT] [--saga] [--again] [-o NAME]"
         args = Arguments("%crash run", usage, hint="Put the message in double quotes").read(line)
         agent = self.agent_of(args.agent)
         if not args.text.strip():
@@ -655,8 +656,10 @@ class CrashMagics(AgentbookMagics):
         _check_failpoint(pause)
         fault = parse_fault(pause, "stall")
         origin = executing_cell()
-        plan = Plan(agent, args.text, origin, fault, pauses=True, steer=args.steer)
+        plan = Plan(agent, args.text, origin, fault, pauses=True, steer=args.steer, saga=args.saga)
         identity = repr((origin.cell, agent.name, args.text, pause))
+        if args.saga:
+            identity += " saga"
         run_id = f"crash-{text_token(identity)[:12]}"
         book = agentbook.current()
         run = show_experiment(book, plan, run_id, again=args.again)

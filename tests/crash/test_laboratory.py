@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import runpy
 import subprocess
 import threading
 from types import SimpleNamespace
@@ -11,13 +12,17 @@ import pytest
 from agents import billing
 from agents.ledger import Ledger
 from support.deadlines import NEVER
+from support.processes import wait_until
 
-from agentbook import crashlab
+from agentbook import Agent, Run, ScriptedModel, ToolCall, crashlab, tool
 from agentbook.base import failpoints
-from agentbook.base.errors import ConfigError
+from agentbook.base.errors import AgentbookError, ConfigError
 from agentbook.base.system import is_suspended
 from agentbook.crashlab.tutorial.shop import Bank
+from agentbook.durable.runs.snapshots import Origin
+from agentbook.notebook import laboratory
 from agentbook.notebook.example_agent import ClerkExperiment, Goals, example_clerk
+from agentbook.notebook.laboratory import Experiment, Plan
 
 
 def test_two_holders_of_one_run_and_the_fence_refuses_what_the_first_one_writes(new_book, tmp_path, monkeypatch):
@@ -83,3 +88,70 @@ def test_the_state_of_a_process_can_be_asked_for_while_it_is_collected():
         collected.start()
         while collected.is_alive():
             assert not is_suspended(process.pid)
+
+
+def travel_agent():
+    @tool(replay="unsafe", compensate=lambda: None)
+    def flight() -> str:
+        return "booked"
+
+    @tool(replay="unsafe", compensate=lambda: None)
+    def hotel() -> str:
+        return "booked"
+
+    @tool(replay="unsafe")
+    def pay() -> str:
+        raise ValueError("Card declined.")
+
+    model = ScriptedModel([ToolCall(name, {}) for name in ("flight", "hotel", "pay")])
+    return Agent("travel", model=model, tools=[flight, hotel, pay])
+
+
+@pytest.mark.parametrize(
+    ("at", "how", "times"),
+    [("after_saga_failed", "crash", 1), ("inside_undo:hotel", "crash", 2), ("after_compensated:hotel", "stall", 1)],
+)
+def test_a_saga_that_crashes_in_its_rollback_repeats_only_an_unrecorded_compensation(new_book, at, how, times):
+    plan = Plan(travel_agent(), "To Oslo.", Origin(notebook="lab.ipynb"), crashlab.parse_fault(at, how), saga=True)
+    experiment = Experiment(Run(new_book(), "trip"), plan, print)
+    try:
+        wait_until(lambda: "take_over" in experiment.actions() or not experiment.actions())
+        assert experiment.actions()[:1] == ["take_over"]
+        experiment.act("take_over")
+        wait_until(lambda: experiment.run.status == "aborted")
+        assert experiment.effects() == f"flight ×1, hotel ×1, pay ×1, hotel.undo ×{times}, flight.undo ×1"
+        assert ("runs again" in experiment.describe()) == (times == 2)
+    finally:
+        experiment.end()
+
+
+def plan_that_imports(script, code):
+    """Return a plan whose process executes `code` while it loads the agent."""
+
+    class Import:
+        def __reduce__(self):
+            return runpy.run_path, (str(script),)
+
+    script.write_text(code)
+    agent = Agent("slow", model=ScriptedModel(["Hello."]))
+    agent.model.library = Import()
+    return Plan(agent, "Hello.", Origin(notebook="lab.ipynb"), None)
+
+
+def test_a_slow_start_is_reported_and_waited_for(new_book, tmp_path, monkeypatch):
+    monkeypatch.setattr(laboratory, "_START_SECONDS", 0)
+    monkeypatch.setattr(laboratory, "_SLOW_SECONDS", 0)
+    gate = tmp_path / "gate"
+    code = f"import os, time\nwhile not os.path.exists({str(gate)!r}):\n    time.sleep(0.01)\ndel os, time"
+    experiment = Experiment(Run(new_book(), "slow"), plan_that_imports(tmp_path / "library.py", code), gate.write_text)
+    try:
+        assert "is still starting" in gate.read_text()
+        assert experiment.run.wait() == "Hello."
+    finally:
+        experiment.end()
+
+
+def test_a_process_that_dies_while_it_starts_blames_no_other(new_book, tmp_path):
+    plan = plan_that_imports(tmp_path / "library.py", "import os\nos._exit(3)")
+    with pytest.raises(AgentbookError, match="exited with code 3 while it was starting"):
+        Experiment(Run(new_book(), "dies"), plan, print)

@@ -23,6 +23,16 @@ async def plot():
 
 model = ScriptedModel([[ToolCall("email", {}), ToolCall("plot", {})], "Done."])
 analyst = Agent("analyst", model=model, tools=[email, plot], max_concurrency=1)
+
+@tool(replay="unsafe", compensate=lambda: None)
+def flight():
+    return "booked"
+
+@tool(replay="unsafe")
+def pay():
+    raise ValueError("Card declined.")
+
+travel = Agent("travel", model=ScriptedModel([ToolCall("flight", {}), ToolCall("pay", {})]), tools=[flight, pay])
 """
 
 
@@ -57,6 +67,15 @@ def test_processes_are_killed_frozen_and_fenced_while_effects_are_counted(lab, o
     expect(laboratory.locator(".ab-top")).to_contain_text("finished")
 
     laboratory.get_by_text("Failpoints and goals").click()
+    laboratory.get_by_label("Agent", exact=True).select_option("travel")
+    expect(laboratory.get_by_label("as a saga")).to_be_checked()
+    laboratory.get_by_label("Failpoint", exact=True).select_option("inside_undo")
+    press("Run and crash")
+    press("Take over in another process")
+    expect(effects).to_contain_text("flight ×1, pay ×1, flight.undo ×2")
+    expect(laboratory).to_contain_text("so it must be idempotent")
+    look("saga")
+
     laboratory.get_by_label("Agent", exact=True).select_option("example-clerk")
     laboratory.get_by_label("refund is declared").select_option("safe")
     laboratory.get_by_label("I predict").select_option("1")
