@@ -46,6 +46,7 @@ EventKind = Literal[
     "stopped",
     "other",
 ]
+Retry = Literal["due", "failed", "succeeded"]
 
 Origin = Literal[
     "ran",
@@ -107,6 +108,7 @@ class Event:
         hidden: True for bookkeeping that views omit, such as an adapter's internal steps.
         state_changes: how the record has changed the run's state. A claim sets the initial values, or rolls back.
         is_rolled_back: True once a later attempt of the turn has started without those changes.
+        retry: for a failed model request, whether it is ``due`` to be sent again, or how its latest retry has ended.
     """
 
     record: Record
@@ -125,6 +127,7 @@ class Event:
     hidden: bool = False
     state_changes: tuple[StateChange, ...] = ()
     is_rolled_back: bool = False
+    retry: Retry | None = None
     _activity: tuple[Record, Activity] | None = field(default=None, repr=False)
 
     @property

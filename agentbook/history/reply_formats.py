@@ -190,7 +190,7 @@ def _annotated(content: str, annotations: list[Json]) -> Text:
 
 def _responses_item(item: Json) -> Iterator[Part]:
     """Read an output item of OpenAI's Responses API."""
-    kind = item["type"]
+    kind: str = item["type"]
     name = kind.removesuffix("_call")
     id_ = _string(item.get("id"))
     if kind == "reasoning":

@@ -40,6 +40,7 @@ from agentbook.durable.journal.records import (
     StepSkipped,
     StepStarted,
     StepValue,
+    Stopped,
     Timer,
     TimerFired,
     ToolIntent,
@@ -49,7 +50,7 @@ from agentbook.durable.journal.records import (
 )
 from agentbook.durable.journal.state_fold import NO_STATE, changes_between
 from agentbook.durable.journal.unknown_outcomes import unsettled_starts
-from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind, StateChange
+from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind, Retry, StateChange
 from agentbook.history.model_requests import RequestLog
 from agentbook.history.positions import Positions
 from agentbook.history.processes import Handover, Process, ProcessLog
@@ -128,7 +129,7 @@ class History:
         agents: the sequence and the agent's name of each step that names its agent.
         tries: the executions of its edited `journaled` blocks.
         state: its variables and files after the last record. An event keeps only its own changes.
-        rolled_back: the events whose changes a later attempt has discarded, in order. The list only grows.
+        revised: the events whose `is_rolled_back` or `retry` a later record has changed, in order. The list only grows.
     """
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
@@ -138,7 +139,8 @@ class History:
         self.claims = ClaimLog()
         self.agents: list[tuple[int, str]] = []
         self.state = NO_STATE
-        self.rolled_back: list[Event] = []
+        self.revised: list[Event] = []
+        self._failed_requests: dict[object, list[Event]] = {}
         self._log = ProcessLog()
         self.tries = self._log.tries
         self.processes = self._log.processes
@@ -169,7 +171,36 @@ class History:
         self._log.add(event)
         self._tally.add(event)
         self._fold_state(event)
+        self._track_retries(event)
         return event
+
+    def _track_retries(self, event: Event) -> None:
+        record = event.record
+        if isinstance(record, Commit | Pause | Stopped):
+            self.drop_due_retries()
+        if event.of != "model" or event.kind not in ("failed", "returned"):
+            return
+        # A client library's retry is a call of its own, with an equal request.
+        role = record.role if isinstance(record, StepValue | StepError) else None
+        request = (role and role.request) or event.call
+        if event.kind == "returned":
+            self._set_retry(self._failed_requests.pop(request, []), "succeeded")
+            return
+        failures = self._failed_requests.setdefault(request, [])
+        self._set_retry(failures[-1:], "failed")
+        failures.append(event)
+        if isinstance(record, FailedRequest) and record.again:
+            event.retry = "due"
+
+    def drop_due_retries(self) -> None:
+        """Note that no failed request is waiting for its retry, because the turn or the run has ended."""
+        due = [failures[-1] for failures in self._failed_requests.values() if failures[-1].retry == "due"]
+        self._set_retry(due, None)
+
+    def _set_retry(self, failures: list[Event], retry: Retry | None) -> None:
+        for failure in failures:
+            failure.retry = retry
+        self.revised += failures
 
     def _fold_state(self, event: Event) -> None:
         before = self.state
@@ -182,7 +213,7 @@ class History:
         if isinstance(event.record, Claim):
             for result in filter(None, map(self.event_at, before.results)):
                 result.is_rolled_back = True
-                self.rolled_back.append(result)
+                self.revised.append(result)
 
     def for_later_turns(self) -> History:
         """Return an empty history that continues this one's count of turns, and its state."""

@@ -87,7 +87,14 @@ def student(log, bank):
 QUOTED = shlex.quote(EVIL)
 LINE = "".join(filter(str.isprintable, EVIL))  # for names that refuse control codes
 calls = [ToolCall("read", {"text": EVIL}), ToolCall(EVIL, {EVIL: EVIL})]
-replies = [ModelReply(text=EVIL, tool_calls=calls, usage={"input_tokens": 1, EVIL: 1}), EVIL]
+page = {"url": f"javascript:{EVIL}", "title": EVIL}
+parts = [{"part_kind": "text", "citations": [{"sources": [page, {"url": EVIL}]}]}]
+for name in ("web_search", "code_execution", EVIL):
+    parts.append({"part_kind": "builtin-tool-call", "tool_name": name, "tool_call_id": name})
+    parts.append({**parts[-1], "part_kind": "builtin-tool-return", "content": {"stdout": EVIL, "results": [page]}})
+    parts[-2]["args"] = {"query": EVIL, "code": EVIL}
+research = {"reasoning": EVIL, "provider": {"adapter": "other", "response": {"parts": parts}}}
+replies = [ModelReply(text=EVIL, tool_calls=calls, usage={"input_tokens": 1, EVIL: 1}, **research), EVIL]
 reader = Agent("reader", model=ScriptedModel(replies, name=EVIL), tools=[read], instructions=EVIL)
 sender = Agent("sender", model=ScriptedModel([ToolCall("send", {"text": EVIL})]), tools=[send])
 

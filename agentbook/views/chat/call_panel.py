@@ -18,7 +18,7 @@ from agentbook.history.calls import Call, Event
 from agentbook.history.model_requests import Request
 from agentbook.models.messages import UNKNOWN_CALL, AssistantMessage, Message, ToolMessage, UserMessage
 from agentbook.models.plain_values import as_text
-from agentbook.views import state, values, words
+from agentbook.views import model_activity, state, values, words
 from agentbook.views.chat.listings import arguments_html, listed_arguments
 from agentbook.views.highlighting import highlighted
 from agentbook.views.untrusted_text import prose, sentence, visible
@@ -102,6 +102,11 @@ class Panel:
             return shown + note("Result") + text(prose(f"{end.error.type}: {end.error.message}", _BRIEF.text))
         return shown + note("Result") + values.fields(values.outline(end.value), _BRIEF)
 
+    @cached_property
+    def activity(self) -> str:
+        """A model's reasoning and its provider's calls, which its row opens to."""
+        return model_activity.render(self.call.events[-1].activity)
+
     def saved(self) -> list[Tab]:
         """Return the shorter tabs of a static copy. They are cached, because a copy is rendered at every wait."""
         reader = self._reader()
@@ -122,7 +127,10 @@ class Panel:
         if start.of == "model":
             request = start.call.request if start.call else None
             yield Tab("request", "Request", _request(request, limits))
-            yield Tab("response", "Response", _outcome(end or start, limits))
+            response = _outcome(end or start, limits)
+            if limits is LIVE:  # a saved notebook has it in the row
+                response = model_activity.render((end or start).activity, limits.text) + response
+            yield Tab("response", "Response", response)
             return
         if end is not None:
             if limits is LIVE or end.error or not (self.figures or self.tables):

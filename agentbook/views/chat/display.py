@@ -42,7 +42,7 @@ from os.path import commonprefix
 from pydantic import JsonValue
 
 from agentbook.base.notices import printable
-from agentbook.views import markdown, words
+from agentbook.views import markdown, model_activity, words
 from agentbook.views.card import Frame
 from agentbook.views.chat.asks import UNSAFE
 from agentbook.views.chat.call_panel import Panel
@@ -66,6 +66,8 @@ _SAVED_PANELS = 30
 _PANEL_CHARACTERS = 300_000
 _TEXT_CHARACTERS = 1_000_000
 _PICTURE_CHARACTERS = 3_000_000
+_ACTIVITY_CHARACTERS = 1_000_000
+_ACTIVITY_OMITTED = '<div class="ab-label">Omitted here: see call.reasoning and call.provider_calls.</div>'
 _OMITTED = '<div class="ab-label">Its tables and images are omitted here.</div>'
 
 SHOWN = 200
@@ -97,10 +99,9 @@ class Chat:
 
     @property
     def entries(self) -> tuple[Entry, ...]:
-        """The messages, tool calls and steps."""
-        return tuple(
-            entry for entry in self.rows if entry.kind != "model" and not (entry.kind == "call" and entry.asked)
-        )
+        """The messages, tool calls and steps, and the requests in which a model did more than answer."""
+        shown = (entry for entry in self.rows if entry.kind != "model" or entry.did)
+        return tuple(entry for entry in shown if not (entry.kind == "call" and entry.asked))
 
     def to_json(self) -> Message:
         renamed = {"rows": "entries"}
@@ -245,6 +246,7 @@ def _html_entries(layout: Sequence[Placed], panels: Mapping[str, str]) -> list[s
     """Render entries without their children. If their tables and images exceed the limit, only the newest have them."""
     rendered: list[str] = []
     room = _PICTURE_CHARACTERS
+    activity_room = _ACTIVITY_CHARACTERS
     for placed in reversed(layout):
         entry = placed.entry
         pictures = entry.panel.figures if entry.panel else entry.attachments or ""
@@ -252,7 +254,12 @@ def _html_entries(layout: Sequence[Placed], panels: Mapping[str, str]) -> list[s
         room -= len(pictures) + len(tables)
         if (pictures or tables) and room < 0:
             pictures, tables = "", _OMITTED
-        rendered.append(_html_entry(placed, pictures, tables, panels.get(entry.id, "")))
+        opened = panels.get(entry.id, "")
+        if entry.did and entry.panel:
+            activity = entry.panel.activity if activity_room > 0 else _ACTIVITY_OMITTED
+            activity_room -= len(activity)
+            opened = _wrapped("ab-lead", activity) + opened
+        rendered.append(_html_entry(placed, pictures, tables, opened))
     return rendered[::-1]
 
 
@@ -270,7 +277,7 @@ def _html_entry(placed: Placed, pictures: str = "", tables: str = "", panel: str
             kind += " ab-hides-calls"
         return f'<div class="{kind}">{_html_call(placed, pictures, tables, panel)}</div>'
     if entry.kind in ("note", "handover"):
-        return f'<div class="{kind} ab-{entry.tone}">{escape(entry.text)}</div>'
+        return f'<div class="{kind} ab-{entry.tone}">{escape(words.joined(entry.text, entry.note))}</div>'
     text = _html_message(entry)
     if entry.note:
         kind += " ab-steer"
@@ -317,7 +324,7 @@ def _wrapped(kind: str, html: str) -> str:
 
 
 def _html_lead(entry: Entry) -> str:
-    """Render what a call was given, or what it thought."""
+    """Render what a call was given."""
     return entry.panel.lead if entry.panel else ""
 
 
@@ -333,6 +340,8 @@ def _html_output(entry: Entry) -> str:
 def _html_message(entry: Entry) -> str:
     if entry.fields:
         return entry.fields
+    if entry.sourced:
+        return entry.sourced.html()
     if entry.kind == "agent":
         return f'<div class="ab-md">{markdown.render(entry.text)}</div>'
     return _lines(entry.text)
@@ -363,6 +372,8 @@ def _by(entry: Entry) -> str | None:
 def _called(placed: Placed) -> str:
     entry = placed.entry
     called = f'<bdi class="ab-gist">{escape(entry.call or "")}</bdi>'
+    if entry.did:
+        called += f' <bdi class="ab-gist ab-did">{escape(entry.did)}</bdi>'
     if entry.declared == "unsafe":
         called += f" {UNSAFE}"
     if placed.is_folded:
@@ -414,7 +425,7 @@ def render_text(chat: Chat) -> str:
         margins[entry.id] = margins.get(entry.parent, "") + "    "
     for entry in chat.entries[-SHOWN:]:
         is_long_approval = entry.kind == "question" and entry.fields is not None
-        if not (entry.asked and (entry.tone == "bad" or is_long_approval)):
+        if not (entry.asked and (entry.tone == "bad" or entry.note or is_long_approval)):
             margin = margins.get(entry.parent, "")
             lines += ["", *(margin + line for line in _text_entry(entry))]
     for ask in chat.asks:
@@ -440,11 +451,15 @@ def _text_entry(entry: Entry) -> Iterator[str]:
                 title += f" {entry.declared}"
             yield words.joined(title, entry.note) + past
             yield from (f"      {line}" for line in _text_call(entry))
+        case "model" if entry.panel:
+            yield words.joined(f"  {entry.label} model", entry.did, entry.note) + past
+            yield from (f"      {line}" for line in model_activity.lines(entry.panel.call.events[-1].activity))
         case "note" | "handover":
-            yield f"── {entry.text}{past}".replace("\n", "\n    │ ")
+            yield f"── {words.joined(entry.text, entry.note)}{past}".replace("\n", "\n    │ ")
         case _:
             yield words.joined(entry.who, entry.where) + past
-            yield from (f"    {line}" for line in entry.text.split("\n"))
+            text = entry.sourced.plain() if entry.sourced else entry.text
+            yield from (f"    {line}" for line in text.split("\n"))
             if entry.note:
                 yield f"    ✓ {entry.note}"
 

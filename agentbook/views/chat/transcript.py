@@ -41,7 +41,7 @@ from agentbook.history.processes import Handover
 from agentbook.history.run_history import History, outcome_in
 from agentbook.history.story import ran_again_at, replayed_at, story_of
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.views import state, values, words
+from agentbook.views import model_activity, state, values, words
 from agentbook.views.card import frame_of
 from agentbook.views.chat import utterances
 from agentbook.views.chat.asks import earlier_approval, placed
@@ -144,7 +144,7 @@ def _is_block(history: History) -> bool:
 
 
 def _is_error(entry: Entry) -> bool:
-    return entry.kind == "note" and entry.tone == "bad"
+    return entry.kind == "note" and (entry.tone == "bad" or bool(entry.note))
 
 
 def _failed_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry, ...]:
@@ -222,7 +222,7 @@ class Transcript:
         self._is_nested = is_nested
         self._sub_agents: dict[History, Transcript] = {}
         self._read = 0
-        self._rolled_back = 0
+        self._revised = 0
         self._entries_at: dict[int, tuple[Entry, ...]] = {}
         self._dirty: set[int] = set()
         self._input: tuple[JsonValue, Entry] | None = None
@@ -276,9 +276,9 @@ class Transcript:
             if event.of in _ROWS and not event.hidden:
                 self._first_calls.setdefault(event.record.iteration, event.seq)
         self._read = len(events)
-        for event in self._history.rolled_back[self._rolled_back :]:
+        for event in self._history.revised[self._revised :]:
             self._changed(event)
-            self._rolled_back += 1
+            self._revised += 1
         for handover in self._history.handovers[len(self._handovers) :]:
             self._handovers[handover.claim.seq] = handover
         self._dirty.update(seq for seq, handover in self._handovers.items() if handover.claim.iteration in iterations)
@@ -418,7 +418,8 @@ class Transcript:
             case Call(kind="model") if event.kind == "stopped":
                 return None
             case Call(kind="model") if event.error:
-                return self._note(event, "bad", sentence(event.error.message, 400))
+                tone, retry = words.RETRIES[event.retry] if event.retry else ("bad", "")
+                return replace(self._note(event, tone, sentence(event.error.message, 400)), note=retry)
             case Call(kind="model"):
                 spoken = utterances.spoken(event.value)
                 if spoken in (None, ""):
@@ -426,7 +427,9 @@ class Transcript:
                 self._swap_text(event, spoken)
                 if event.seq in self._parsed:
                     return None
-                return utterances.with_value(self._entry(event, "agent", self._speaker(event), written(spoken)), spoken)
+                entry = self._entry(event, "agent", self._speaker(event), written(spoken))
+                entry = replace(entry, sourced=model_activity.sourced(event.value, event.activity))
+                return utterances.with_value(entry, spoken)
             case Call(kind="tool") if event.name == FINAL_ANSWER and event.kind == "returned" and not event.reuses:
                 return self._answered(event, event.value)
             case _:
@@ -570,6 +573,7 @@ class Transcript:
             listings=listings,
             output=output_of(call) if listings else "",
             changed=state.phrases_of(call),
+            did=model_activity.summary(call.events[-1].activity) or None,
             asked=call.name == FINAL_ANSWER and call.status in ("open", "completed"),
             panel=Panel(call, self._history.calls),
         )
@@ -679,6 +683,9 @@ def _origin_words(origin: Origin) -> tuple[EntryTone, str]:
 
 def _ending(call: Call, origin: Origin) -> tuple[EntryTone, str]:
     """Describe a call that has ended: by its origin, or by what it took if it simply ran."""
+    retried = words.retried(call, origin)
+    if retried:
+        return retried
     tone, note = _origin_words(origin)
     if origin == "ran again" and call.replay == "safe":
         return tone, f"{note} (safe)"

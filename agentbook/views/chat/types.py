@@ -9,6 +9,7 @@ from agentbook.durable.journal.records import Replay
 from agentbook.history.calls import Origin
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.forms import FormField, Pieces
+from agentbook.views.model_activity import Sourced
 from agentbook.views.state import Phrase
 from agentbook.views.untrusted_text import visible
 
@@ -49,6 +50,8 @@ class Entry:
         output: what a call with listings has printed, and the text that it has returned.
         changed: what a call has changed in the run's state.
         request: the request id of a steer or follow-up.
+        did: what a model did besides answering, such as ``thought for 3 s``.
+        sourced: an agent's text with its citations and sources, which is shown in place of `text`.
         panel: the details of a call or model request, which a live card loads on demand.
     """
 
@@ -78,6 +81,8 @@ class Entry:
     changed: tuple[Phrase, ...] = ()
     request: str | None = None
     parent: str | None = None
+    did: str | None = None
+    sourced: Sourced | None = None
     panel: Panel | None = field(default=None, compare=False, repr=False)
 
     @property

@@ -261,7 +261,8 @@ def _call_item(call: Call, *, no_holder: bool = False) -> Item:
         item.states.append(words.origin(call, origin))
     if call.status in ("failed", "unanswered") and origin not in ("stopped", "skipped"):
         item.states.append(call.status)
-        item.tone = "bad"
+        retried = words.retried(call, origin)
+        item.tone = retried[0] if retried else "bad"
     return item
 
 

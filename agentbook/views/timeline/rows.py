@@ -32,7 +32,7 @@ from agentbook.history.calls import Call, Origin
 from agentbook.history.positions import without_approval
 from agentbook.history.processes import Handover
 from agentbook.models.model import RECORDED
-from agentbook.views import words
+from agentbook.views import model_activity, words
 from agentbook.views.run_head import AT_WORK, paused
 from agentbook.views.timeline.bars import Bar
 from agentbook.views.timeline.outline import Line
@@ -168,6 +168,9 @@ def _origin(call: Call, origin: Origin) -> Mark:
         if call.status == "completed":
             return Mark("✓ answered")
         return Mark("∅ no answer")
+    retried = words.retried(call, origin)
+    if retried:
+        return Mark(retried[1], retried[0])
     if origin == "ran" and call.status == "failed":
         return Mark(f"{word.sign} ran, failed", "bad")
     return Mark(words.origin(call, origin), word.tone)
@@ -179,6 +182,9 @@ def _notes(call: Call) -> Iterator[Mark]:
         yield Mark(source)
     if call.permission is not None:
         yield Mark(words.PERMITTED)
+    did = model_activity.summary(call.events[-1].activity)
+    if did:
+        yield Mark(did)
     for event in call.events:
         record = event.record
         if event.resolution:
@@ -190,9 +196,10 @@ def _notes(call: Call) -> Iterator[Mark]:
                 yield Mark("may have happened: not run again", "bad")
         elif event.error and call.origin != "stopped":
             failure = words.failed(event.error, event.kind)
-            if isinstance(record, FailedRequest) and record.again:
-                failure += f" · next request at {words.instant(visible(record.again, 40))}"
-            yield Mark(failure, "bad")
+            tone, retry = words.RETRIES[event.retry] if event.retry else ("bad", "")
+            if event.retry == "due" and isinstance(record, FailedRequest):
+                retry += f" at {words.instant(visible(record.again or '', 40))}"
+            yield Mark(words.joined(failure, retry), tone)
             place = place_in_user_code(event.error)
             if place:
                 yield Mark(sentence(place, 200))

@@ -7,7 +7,7 @@ from html import escape
 
 from pydantic import JsonValue
 
-from agentbook.durable.journal.records import Record
+from agentbook.durable.journal.records import TERMINAL, Record
 from agentbook.history.run_history import History
 from agentbook.views import html, words
 from agentbook.views.messages import to_json
@@ -100,6 +100,8 @@ class TimelineBuilder:
 
     def build(self, facts: RunFacts) -> Timeline:
         """Return the timeline of the records so far."""
+        if facts.status in TERMINAL:  # a cancellation writes no record
+            self.history.drop_due_retries()
         return Timeline(self._head.build(facts), self.history, facts)
 
 

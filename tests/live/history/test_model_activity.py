@@ -4,12 +4,16 @@ import anthropic
 import openai
 import pydantic_ai
 import pytest
+from bs4 import BeautifulSoup
 from google import genai
-from providers.script import Answer, Code, Search
+from providers.script import Answer, Code, Refusal, Search
+from providers.server import KEY
 from pydantic_ai.capabilities import NativeTool
+from support.deadlines import NEVER
+from support.processes import wait_until
 
 import agentbook
-from agentbook import Agent, ModelReply, RunHalted, ScriptedModel, ToolCall, tool
+from agentbook import Agent, ModelReply, ProviderModel, RetryPolicy, RunHalted, ScriptedModel, ToolCall, tool
 
 THOUGHT = "The table covers four years, so I divide by four."
 TEXT = "Im Schnitt fällt im November der meiste Regen."
@@ -120,3 +124,70 @@ def test_scripted_reasoning_changes_no_request(book):
         return [record.request for record in run.journal() if record.kind == "model"]
 
     assert requests(THOUGHT * 10_000) == requests(None)  # large enough for the object store
+
+
+@pytest.mark.parametrize("model", [OPENAI, ANTHROPIC])
+def test_every_view_shows_the_research_and_the_answer_cites_its_source(book, provider, tmp_path, model):
+    provider.say(RESEARCH)
+    run = book.start(pydantic_agent(model), "Which month?")
+    run.wait()
+    did = f"thought · searched the web for “{SEARCH.query}” · ran code · 2 sources"
+    assert did in str(run.timeline)
+    for chat in (run.chat, agentbook.load(run.export(tmp_path / "run.jsonl")).chat):
+        page = BeautifulSoup(chat._repr_mimebundle_()["text/html"], "html.parser")
+        assert did in page.select_one(".ab-model summary").text
+        for shown in (page.select_one(".ab-model details .ab-lead").text, str(chat)):
+            assert all(text in shown for text in (THOUGHT, "blog.example", "print(642.5 / 4)", "160.625"))
+        assert page.select_one(".ab-agent .ab-md").text.strip() == f"{TEXT} [1]"
+        assert page.select_one(".ab-agent .ab-sources").text == "[1] Climate normals · example.org"
+        assert [link["href"] for link in page.select(".ab-agent a")] == [NORMALS, NORMALS]
+        assert f"{TEXT} [1]\n\n    [1] Climate normals · {NORMALS}" in str(chat)
+
+
+def test_a_source_is_a_link_only_to_the_host_that_stands_beside_it(book, provider):
+    hostile = ["javascript:alert(1)", "https://bank.example@evil.example/", "https://bank.example\\.evil.example/"]
+    pages = dict.fromkeys([*hostile, 'https://\u0430pple.com/"><img>'], "<b>bank.example")
+    provider.say(Answer(TEXT, search=Search("<img>", pages)))
+    page = BeautifulSoup(block_of(book, messages, stream=False).chat._repr_mimebundle_()["text/html"], "html.parser")
+    (link,) = page.select("a")
+    assert link["href"] == 'https://xn--pple-43d.com/"><img>'
+    assert link.parent.text == "<b>bank.example · xn--pple-43d.com"
+    assert not page.select("img")
+
+
+def test_a_redacted_reply_keeps_its_sources_but_has_no_marks(book, provider):
+    provider.say(Answer(f"{KEY} {TEXT}", thinking=KEY, search=SEARCH))
+    shown = str(block_of(book, responses, stream=True).chat)
+    assert KEY not in shown
+    assert f"{TEXT} ([source]({NORMALS}))\n\n    [1] Climate normals" in shown
+
+
+def tones(run):
+    """Return the tones of the failed requests in the chat and the timeline."""
+    html = "".join(view._repr_mimebundle_()["text/html"] for view in (run.chat, run.timeline))
+    page = BeautifulSoup(html, "html.parser")
+    return {tone for tone in ("bad", "again") if page.select(f".ab-{tone}")}
+
+
+def test_a_request_says_that_it_will_be_retried_until_its_run_is_cancelled(book, provider):
+    provider.say(Refusal(429, "slow down"), Answer(TEXT))
+    model = ProviderModel(ANTHROPIC, retry=RetryPolicy(max_attempts=2, delay=NEVER, max_delay=NEVER))
+    run = book.start(own_agent(model), "Which month?")
+    wait_until(lambda: "slow down · will be retried" in str(run.chat))
+    assert "will be retried at " in str(run.timeline)
+    assert tones(run) == {"again"}
+    run.cancel()
+    wait_until(lambda: "will be retried" not in f"{run.chat}{run.timeline}")
+
+
+@pytest.mark.parametrize("is_block", [False, True])
+def test_a_failed_request_is_not_red_after_its_retry_has_succeeded(book, provider, is_block):
+    provider.say(Refusal(429, "slow down", 0.01), Refusal(429, "slow down", 0.01), Answer(TEXT))
+    if is_block:
+        run = block_of(book, messages, stream=False)
+    else:
+        run = book.start(own_agent(ProviderModel(ANTHROPIC, retry=RetryPolicy(max_attempts=3, delay=0.01))), "Hi")
+        run.wait()
+    assert str(run.chat).count("slow down") == 1
+    assert "(2 times) · retried successfully" in str(run.chat)
+    assert "bad" not in tones(run)
