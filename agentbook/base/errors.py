@@ -614,7 +614,8 @@ class RunFailed(Failure):
 class SagaAborted(Failure):
     """A saga failed and was rolled back. ``__cause__`` is the error that failed it.
 
-    Calls are identified by step name in a workflow, and by key in an agent's run.
+    Calls are identified by step name in a workflow, by key in an agent's run, and by position in a sub-agent, such as
+    ``stay/2.1``.
 
     Attributes:
         run: The run id.

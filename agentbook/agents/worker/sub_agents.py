@@ -250,8 +250,8 @@ class SubAgents:
         while not child.ended:
             child = await self._execute_turn(child, cast("BaseAgent", agent))
 
-    async def summaries(self, run: str) -> list[RollbackSummary]:
-        return await rollback_summaries(self._parent.connection, run)
+    async def summaries(self, run: str, position: str) -> list[RollbackSummary]:
+        return await rollback_summaries(self._parent.connection, run, position=position)
 
     async def _run(self, tool: SubAgent, call: ToolCall) -> object:
         """Run a child to completion and return its output.

@@ -63,8 +63,8 @@ class AgentsPort(Protocol):
         """Compensate the calls of a child, however it ended. Raises `Paused` if that needs an operator."""
         ...
 
-    async def summaries(self, run: str) -> list[RollbackSummary]:
-        """Return the summaries of the rollbacks of a child and its sub-agents."""
+    async def summaries(self, run: str, position: str) -> list[RollbackSummary]:
+        """Return the summaries of the rollbacks of a child and its sub-agents, naming calls below `position`."""
         ...
 
 

@@ -98,6 +98,15 @@ class RollbackSummary:
     def compensated(self) -> tuple[str, ...]:
         return tuple(subject for _, subject in self.undone)
 
+    def renamed(self, name_of: Callable[[str], str]) -> RollbackSummary:
+        """Return the summary with another name for each call."""
+        return replace(
+            self,
+            undone=tuple((seq, name_of(subject)) for seq, subject in self.undone),
+            uncompensated=tuple(map(name_of, self.uncompensated)),
+            unknown=tuple(map(name_of, self.unknown)),
+        )
+
 
 def plan_run(records: Sequence[Record], undoable: Undoable) -> list[CallToUndo]:
     """Plan the rollback of an agent's whole run, latest call first."""

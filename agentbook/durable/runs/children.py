@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterable
 from functools import partial
 
 from agentbook.base.errors import JournalError, RunCancelledError, RunEnded
+from agentbook.base.ids import call_position
 from agentbook.durable.journal.reader import look_at_fold, read_journal
 from agentbook.durable.journal.records import Record, StepAttempt, ToolIntent
 from agentbook.durable.journal.saga_compensation import RollbackSummary, summarize
@@ -95,12 +96,30 @@ async def open_children(connection: Connection, run: RunSnapshot) -> list[str]:
     return list(dict.fromkeys([*called, *fold.facts.open_children()]))
 
 
-async def rollback_summaries(connection: Connection, run: str, step: str = AGENT_STEP) -> list[RollbackSummary]:
+async def rollback_summaries(
+    connection: Connection, run: str, step: str = AGENT_STEP, *, position: str = ""
+) -> list[RollbackSummary]:
+    """Summarize the rollbacks of a run and of its sub-agents, whose calls are named by position: ``stay/2.1``.
+
+    Args:
+        position: that of the call that has started the run, if the run is itself a sub-agent.
+    """
     records = await read_journal(connection, run, step)
-    nested: list[RollbackSummary] = []
+    intents = (record for record in records if isinstance(record, ToolIntent))
+    positions = {intent.key: call_position(intent.iteration + 1, intent.position, intent.attempt) for intent in intents}
+
+    def position_of(subject: str) -> str:
+        key, slash, inner_step = subject.partition("/")
+        own = positions.get(key, key) + slash + inner_step
+        return f"{position}/{own}" if position else own
+
+    summary = summarize(records)
+    summaries = [summary.renamed(position_of) if position else summary]
+    starts = (record for record in records if isinstance(record, ToolIntent | StepAttempt))
+    subjects = {start.child: start.key if isinstance(start, ToolIntent) else start.name for start in starts}
     for child in children_in(records):
-        nested += await rollback_summaries(connection, child)
-    return [summarize(records), *nested]
+        summaries += await rollback_summaries(connection, child, position=position_of(subjects[child]))
+    return summaries
 
 
 def children_in(records: Iterable[Record]) -> list[str]:

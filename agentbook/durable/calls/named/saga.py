@@ -490,7 +490,7 @@ class Sagas:
                 assert agent is not None, "the step is a `run.agent`"
                 assert agents is not None, "the run has not ended"
                 await agents().roll_back(planned.child, agent, self.named.facts.failed[saga].cause)
-                summaries = await agents().summaries(planned.child)
+                summaries = await agents().summaries(planned.child, planned.subject)
                 return any(summary.uncompensated or summary.unknown for summary in summaries)
             function, takes_value = known.undos[planned.start.name]
             step = known.steps[planned.start.name]
@@ -550,7 +550,7 @@ class Sagas:
         for planned in result.calls:
             if planned.child is None or not agents:
                 continue
-            for summary in await agents().summaries(planned.child):
+            for summary in await agents().summaries(planned.child, planned.subject):
                 compensated += summary.undone
                 uncompensated += summary.uncompensated
                 unknown += summary.unknown

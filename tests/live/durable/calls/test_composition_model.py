@@ -234,8 +234,8 @@ def settled(book, seed):
             halts.append(staff.answer(run, halted.halt))
             continue
         except SagaAborted as aborted:
-            kept = sorted(told(book, run, key) for key in aborted.uncompensated)
-            found = ("aborted", [told(book, run, key) for key in aborted.compensated], kept)
+            kept = sorted(told(run, key) for key in aborted.uncompensated)
+            found = ("aborted", [told(run, key) for key in aborted.compensated], kept)
         break
     assert found == wanted, context
     assert (staff.effects, staff.undos, halts) == (expected.effects, expected.undos, expected.halts), context
@@ -250,10 +250,9 @@ def settled(book, seed):
     return wanted[0], len(halts), any(each == "interrupted" for seen in expected.shown.values() for each in seen)
 
 
-def told(book, run, key):
-    """Return the id of a call, given its key."""
-    of = book.get(key.partition(".")[0])
-    return next(record.input["call_id"] for record in of.journal() if getattr(record, "key", None) == key)
+def told(run, name):
+    """Return the id of a call, given its key or position."""
+    return run.calls().find(name).input["call_id"]
 
 
 @pytest.mark.slow
