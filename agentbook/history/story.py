@@ -9,15 +9,18 @@ import math
 from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
-from agentbook.durable.journal.records import Answer, Claim, Commit, Pause, SagaCompensated, SagaFailed, StepRuling
+from agentbook.durable.journal.records import SagaCompensated, SagaFailed, StepRuling
 from agentbook.history.calls import Call, Event
 from agentbook.history.processes import Handover
 from agentbook.history.run_history import History, link_sub_agents
 
 _SEQ = attrgetter("event.record.seq")
+# The loops over all events compare kinds, because `isinstance` is slow for pydantic models.
+_OF_ROLLBACK = ("saga.failed", "saga.compensated")
 
 
 class Moment(NamedTuple):
@@ -43,12 +46,15 @@ def story_of(history: History) -> list[Moment]:
     handovers = deque(_handovers(history))
     remarks = deque(outline.remarks)
     story: list[Moment] = []
-    for moment in outline.below(None):
-        if (handovers or remarks) and (moment.under is None or _is_progress(moment)):
-            due = _until(handovers, _last_executed(moment)) if handovers else []
-            due += _until(remarks, moment.event.seq)
-            due.sort(key=_SEQ)
-            story += _nested(due, moment.under)
+    for moment in outline.flattened():
+        seq = moment.event.record.seq
+        executed_at = seq
+        if handovers and moment.call and seq < handovers[-1].event.record.seq:
+            executed_at = ran_again_at(moment.history, moment.call) or seq
+        is_due = (handovers and _SEQ(handovers[0]) <= executed_at) or (remarks and _SEQ(remarks[0]) <= seq)
+        if is_due and (moment.under is None or _is_progress(moment)):
+            due = _until(handovers, executed_at) + _until(remarks, seq)
+            story += _nested(sorted(due, key=_SEQ), moment.under)
         story.append(moment)
     return story + sorted([*handovers, *remarks], key=_SEQ)
 
@@ -60,7 +66,7 @@ def call_tree(history: History, history_of: Callable[[str], History | None]) -> 
         history_of: returns the history of a sub-agent by its run id, or None if that run does not exist.
     """
     link_sub_agents(history, history_of)
-    return [moment.call for moment in _Outline(history).below(None) if moment.call]
+    return [moment.call for moment in _Outline(history).flattened() if moment.call]
 
 
 def replayed_at(history: History, handover: Handover) -> list[Call]:
@@ -121,17 +127,12 @@ def _handover_moment(history: History, handover: Handover, under: Call | None) -
 def _is_progress(moment: Moment) -> bool:
     """Return False for the bookkeeping with which a new holder takes up a sub-agent or closes a call."""
     event = moment.event
-    return bool(moment.call or event.resolution) or isinstance(event.record, Answer | SagaFailed | SagaCompensated)
-
-
-def _last_executed(moment: Moment) -> int:
-    again = ran_again_at(moment.history, moment.call) if moment.call else None
-    return again or moment.event.seq
+    return bool(moment.call or event.resolution) or event.record.kind in ("answer", *_OF_ROLLBACK)
 
 
 def _until(waiting: deque[Moment], seq: int) -> list[Moment]:
     due: list[Moment] = []
-    while waiting and waiting[0].event.seq <= seq:
+    while waiting and _SEQ(waiting[0]) <= seq:
         due.append(waiting.popleft())
     return due
 
@@ -153,6 +154,8 @@ class _SubAgent:
         self.history = history
         self.parent = parent
         self._calls = calls
+        self._starts = [call.events[0].seq for call in calls]
+        self._ends = [call.events[-1].seq if call.end else math.inf for call in calls]
         self._above = above
         repeated = (event.seq for event in history.rollbacks if self._repeats_rollback(event))
         self.rolled_back_at = next(repeated, math.inf)
@@ -163,16 +166,14 @@ class _SubAgent:
         if not isinstance(failure, SagaFailed):
             return False
         for earlier in self._above.rollbacks:
-            is_announced = isinstance(earlier.record, SagaFailed) and self._calls[0].seqs[0] < earlier.seq < event.seq
+            is_announced = isinstance(earlier.record, SagaFailed) and self._starts[0] < earlier.seq < event.seq
             if is_announced and (self._open_call(event.seq) is None or _cause(earlier) == _cause(event)):
                 return True
         return False
 
     def _open_call(self, seq: int) -> Call | None:
-        started = (call for call in reversed(self._calls) if call.events[0].seq < seq)
-        call = next(started, self._calls[0])
-        last = call.events[-1]
-        return None if last.is_outcome and last.seq < seq else call
+        index = max(bisect_left(self._starts, seq) - 1, 0)
+        return self._calls[index] if seq < self._ends[index] else None
 
     def call_at(self, seq: int) -> Call | None:
         """Return the call that was waiting for the sub-agent at `seq`, if any."""
@@ -209,24 +210,27 @@ class _Outline:
             for moments in self._moments.values():
                 moments.sort(key=_SEQ)
 
-    def below(self, call: Call | None) -> Iterator[Moment]:
-        for moment in self._moments[call]:
-            yield moment
+    def flattened(self, under: Call | None = None) -> list[Moment]:
+        """Return the moments from top to bottom, each call before those that are nested under it."""
+        flat: list[Moment] = []
+        for moment in self._moments[under]:
+            flat.append(moment)
             if moment.call is not None and moment.call in self._moments:
-                yield from self.below(moment.call)
+                flat += self.flattened(moment.call)
+        return flat
 
     def _add_root(self, history: History) -> None:
         for event in history.events[:]:  # another thread may be adding events
             record = event.record
             if event.hidden:
                 continue
-            if event.call or isinstance(record, SagaFailed | SagaCompensated):
+            if event.call or record.kind in _OF_ROLLBACK:
                 self._add(history, event, None)
                 continue
             self.remarks.append(Moment(history, event, None))
-            if isinstance(record, Claim):
+            if record.kind == "claim":
                 self._claims.append(record.seq)
-            elif isinstance(record, Pause):
+            elif record.kind == "pause":
                 self._pauses.append(record.seq)
 
     def _add_sub_agents(self, above: History, parent: _SubAgent | None) -> None:
@@ -243,40 +247,40 @@ class _Outline:
 
     def _add_sub_agent(self, agent: _SubAgent) -> None:
         history = agent.history
-        events = [event for event in history.events if not event.hidden]
-        claims = [event.seq for event in events if isinstance(event.record, Claim)]
+        repeated = set(self._repeated_pauses(history))
         for handover in history.reclaims:
             seq = handover.claim.seq
             call = agent.call_at(seq)
             if call and not _has_between(self._claims, handover.fenced.seq, seq):  # as after its own timeout
                 self._moments[call] += _handover_moment(history, handover, call)
-        for event in events:
-            call = agent.call_at(event.seq)
+        for event in history.events[:]:
+            seq = event.record.seq
+            if event.hidden or seq in repeated:
+                continue
+            call = agent.call_at(seq)
             if call is None and _tells_something_later(event, agent):
-                self._add(history, event, agent.under(event.seq))
-            elif call is not None and not self._repeats_pause(event, claims, history):
+                self._add(history, event, agent.under(seq))
+            elif call is not None:
                 self._add(history, event, call)
 
-    def _repeats_pause(self, event: Event, claims: Sequence[int], history: History) -> bool:
-        """Return True for a sub-agent's pause with which the root has paused too, and for the claim that ends it."""
-        record = event.record
-        pause: Commit | Pause | None = None
-        if isinstance(record, Pause):
-            pause = record
-        elif isinstance(record, Claim):
-            before = history.claims.claim_before(record)
-            pause = history.claims.endings.get(before.claim) if before else None
-        if not isinstance(pause, Pause):
-            return False
-        following = bisect_right(claims, pause.seq)
-        resumed_at = claims[following] if following < len(claims) else math.inf
-        return _has_between(self._pauses, pause.seq, resumed_at)
+    def _repeated_pauses(self, history: History) -> Iterator[int]:
+        """Yield the sequences of a sub-agent's pauses with which the root has paused too, and of their next claims."""
+        if not self._pauses:
+            return
+        for claim, following in pairwise([*history.claims.by_id.values(), None]):
+            pause = history.claims.endings.get(claim.claim) if claim else None
+            if pause is None or pause.kind != "pause":
+                continue
+            if _has_between(self._pauses, pause.seq, following.seq if following else math.inf):
+                yield pause.seq
+                if following:
+                    yield following.seq
 
     def _add(self, history: History, event: Event, under: Call | None) -> None:
         call = event.call
         if call is None:
             moment = Moment(history, event, under)
-            if not _only_sums_up(moment):
+            if event.record.kind != "saga.compensated" or not _only_sums_up(moment):
                 self._moments[under].append(moment)
             return
         under = call.within or under

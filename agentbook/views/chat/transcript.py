@@ -221,6 +221,8 @@ class Transcript:
         self._history = history
         self._is_nested = is_nested
         self._sub_agents: dict[History, Transcript] = {}
+        self._updates = 0
+        self._ordered: tuple[int, list[Entry]] = 0, []  # after so many updates, including those of sub-agents
         self._read = 0
         self._revised = 0
         self._entries_at: dict[int, tuple[Entry, ...]] = {}
@@ -302,7 +304,11 @@ class Transcript:
             self._update_sub_agent(part)
         first = self._first(facts.input)
         self._update(timeline, facts)
-        return (*first, *self._in_order())
+        parts = (self, *self._sub_agents.values())
+        updates = sum(part._updates for part in parts)
+        if updates != self._ordered[0]:
+            self._ordered = updates, self._in_order()
+        return (*first, *self._ordered[1])
 
     def _update_sub_agent(self, timeline: Timeline) -> None:
         history = timeline.history
@@ -352,6 +358,7 @@ class Transcript:
             self._entries_at[seq] = tuple(filter(self._shows, self._entries(seq)))
             if seq in self._handovers and not self._is_nested:
                 self._handover_lines[seq] = tuple(self._handover(self._handovers[seq]))
+        self._updates += len(self._dirty)
         self._dirty.clear()
 
     def _shows(self, entry: Entry) -> bool:
