@@ -7,10 +7,23 @@ import sys
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
-from types import MethodType, TracebackType
+from types import FrameType, MethodType, TracebackType
 
 # Frames from these packages are hidden. All other frames count as the user's.
 _FOLDED = sys.stdlib_module_names | {"agentbook", "anyio", "ipykernel", "IPython", "nats", "pydantic"}
+
+
+def is_user_frame(frame: FrameType) -> bool:
+    return _package_of(frame) not in _FOLDED
+
+
+def has_user_frame(innermost: FrameType) -> bool:
+    """Return whether a frame or one of its callers is the user's."""
+    return any(is_user_frame(frame) for frame, _ in traceback.walk_stack(innermost))
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def fold(error: BaseException) -> None:
@@ -79,7 +92,7 @@ def _user_frames(frames: TracebackType | None) -> tuple[TracebackType | None, bo
     user_frames: list[TracebackType] = []
     folded = False
     while frames is not None:
-        package = str(frames.tb_frame.f_globals.get("__name__")).partition(".")[0]
+        package = _package_of(frames.tb_frame)
         folded |= package == "agentbook"
         if package not in _FOLDED:
             if user_frames and user_frames[-1].tb_frame is frames.tb_frame:

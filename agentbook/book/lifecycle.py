@@ -33,6 +33,7 @@ from agentbook.book.runtime.blocked_loop import name_blockers
 from agentbook.book.runtime.cell_runs import Cells
 from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.loop_thread import LoopThread, process_kind
+from agentbook.book.waiting import breakpoints
 from agentbook.durable.calls.replay.code_tasks import UserLoop
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.engine import Engine
@@ -151,6 +152,7 @@ class Lifecycle:
         # Other workers probe this subject before they execute a run that this book started.
         await connection.subscribe(connection.names.book(core.id), self._answer, wait=False)
         await core.refusals.begin(connection)
+        breakpoints.install()
         self._blockers = asyncio.create_task(name_blockers(core.user), name="blockers")
         await core.worker.start()
         if self._has_engine:

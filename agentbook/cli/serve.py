@@ -18,6 +18,7 @@ from agentbook.base.errors import ConfigError, ServerError, UsageError
 from agentbook.base.notices import printable
 from agentbook.book import Book
 from agentbook.book.commands.typed_answers import current_user
+from agentbook.book.waiting import breakpoints
 from agentbook.cli import worker
 from agentbook.cli.output import AsJson, Folder, Url, as_json, log_to_stderr, opened, say, say_lines
 from agentbook.cli.worker import Stops
@@ -64,6 +65,7 @@ def serve(
     server.check_tls(host, public_url or (), certfile, keyfile)
     agents = agents_in(sources or [])
     log_to_stderr()
+    breakpoints.skip_without_keyboard()
     with server.listen(host, port) as listener, opened(folder, url, new=True) as book, Stops() as stops:
         urls = [*(public_url or ()), server.url_of(host, listener, tls=certfile is not None)]
         limit = max_body or application.MAX_BODY

@@ -26,6 +26,7 @@ from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.book.lifecycle import lingering
 from agentbook.book.runtime.code_loading import load_source
+from agentbook.book.waiting import breakpoints
 from agentbook.cli.output import (
     BAD_NEWS,
     NOT_DONE,
@@ -99,6 +100,7 @@ def worker(
         on_failed_start.callback(_exit_soon)
         served, lacking = _select(source, types)
         log_to_stderr()
+        breakpoints.skip_without_keyboard()
         settings = settings_for(folder)
         settings = replace(settings, concurrency=concurrency or settings.concurrency)
         stops = held.enter_context(Stops())

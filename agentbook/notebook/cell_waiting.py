@@ -11,7 +11,7 @@ from agentbook.base.errors import AgentbookError
 from agentbook.base.notices import echo
 from agentbook.book import Run
 from agentbook.book.run import snapshot_of
-from agentbook.book.runtime.loop_thread import detached, interrupted
+from agentbook.book.runtime.loop_thread import detached, interrupted, waiting_for_book
 from agentbook.notebook.cell_messages import answer_to, has_moved_on
 from agentbook.notebook.cell_requests import is_unattended
 from agentbook.notebook.laboratory import laboratory
@@ -61,14 +61,16 @@ async def shown_until_it_ends(card: RunCard, *, waits: bool = True) -> object:
     if run.status == "cancelled":
         return None
     try:
-        report = await _fault_report(run)
+        with waiting_for_book():
+            report = await _fault_report(run)
         if report is not None:
             echo(report)
             if run.status in ("running", "rolling_back"):
                 await asyncio.wait([asyncio.wrap_future(shown)], timeout=_SHOWN_SECONDS)
                 return None
         if is_unattended():
-            await _fail_if_a_try_asks(run)
+            with waiting_for_book():
+                await _fail_if_a_try_asks(run)
         latest_answer = await run
         if card.message is None:
             return latest_answer

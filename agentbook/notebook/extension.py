@@ -10,6 +10,7 @@ from IPython.core.getipython import get_ipython
 from agentbook.base.errors import StepMismatch
 from agentbook.book import book, run
 from agentbook.book.reading.export import live_views
+from agentbook.notebook import debug_magic
 from agentbook.notebook.batch_widget import BatchWidget
 from agentbook.notebook.cell_requests import note_cell, trail
 from agentbook.notebook.completion import register_completer, unregister_completer
@@ -40,6 +41,7 @@ def load(shell: InteractiveShell) -> None:
     live_views["loaded"] = lambda loaded: LoadedRunWidget(loaded).show()
     live_views["batch"] = lambda owner, batch: BatchWidget(owner, batch).show()
     capture(shell)
+    debug_magic.extend(shell)
 
 
 def unload(shell: InteractiveShell) -> None:
@@ -56,6 +58,7 @@ def unload(shell: InteractiveShell) -> None:
     unregister_completer(shell)
     live_views.clear()
     release(shell)
+    debug_magic.restore(shell)
 
 
 def _before_cell(info: ExecutionInfo) -> None:

@@ -18,6 +18,7 @@ from wrapt import register_post_import_hook
 
 from agentbook.base.notices import is_notice
 from agentbook.book.runtime.loop_thread import on_our_loops
+from agentbook.book.waiting.breakpoints import is_prompting
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.models.messages import Image
 
@@ -36,7 +37,7 @@ class Router:
 
     def write(self, text: str) -> int:
         output = CallOutput.current()
-        if is_notice(text) or (output is None and not on_our_loops()):
+        if is_notice(text) or is_prompting() or (output is None and not on_our_loops()):
             return self.stream.write(text)
         if output is None:
             _outside_calls.append(text)
@@ -60,7 +61,7 @@ def printed() -> str:
 def _format(original: Any, value: object, *args: Any, **options: Any) -> object:
     """Divert an object that a call passes to ``display``. IPython publishes nothing for an empty bundle."""
     output = CallOutput.current()
-    if output is None:
+    if output is None or is_prompting():
         return original(value, *args, **options)
 
     def picture_or_text(value: object) -> object:

@@ -32,6 +32,7 @@ from agentbook.durable.calls.call_policy import (
     refusing_other_options,
 )
 from agentbook.durable.calls.call_state import StateScope
+from agentbook.durable.calls.debugging import debugged_time
 from agentbook.durable.calls.effect_naming import Effect, Once, check_once, effect_of
 from agentbook.durable.calls.named.step_functions import call as call_function
 from agentbook.durable.calls.named.step_functions import (
@@ -336,7 +337,7 @@ class Tool(DeclaredTool, Generic[P, R]):
     async def reconciled(self, input: JsonValue, key: str, fencing_token: int = 0) -> object:  # noqa: A002 - as in `run`
         assert self.policy.reconcile is not None, "only a tool that has one is asked"
         reconcile = substituted(self.policy.reconcile, self.name, role="reconcile")
-        async with asyncio.timeout(self.policy.timeout):
+        async with debugged_time.timeout(self.policy.timeout):
             return await call_function(reconcile, (input, key), fence_argument(reconcile, fencing_token))
 
     async def undo(self, input: JsonValue, result: JsonValue, call: ToolCall) -> None:  # noqa: A002 - as in `run`
@@ -351,7 +352,7 @@ class Tool(DeclaredTool, Generic[P, R]):
 
     async def run_compensation(self, arguments: Mapping[str, object], result: JsonValue, call: ToolCall) -> None:
         assert self.compensation is not None, "only a tool that has an undo is undone"
-        async with asyncio.timeout(self.policy.timeout):
+        async with debugged_time.timeout(self.policy.timeout):
             await self.compensation.run(arguments, result, call)
 
     async def run(self, input: JsonValue, call: ToolCall) -> object:  # noqa: A002 - the journal's word for it
@@ -366,7 +367,7 @@ class Tool(DeclaredTool, Generic[P, R]):
             raise self._unchecked_key()
         positional, keywords = self._signature.bind(self.validate(input), call)
         on_late = call.binding.on_late if call.binding and call.name == self.name else None
-        limit = asyncio.timeout(self.policy.timeout)
+        limit = debugged_time.timeout(self.policy.timeout)
         try:
             async with limit:
                 return await call_function(self.function, positional, keywords, on_late)

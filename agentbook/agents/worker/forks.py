@@ -8,7 +8,7 @@ everything else waits for an approval.** ``safe`` is not enough: it means idempo
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextvars import Context
+from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -89,9 +89,16 @@ def running_fork() -> tuple[str, Fork] | None:
     return scope.run, scope.fork
 
 
+detached_run: ContextVar[str] = ContextVar("detached_run", default="")
+"""The run of a `detached_context`. It is no `Scope`, because the rules for a run's own tasks do not apply there."""
+
+
 def detached_context() -> Context:
     """Return a context for code that runs outside its run's tasks. Runs that it starts in a fork are still forks."""
     context = Context()
+    scope = RunScope.innermost()
+    if scope is not None:
+        context.run(detached_run.set, scope.run)
     running = running_fork()
     if running is not None:
         context.run(RunScope(*running).enter)

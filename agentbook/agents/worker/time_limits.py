@@ -1,8 +1,8 @@
 """Enforce the `timeout` and `max_duration` of an agent or workflow.
 
 The holder enforces them, not the engine: only the holder knows when work started, and only it can let an unsafe call
-finish before recording the timeout. Time spent waiting, queued for a worker or a model, in a stopped process or in a
-server outage does not count toward `timeout`.
+finish before recording the timeout. Time spent waiting, queued for a worker or a model, in a stopped process, at a
+breakpoint or in a server outage does not count toward `timeout`.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from datetime import timedelta
 
 from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import HaltSignal
+from agentbook.durable.calls.debugging import debugged_time
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import Commit, Pause
 from agentbook.durable.runs import control, storage
@@ -42,7 +43,7 @@ class Stopwatch:
         return later(self._started, self._lost() - self._lost_before)
 
     def _lost(self) -> float:
-        lost = self._connection.server_clock.lost()
+        lost = self._connection.server_clock.lost() + debugged_time.seconds
         if self._slots is not None:
             lost += self._slots.seconds_queued
         return lost

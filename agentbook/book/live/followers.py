@@ -25,6 +25,7 @@ from agentbook.book.live.run_state import POLL_SECONDS, HolderProbe, Idleness, S
 from agentbook.book.live.sub_agents import SubAgents
 from agentbook.book.live.try_reader import TryReader
 from agentbook.book.reading.live_facts import asks_of, facts, inputs_of
+from agentbook.book.waiting import breakpoints
 from agentbook.durable.journal.payloads import filled_to_show, references
 from agentbook.durable.journal.records import Record, decode
 from agentbook.durable.runs import storage
@@ -462,6 +463,7 @@ class LiveChat(LiveView):
         return self._update(self.chat)
 
     def _update(self, chat: Chat) -> list[ViewMessage]:
+        chat = _with_breakpoint(chat, self.live.run)
         trouble = self.live.trouble
         if trouble:
             chat = replace(chat, frame=replace(chat.frame, state=trouble, tone="bad", since=None))
@@ -554,3 +556,14 @@ class LiveChat(LiveView):
             log.debug("run %s: could not read its inputs: %s", self.live.run, error)
             return
         self._seen = run
+
+
+def _with_breakpoint(chat: Chat, run: str) -> Chat:
+    """Say in the frame that the run's code is stopped in this process, and how to attach to it if no cell has."""
+    stop = next((stop for stop in breakpoints.stops() if stop.run == run), None)
+    if stop is None or chat.frame.ended:
+        return chat
+    frame = replace(chat.frame, state="at a breakpoint", tone="you", since=None)
+    if stop.needs_cell:
+        frame = replace(frame, lead=f"{stop.function}() waits at a breakpoint.", news=breakpoints.HOW_TO_ATTACH)
+    return replace(chat, frame=frame)

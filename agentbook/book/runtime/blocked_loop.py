@@ -37,7 +37,8 @@ async def name_blockers(user: LoopThread) -> None:
         while not responsive.is_set():
             stack = user.stack()
             user_frames = _coroutines_of_user(stack)
-            if user_frames:
+            is_debugged = any(frame.f_globals.get("__name__") == "bdb" for frame in stack)
+            if user_frames and not is_debugged:
                 outermost = id(user_frames[0])
                 samples = samples + 1 if outermost == before else 1
                 before = outermost

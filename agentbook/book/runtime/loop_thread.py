@@ -20,6 +20,7 @@ import traceback
 import weakref
 from collections.abc import Callable, Collection, Coroutine, Generator
 from contextlib import contextmanager
+from contextvars import Context, copy_context
 from types import FrameType
 from typing import Any, ParamSpec, TypeVar
 
@@ -40,6 +41,9 @@ _here = threading.local()
 system.after_fork(lambda: vars(_here).clear())  # a child that a tool forks has no loop thread
 
 _TICK_SECONDS = 0.1
+
+_LASTING_SECONDS = 0.3
+_waits: dict[object, tuple[float, Context]] = {}
 
 _MAX_CANCEL_DELAY = 10
 """Loop iterations within which a kernel cancels an interrupted cell. ipykernel needs two."""
@@ -169,17 +173,36 @@ class LoopThread:
 def waited(future: concurrent.futures.Future[T], timeout: float | None = None) -> T:
     """Like `future.result(timeout)`, but interruptible by Ctrl-C and the stop button on every platform."""
     try:
-        if system.INTERRUPT_SECONDS is None:
-            return future.result(timeout)
-        end = math.inf if timeout is None else time.monotonic() + timeout
-        while not future.done():
-            left = end - time.monotonic()
-            if left <= 0:
-                break
-            concurrent.futures.wait([future], min(system.INTERRUPT_SECONDS, left))
-        return future.result(0)
+        with waiting_for_book():
+            if system.INTERRUPT_SECONDS is None:
+                return future.result(timeout)
+            end = math.inf if timeout is None else time.monotonic() + timeout
+            while not future.done():
+                left = end - time.monotonic()
+                if left <= 0:
+                    break
+                concurrent.futures.wait([future], min(system.INTERRUPT_SECONDS, left))
+            return future.result(0)
     except concurrent.futures.CancelledError:
         raise closed() from None
+
+
+@contextmanager
+def waiting_for_book() -> Generator[None]:
+    """Enclose a wait during which the caller reads no input, so that a debugger may prompt in its cell."""
+    wait = object()
+    if threading.current_thread() is threading.main_thread():
+        _waits[wait] = time.monotonic(), copy_context()
+    try:
+        yield
+    finally:
+        _waits.pop(wait, None)
+
+
+def lasting_waits() -> list[Context]:
+    """Return the context of each wait of the main thread, unless it may be a short request. Thread-safe."""
+    latest = time.monotonic() - _LASTING_SECONDS
+    return [context for since, context in _waits.copy().values() if since < latest]
 
 
 def on_our_loops() -> bool:
@@ -295,7 +318,7 @@ async def awaited(
     here = asyncio.wrap_future(future)
     cancelled = None
     notified = False
-    with stop_button(detached) as pressed:
+    with stop_button(detached) as pressed, waiting_for_book():
         try:
             while not here.done():
                 # In a kernel, a signal that another thread received is handled only when the loop wakes.

@@ -24,7 +24,10 @@ from agentbook.book.runtime.loop_thread import process_kind
 
 _POLL_SECONDS = 0.05
 
-_keyboard = threading.Lock()
+END_OF_INPUT = "\x04"
+
+keyboard = threading.Lock()
+"""Held by the one prompt that may be open."""
 
 _withdrawn: set[str] = set()
 """The ids of a kernel's unanswered input requests. The protocol cannot remove their boxes."""
@@ -35,12 +38,12 @@ widgets: WeakValueDictionary[str, Any] = WeakValueDictionary()
 
 @asynccontextmanager
 async def one_prompt_at_a_time() -> AsyncGenerator[None]:
-    while not _keyboard.acquire(blocking=False):  # noqa: ASYNC110 - each book has its own event loop
+    while not keyboard.acquire(blocking=False):  # noqa: ASYNC110 - each book has its own event loop
         await asyncio.sleep(_POLL_SECONDS)
     try:
         yield
     finally:
-        _keyboard.release()
+        keyboard.release()
 
 
 def front_end_of_caller() -> Terminal | KernelCell:
@@ -91,41 +94,65 @@ class KernelCell:
         return builtins.input == self._kernel.raw_input and self.shell.execution_count == self._number
 
     @property
+    def allows_input(self) -> bool:
+        """False if a program executes the notebook."""
+        return bool(self._request.get("content", {}).get("allow_stdin") and self._client)
+
+    @property
     def can_prompt(self) -> bool:
-        allows_input = self._request.get("content", {}).get("allow_stdin")
-        return bool(allows_input and self._client) and self.is_running
+        return self.allows_input and self.is_running
+
+    def receive_output(self) -> None:
+        """Send what the current thread prints and displays to this cell."""
+        self.shell.set_parent(self._request)
 
     async def read_line(self, prompt: str) -> str:
         """Show the input box of `input()`, and return the user's line. Raises `EOFError` if none can come."""
+        request = self.request_line(prompt)
+        line = None
+        try:
+            while self.is_running:
+                line = self.poll_line(request)
+                if line is not None:
+                    break
+                await asyncio.sleep(_POLL_SECONDS)
+        finally:
+            if line is None:
+                self.withdraw(request)
+        if line is None or line == END_OF_INPUT:
+            raise EOFError
+        return line
+
+    def request_line(self, prompt: str) -> str:
+        """Show an input box, and return the id of the request."""
         while self._receive() is not None:
             pass
         content = {"prompt": prompt, "password": False}
         kernel = self._kernel
         sent = kernel.session.send(kernel.stdin_socket, "input_request", content, self._request, ident=self._client)
-        request = sent["header"]["msg_id"]
-        try:
-            line = await self._reply_to(request)
-        except (asyncio.CancelledError, EOFError):
-            _withdrawn.add(request)
-            raise
-        if line == "\x04":
-            raise EOFError
-        return line
+        return sent["header"]["msg_id"]
 
-    async def _reply_to(self, request: str) -> str:
-        while self.is_running:
+    def poll_line(self, request: str, *, is_decision: bool = True) -> str | None:
+        """Return the line that answers a request, or None if there is none yet.
+
+        Args:
+            is_decision: True to return an empty line for one that may have been typed into a withdrawn box.
+        """
+        while True:
             reply = self._receive()
             if reply is None:
-                await asyncio.sleep(_POLL_SECONDS)
-                continue
+                return None
             answered = reply["parent_header"].get("msg_id")
-            if answered == request or not _withdrawn:
+            if answered in _withdrawn:
+                continue
+            if answered == request or not _withdrawn or not is_decision:
                 return str(reply["content"].get("value", ""))
-            if answered not in _withdrawn:
-                # This front end does not say which box was used, so the line may be meant for another call.
-                _withdrawn.pop()
-                return ""
-        raise EOFError
+            # This front end does not say which box was used, so the line may be meant for another call.
+            _withdrawn.pop()
+            return ""
+
+    def withdraw(self, request: str) -> None:
+        _withdrawn.add(request)
 
     def _receive(self) -> Any:
         """Return the next typed reply, or None if there is none yet. Pass on the messages of widgets."""

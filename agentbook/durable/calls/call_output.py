@@ -82,6 +82,11 @@ class CallOutput(Scope):
         return output if output is not None and output._open else None
 
     @property
+    def is_open(self) -> bool:
+        """True until the call ends."""
+        return self._open
+
+    @property
     def is_empty(self) -> bool:
         return not (self._text or self._values or self._omitted)
 

@@ -18,6 +18,7 @@ from typing import Generic, NamedTuple, TypeVar
 from agentbook.base.errors import Signal
 from agentbook.durable.calls import effect_keys
 from agentbook.durable.calls.call_policy import CallPolicy
+from agentbook.durable.calls.debugging import failure_listeners
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.journal.fenced_writer import Before, Writer
@@ -110,6 +111,8 @@ class DurableCall(ABC, Generic[Outcome]):
                 if self.on_late is not None:
                     self.on_late(result.value)  # the turn has ended, but the effect has happened
                 raise
+        for listener in failure_listeners:
+            listener(self.writer.place.run, self.name, result.error)
         outcome = await self.record_error(result.error, result)
         if outcome is None:
             outcome = await self.settle_unknown(result.error)

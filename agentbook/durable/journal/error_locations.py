@@ -42,7 +42,7 @@ def remember_user_line() -> None:
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage] - documented
     while frame is not None:
         file = frame.f_code.co_filename
-        if _is_user_file(file):
+        if is_user_file(file):
             _user_line.set((file, frame.f_lineno))
             return
         if file == asyncio.events.__file__:
@@ -94,7 +94,7 @@ def describe_origin(error: ErrorInfo) -> str:
 
 
 def _innermost(error: ErrorInfo) -> re.Match[str] | None:
-    frames = [frame for frame in _FRAME.finditer(error.traceback or "") if _is_user_file(frame["file"])]
+    frames = [frame for frame in _FRAME.finditer(error.traceback or "") if is_user_file(frame["file"])]
     return frames[-1] if frames else None
 
 
@@ -109,5 +109,5 @@ def _place(frame: re.Match[str]) -> str:
 
 
 @functools.lru_cache(maxsize=1024)
-def _is_user_file(file: str) -> bool:
+def is_user_file(file: str) -> bool:
     return not file.startswith(_LIBRARIES) and _LIBRARY_PATH.search(file) is None

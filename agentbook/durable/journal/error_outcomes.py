@@ -20,6 +20,7 @@ from typing import cast
 
 from agentbook.base.codec.exceptions import http_status
 from agentbook.base.errors import NotStarted, OutcomeUnknown, RunHalted, ToolError
+from agentbook.base.optional_libraries import loaded_class
 from agentbook.durable.journal.records import ErrorOutcome
 from agentbook.durable.journal.tool_results import error_info
 
@@ -256,6 +257,8 @@ def _is_interruption(error: BaseException, unknown_errors: Collection[str]) -> b
         return not _members(error)  # cancelled, interrupted, or an agentbook signal
     if isinstance(error, OutcomeUnknown | RunHalted | EOFError) or _is_transport(error):
         return True
+    if isinstance(error, loaded_class("bdb", "BdbQuit")):
+        return True  # the user has quit the debugger, before or after the effect
     if isinstance(error, ToolError) and error.type == OutcomeUnknown.__name__:
         return True  # an inner run has recorded it, and the original error is gone
     if isinstance(error, OSError) and error.errno in _UNREACHED:

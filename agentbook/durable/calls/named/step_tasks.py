@@ -14,6 +14,7 @@ from agentbook.base.errors import (
     ToolError,
 )
 from agentbook.durable.calls.call_path import FunctionResult
+from agentbook.durable.calls.debugging import debugged_time
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.named.step_functions import Function, OnLate, StepCall
 from agentbook.durable.calls.named.step_functions import call as call_function
@@ -158,7 +159,7 @@ class InFlightStep:
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
         cancellations = task.cancelling()
-        limit = None if timeout is None else asyncio.timeout(timeout)
+        limit = None if timeout is None else debugged_time.timeout(timeout)
         self._scope.enter()
         self._cancellable = task
         try:
