@@ -1,4 +1,5 @@
-// JupyterLab's input boxes in which a busy cell asks for an approval (agentbook/book/waiting/front_end.py).
+// JupyterLab's input boxes in which a busy cell asks for an approval, or a call's debugger for a command
+// (agentbook/book/waiting/front_end.py).
 
 const boxesIn = (node) => [...(node?.querySelectorAll(".jp-Stdin:not([hidden])") ?? [])];
 const isOurs = (box) => box.querySelector(".jp-Stdin-prompt")?.textContent.startsWith("agentbook: ");

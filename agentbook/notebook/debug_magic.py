@@ -89,8 +89,13 @@ class _PostMortem(Pdb):
 
     def get_stack(self, *args: Any, **kwargs: Any) -> Any:
         stack, innermost = super().get_stack(*args, **kwargs)
-        own = [at for at, (frame, _) in enumerate(stack) if is_user_file(frame.f_code.co_filename)]
+        own = [at for at, (frame, _) in enumerate(stack) if _has_user_source(frame.f_code.co_filename)]
         return stack, own[-1] if own else innermost
+
+
+def _has_user_source(file: str) -> bool:
+    # The frames of compiled libraries have relative paths, such as `pandas/_libs/index.pyx`.
+    return is_user_file(file) and (file.endswith(".py") or file.startswith("<ipython-input"))
 
 
 def _open(failure: _Failure) -> None:

@@ -1,5 +1,9 @@
 """Breakpoints in calls, and `%debug`, in a real kernel."""
 
+import ast
+import html
+import re
+
 import pytest
 from support.widget_requests import ask
 
@@ -190,3 +194,59 @@ def test_debug_opens_the_newer_of_a_failed_call_and_a_failed_cell(kernel, code):
     assert "('rain', 42)" in debug(kernel, "%debug", "p column, int(table.wind[0])", "q").text
     kernel.execute("(lambda secret: 1 / 0)('of the cell' * 2)")
     assert "of the cellof the cell" in debug(kernel, "%debug", "p secret", "q").text
+
+
+REPEATED = """
+from datetime import date
+
+seen = []
+
+
+def fail(*arguments):
+    seen.append(arguments)
+    raise ValueError("no")
+
+
+@tool(read_only=True, name="look-up")
+def renamed(text: str, more: dict[str, list[float | None]]) -> None:
+    fail(text, more)
+
+
+@tool(once="book:{day}")
+async def reserve(day: date) -> None:
+    fail(day)
+
+
+@tool(read_only=True)
+def with_call(text: str, *, call: ToolCall) -> None:
+    fail(text)
+
+
+def offered(function, name, **arguments):
+    run = book.start(calling(function, ToolCall(name, arguments)), "go")
+    run.wait()
+    return run.chat
+"""
+
+
+@pytest.mark.parametrize(
+    ("call", "start"),
+    [
+        (r"""renamed, 'look-up', text='a\'")\n%cd \u202e</pre>', more={'x': [1.5, None]}""", "renamed(text="),
+        ("reserve, 'reserve', day='2026-01-02'", "# Unsafe: this has real effects"),
+        ("with_call, 'with_call', text='a'", None),
+        ("renamed, 'exec', text='a'", None),
+    ],
+)
+def test_a_failed_row_offers_code_that_makes_the_same_call_or_none(kernel, call, start):
+    kernel.execute(REPEATED)
+    shown = kernel.execute(f"offered({call})._repr_mimebundle_()['text/html']").result["text/plain"]
+    offer = re.search(r"same arguments:.*?<pre class=.ab-listing[^>]*>(.*?)</pre>", ast.literal_eval(shown), re.DOTALL)
+    if start is None:
+        assert offer is None
+        return
+    code = html.unescape(re.sub("<[^>]*>", "", offer[1]))
+    assert code.startswith(start)
+    assert "%debug" in shown
+    assert "ValueError: no" in kernel.execute(code).errors[0]
+    assert kernel.value("len(seen), seen[0] == seen[1]") == "(2, True)"

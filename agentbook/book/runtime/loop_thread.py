@@ -43,6 +43,9 @@ system.after_fork(lambda: vars(_here).clear())  # a child that a tool forks has 
 _TICK_SECONDS = 0.1
 
 _LASTING_SECONDS = 0.3
+_LASTING_REQUEST_SECONDS = 10.0
+"""A request normally ends by itself, and would leave a prompt behind. But a breakpoint may block its loop."""
+
 _waits: dict[object, tuple[float, Context]] = {}
 
 _MAX_CANCEL_DELAY = 10
@@ -115,7 +118,7 @@ class LoopThread:
         refuse_on_our_loops("This method of Book or Run")
         future = self.submit(function(*args, **kwargs))
         try:
-            return waited(future)
+            return waited(future, lasting_after=_LASTING_REQUEST_SECONDS)
         except BaseException:
             # After an interrupt, the work must not continue without its caller.
             future.cancel()
@@ -170,10 +173,12 @@ class LoopThread:
             self.loop.close()
 
 
-def waited(future: concurrent.futures.Future[T], timeout: float | None = None) -> T:
+def waited(
+    future: concurrent.futures.Future[T], timeout: float | None = None, *, lasting_after: float = _LASTING_SECONDS
+) -> T:
     """Like `future.result(timeout)`, but interruptible by Ctrl-C and the stop button on every platform."""
     try:
-        with waiting_for_book():
+        with waiting_for_book(lasting_after):
             if system.INTERRUPT_SECONDS is None:
                 return future.result(timeout)
             end = math.inf if timeout is None else time.monotonic() + timeout
@@ -188,11 +193,11 @@ def waited(future: concurrent.futures.Future[T], timeout: float | None = None) -
 
 
 @contextmanager
-def waiting_for_book() -> Generator[None]:
+def waiting_for_book(lasting_after: float = _LASTING_SECONDS) -> Generator[None]:
     """Enclose a wait during which the caller reads no input, so that a debugger may prompt in its cell."""
     wait = object()
     if threading.current_thread() is threading.main_thread():
-        _waits[wait] = time.monotonic(), copy_context()
+        _waits[wait] = time.monotonic() + lasting_after, copy_context()
     try:
         yield
     finally:
@@ -200,9 +205,9 @@ def waiting_for_book() -> Generator[None]:
 
 
 def lasting_waits() -> list[Context]:
-    """Return the context of each wait of the main thread, unless it may be a short request. Thread-safe."""
-    latest = time.monotonic() - _LASTING_SECONDS
-    return [context for since, context in _waits.copy().values() if since < latest]
+    """Return the context of each wait of the main thread, once it has lasted for its `lasting_after`. Thread-safe."""
+    now = time.monotonic()
+    return [context for since, context in _waits.copy().values() if since < now]
 
 
 def on_our_loops() -> bool:

@@ -93,6 +93,12 @@ def describe_origin(error: ErrorInfo) -> str:
     return f"{culprit} raised {article} {error.type} in {_place(frame)}."
 
 
+def user_frames_of(error: ErrorInfo) -> list[tuple[str, str]]:
+    """Return the file and the function of each frame in user code."""
+    frames = _FRAME.finditer(error.traceback or "")
+    return [(frame["file"], frame["name"]) for frame in frames if is_user_file(frame["file"])]
+
+
 def _innermost(error: ErrorInfo) -> re.Match[str] | None:
     frames = [frame for frame in _FRAME.finditer(error.traceback or "") if is_user_file(frame["file"])]
     return frames[-1] if frames else None

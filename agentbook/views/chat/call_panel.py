@@ -19,6 +19,7 @@ from agentbook.history.model_requests import Request
 from agentbook.models.messages import UNKNOWN_CALL, AssistantMessage, Message, ToolMessage, UserMessage
 from agentbook.models.plain_values import as_text
 from agentbook.views import model_activity, state, values, words
+from agentbook.views.chat.direct_call import DirectCall, direct_call
 from agentbook.views.chat.listings import arguments_html, listed_arguments
 from agentbook.views.highlighting import highlighted
 from agentbook.views.untrusted_text import prose, sentence, visible
@@ -88,6 +89,11 @@ class Panel:
     def lead(self) -> str:
         """The arguments of a call that has code or a text of several lines, which the chat shows with its row."""
         return arguments_html(self.call) if listed_arguments(self.call) else ""
+
+    @cached_property
+    def direct_call(self) -> DirectCall | None:
+        """How to debug the call, if it has failed."""
+        return direct_call(self.call)
 
     @cached_property
     def brief(self) -> str:

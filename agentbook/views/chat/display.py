@@ -303,7 +303,8 @@ def _html_call(placed: Placed, pictures: str, tables: str, panel: str) -> str:
         outcome += line_html(entry.changed)
     is_in_progress = not placed.is_finished and entry.kind == "call"
 
-    opened = _wrapped("ab-lead", lead)
+    direct = entry.panel.direct_call if entry.panel else None
+    opened = _wrapped("ab-lead", lead + direct.html() if direct else lead)
     below = pictures
     if is_in_progress:
         below = lead + outcome + pictures
@@ -475,6 +476,9 @@ def _text_call(entry: Entry) -> Iterator[str]:
         yield from (f"→ {line}" for line in output.split("\n"))
     elif entry.result is not None:
         yield from _text_value("→", entry.result)
+    direct = entry.panel.direct_call if entry.panel else None
+    if direct and 0 < len(direct.code) <= _INLINE:
+        yield from (f">>> {line}" for line in direct.code.split("\n"))
     if entry.changed:
         yield line_text(entry.changed)
     if entry.remark:

@@ -61,6 +61,7 @@ def a_worker(book, folder, *arguments):
         [Path(sys.executable).with_name("agentbook"), "worker", *arguments],
         cwd=folder,
         text=True,
+        stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         env=os.environ
@@ -266,6 +267,18 @@ def test_a_file_that_would_start_its_runs_in_each_worker_is_refused_with_what_to
     assert '`if __name__ == "__main__":`' in text
     assert "Traceback" not in text
     assert book.runs() == []
+
+
+def test_a_worker_without_a_terminal_skips_a_breakpoint(book, folder, start):
+    source = SOURCE.replace('    return "seen"', '    breakpoint()\n    return "seen"')
+    for name in ("agents.py", "agents_under_test.py"):
+        (folder / name).write_text(source)
+    (folder / "gate").touch()
+    run = start("clerk", "hi")
+    with a_worker(book, folder, "agents.py") as worker:
+        assert run.wait() == "done"
+        assert any("Skipped the breakpoint in look()" in line for line in worker.stdout)
+    assert run.calls().find("look").output == "seen"
 
 
 def test_worker_recreates_its_deleted_consumer(book, folder, start):
