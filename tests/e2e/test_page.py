@@ -420,6 +420,7 @@ def test_a_call_is_approved_with_other_arguments_and_then_edited_and_forked(serv
     model = ScriptedModel([ToolCall("find_order", {"customer": "ada"}), decide, answer])
     served.book.start(Agent("billing", model=model, tools=[find_order, refund]), "Refund my order", run_id="order-42")
     page = visit(f"{served.page}#/runs/order-42?token={served.token}", 940)
+    choose(button(page, "More"))
     choose(button(page, "Edit arguments…"))
     page.get_by_label("cents", exact=True).fill('"many"')
     choose(button(page, "Approve with these arguments"))
