@@ -202,7 +202,7 @@ def test_text_streams_and_gives_way_to_the_recorded_answer(open_cells, gates, sh
     page.run_all()
     chat = page.chat("--run streamed")
     gates.await_begun("streamed-begin")
-    chat.locator(".ab-person").wait_for()
+    chat.locator(".ab-top", has_text="running").wait_for()
     gates.open("streamed-begin")
     draft = chat.locator(".ab-draft")
     expect(draft).to_contain_text("I could not confirm the refund, so I am checking")
@@ -348,7 +348,7 @@ def test_views_say_that_their_kernel_was_killed_and_keys_alone_go_on_with_what_w
     chat.locator(".ab-top", has_text="finished").wait_for()
     expect(box).to_be_focused()
     read = chat.aria_snapshot()
-    said = ["finished", "you: restarted", "refund(order=42", "took over", "the second", "I was told: be brief."]
+    said = ["finished", "refund(order=42", "took over", "the second", "I was told: be brief."]
     places = [read.index(text) for text in [*said, "message to the run"]]
     assert places == sorted(places), read
     assert (gates.folder / "refunds").read_text() == "42\n"
@@ -479,7 +479,9 @@ def test_call_opens_to_its_table_plot_prints_and_request(open_cells, shoot):
     chat = page.chat("%%turn analyst")
     group, plot = chat.locator(".ab-call").first, chat.locator(".ab-call").last
     expect(plot.locator("img")).to_have_count(1)
-    expect(plot.get_by_role("cell")).to_have_text(HOSTILE)
+    expect(plot.get_by_role("cell")).to_have_count(0)
+    plot.locator("summary").first.click()
+    expect(plot.get_by_role("tabpanel", name="Result").get_by_role("cell")).to_have_text(HOSTILE)
     expect(page.page.locator(".jp-RenderedImage")).to_have_count(0)
     group.locator("summary").first.click()
     group.get_by_role("tab", name="Printed (2 lines)").click()

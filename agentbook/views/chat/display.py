@@ -279,6 +279,9 @@ def _html_entry(placed: Placed, pictures: str = "", tables: str = "", panel: str
     if entry.kind in ("note", "handover"):
         return f'<div class="{kind} ab-{entry.tone}">{escape(words.joined(entry.text, entry.note))}</div>'
     text = _html_message(entry)
+    if entry.kind == "question" and entry.fields and placed.is_finished:  # the call's row follows, with its arguments
+        question = entry.text.partition("\n")[0]
+        text = f'<details class="ab-nested"><summary>{escape(question)}</summary>{text}</details>'
     if entry.note:
         kind += " ab-steer"
         text += f'<div class="ab-delivery">{escape(entry.note)}</div>'
@@ -297,7 +300,7 @@ def _html_counted_line(line: Entry) -> str:
 def _html_call(placed: Placed, pictures: str, tables: str, panel: str) -> str:
     """Render a call as a line that opens. Until its exchange has finished, a tool's work also stands below it."""
     entry = placed.entry
-    lead = _html_lead(entry)
+    lead = entry.panel.lead if entry.panel else ""
     outcome = _html_output(entry) + tables
     if entry.changed:
         outcome += line_html(entry.changed)
@@ -322,11 +325,6 @@ def _html_call(placed: Placed, pictures: str, tables: str, panel: str) -> str:
 
 def _wrapped(kind: str, html: str) -> str:
     return f'<div class="{kind}">{html}</div>' if html else ""
-
-
-def _html_lead(entry: Entry) -> str:
-    """Render what a call was given."""
-    return entry.panel.lead if entry.panel else ""
 
 
 def _html_output(entry: Entry) -> str:
@@ -372,7 +370,8 @@ def _by(entry: Entry) -> str | None:
 
 def _called(placed: Placed) -> str:
     entry = placed.entry
-    called = f'<bdi class="ab-gist">{escape(entry.call or "")}</bdi>'
+    is_listed_below = entry.listings and not placed.is_finished
+    called = f'<bdi class="ab-gist">{escape(entry.who if is_listed_below else entry.call or "")}</bdi>'
     if entry.did:
         called += f' <bdi class="ab-gist ab-did">{escape(entry.did)}</bdi>'
     if entry.declared == "unsafe":

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import re
+
 from pydantic import JsonValue
 
 from agentbook.base.notices import UNCHANGED
 from agentbook.history.calls import Call
 from agentbook.views import values
 from agentbook.views.highlighting import language_of
-from agentbook.views.untrusted_text import prose, visible
+from agentbook.views.untrusted_text import prose, sentence, visible
+from agentbook.views.words import plural
 
 _MOST_LISTINGS = 4
 _CHARACTERS = 10_000
 _IN_ROW = 60
+_IMPORT = re.compile(r"import |from \S+ import ")
 _LIMITS = values.DisplayLimits(rows=20, text=_CHARACTERS, image=0)
 
 
@@ -54,6 +58,24 @@ def listings_of(call: Call) -> tuple[tuple[str, str], ...]:
         label = visible(name) if has_labels else ""
         listings.append((label, _lines(text)))
     return tuple(listings)
+
+
+def excerpts_of(call: Call) -> dict[str, str]:
+    """Return the start of each of the `listed_arguments`. Imports are skipped, because they tell little."""
+    excerpts: dict[str, str] = {}
+    for name, text in listed_arguments(call).items():
+        lines = [line.strip() for line in text.split("\n") if line.strip()]
+        first = next((line for line in lines if not _IMPORT.match(line)), lines[0] if lines else "")
+        excerpts[name] = sentence(first if len(lines) == 1 else f"{first} …", _IN_ROW)
+    return excerpts
+
+
+def excerpt_of_output(call: Call) -> str:
+    """Return the `output_of` a call if that is one line, and otherwise its length."""
+    lines = output_of(call).splitlines()
+    if len(lines) > 1:
+        return plural(len(lines), "line")
+    return sentence(lines[0], _IN_ROW) if lines else ""
 
 
 def output_of(call: Call) -> str:

@@ -48,7 +48,14 @@ from agentbook.views.chat.asks import earlier_approval, placed
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.latest_try import latest_try
-from agentbook.views.chat.listings import error_of, listed_arguments, listings_of, output_of
+from agentbook.views.chat.listings import (
+    error_of,
+    excerpt_of_output,
+    excerpts_of,
+    listed_arguments,
+    listings_of,
+    output_of,
+)
 from agentbook.views.chat.types import YOU, Ask, Box, Entry, EntryKind, EntryTone, InputStatus
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import Child, Timeline
@@ -670,17 +677,21 @@ def _call_line(call: Call) -> str:
         return "model"
     if call.kind == "sleep":
         return f"{visible(call.position)}: timer for {words.instant(visible(str(call.input), 40))}"
-    elided = listed_arguments(call)
+    excerpts = excerpts_of(call)
     if call.kind == "tool":
         arguments = call.start.value if call.start else None
-        line = words.call(call.name, arguments, elided)
+        line = words.call(call.name, arguments, excerpts)
     else:
         line = visible(call.position)
     end = call.end
-    if end and end.kind == "returned" and not (elided and isinstance(end.value, str)):
+    if end is None or end.kind != "returned":
+        return line
+    if excerpts and isinstance(end.value, str):
+        outcome = excerpt_of_output(call)
+    else:
         result = values.simple(end.value)
-        line += f" → {words.brief(end.value if isinstance(result, str) else result)}"
-    return line
+        outcome = words.brief(end.value if isinstance(result, str) else result)
+    return f"{line} → {outcome}" if outcome else line
 
 
 def _origin_words(origin: Origin) -> tuple[EntryTone, str]:
