@@ -167,7 +167,7 @@ $(REAL_MODEL)/smol.gguf: tests/real_model/to_gguf.py | $(INSTALLED)
 
 SHOTS ?= build/pictures
 pictures: setup ## Save screenshots of the card in build/pictures, and update those of the documentation.
-	AGENTBOOK_SHOTS=$(SHOTS) $(BIN)/python -m pytest $(ARGS) tests/e2e/card_pictures.py
+	AGENTBOOK_SHOTS=$(SHOTS) $(BIN)/python -m pytest $(ARGS) tests/e2e/card_pictures.py tests/e2e/analyst_pictures.py
 
 recording: setup ## Record the README's animation in JupyterLab.
 	$(BIN)/python -m pytest $(ARGS) tests/e2e/first_run_recording.py

@@ -10,6 +10,7 @@ import pytest
 from playwright.sync_api import expect
 from providers.script import Answer, Call, Held
 from providers.server import ModelServer
+from support.page_layout import broken_words
 
 AGENTS = '''
 import asyncio, os
@@ -37,6 +38,12 @@ def plot(*, call: ToolCall) -> str:
     return "shown"
 
 
+@tool(read_only=True)
+def sql(query: str) -> pd.DataFrame:
+    """Run a query."""
+    return SALES
+
+
 @tool(replay="unsafe")
 def email(to: str) -> str:
     """Send the report."""
@@ -52,9 +59,16 @@ async def export(name: str) -> str:
         await asyncio.sleep(0.02)
     return "written"
 '''
-ANALYST = 'analyst = Agent("analyst", model="openai:gpt-test", tools=[query, plot, email, export])'
+ANALYST = 'analyst = Agent("analyst", model="openai:gpt-test", tools=[query, plot, sql, email, export])'
 QUESTION = "Which region had the highest revenue in the last quarter?"
 TURN = "%%turn analyst"
+SQL = "SELECT region, SUM(revenue) AS revenue\nFROM sales\nGROUP BY region\nORDER BY revenue DESC"
+THOUGHT = "The ranking is clear, so I describe each month and then draw a conclusion for the whole year."
+MONTHS = "\n".join(
+    f"| 2026-{month:02} | 2,755.50 | 2,410.25 | 2,262.75 | Seasonal promotions |" for month in range(1, 13)
+)
+TABLE = f"| Month | West | North | East | Explanation |\n|---|--:|--:|--:|---|\n{MONTHS}"
+REPORT = f"# The year in review\n\n{TABLE}\n\n## Last year\n\n{TABLE}\n\nIn conclusion, invest in the west."
 
 
 def calling(name, /, **arguments):
@@ -62,7 +76,13 @@ def calling(name, /, **arguments):
 
 
 @pytest.fixture
-def provider():
+def thinking():
+    """A reply that stands still in the middle of its reasoning."""
+    return Held(Answer(REPORT, thinking=THOUGHT), after=12)
+
+
+@pytest.fixture
+def provider(thinking):
     """A provider's API, which gives these answers in order."""
     endless = Held(Answer("It all began in a small shop in the west, long ago."), after=5)
     answers = [
@@ -76,12 +96,15 @@ def provider():
         endless,
         Answer(calls=(Call("email", {"to": "ada"}), Call("export", {"name": "report"}))),
         Answer("Ada has the report."),
+        calling("sql", query=SQL),
+        thinking,
         Answer("You are welcome."),
         Answer("Gern geschehen."),
     ]
     with closing(ModelServer(lambda *_: answers.pop(0))) as server:
         yield server
         endless.released.set()
+        thinking.released.set()
 
 
 class Reader:
@@ -91,7 +114,7 @@ class Reader:
         self.card = notebook.chat(TURN)
 
     def look_at_the_card(self):
-        self.card.locator(".ab-person").first.wait_for()
+        self.card.locator(".ab-entry").first.wait_for()
         self.card.evaluate("(card) => card.scrollIntoView()")
 
     def sees(self, selector, text=""):
@@ -113,8 +136,45 @@ class Reader:
         expect(box).to_have_value("")
 
 
+def read_a_long_answer(reader, notebook, thinking, shoot):
+    """Code and reasoning are in sight while the agent works. Then the page scrolls, and the conversation does not."""
+    page = notebook.page
+    page.set_viewport_size({"width": 700, "height": 900})
+    reader.say("Review the year.")
+    reader.sees(".ab-drafts", "The ranking is clear")
+    reader.sees(".ab-inline .ab-listing", "GROUP BY region")
+    reader.sees(".ab-inline td", "2755")
+    reader.sees(".ab-box button", "Stop")
+    assert reader.card.locator(".ab-inline .ab-listing").text_content() == SQL
+    shoot(page, "journey-6-reasoning")
+
+    thinking.released.set()
+    reader.sees(".ab-state.ab-tone-ok", "finished")
+    reader.sees(".ab-person", "Review the year.")
+    reader.sees(".ab-call", "sql(SELECT region, SUM(revenue) AS revenue …)")
+    reader.sees(".ab-model", "thought")
+    reader.sees(".ab-md-heading", "The year in review")
+    expect(reader.card.locator(".ab-listing").locator("visible=true")).to_have_count(0)
+    shoot(page, "journey-7-answer")
+    assert reader.card.bounding_box()["height"] > 900
+    reader.card.evaluate("(card) => card.scrollIntoView({ block: 'end' })")
+    reader.sees(".ab-md p", "In conclusion, invest in the west.")
+    reader.sees(".ab-box button", "Send")
+
+    reader.card.locator(".ab-model summary").last.press("Enter")
+    reader.sees(".ab-lead", THOUGHT)
+    assert notebook.violations(reader.card) == []
+    for tab, content in (("Timeline", "tbody tr"), ("Chat", ".ab-entries")):
+        reader.press(tab, "tab")
+        reader.card.locator(content).locator("visible=true").first.wait_for()
+        assert broken_words(reader.card) == []
+    page.set_viewport_size({"width": 900, "height": 900})
+
+
 @pytest.mark.rule("a-kernel-restart-is-survived")
-def test_a_conversation_stays_in_sight_through_a_restart_a_reload_and_a_fork(open_cells, lab, provider, shoot):
+def test_a_conversation_stays_in_sight_through_a_restart_a_reload_and_a_fork(
+    open_cells, lab, provider, thinking, shoot
+):
     gates = Path(lab.environment["GATES"])
     notebook = open_cells(f"os.environ.update({provider.environment})\n{ANALYST}", f"{TURN}\n{QUESTION}")
     page = notebook.page
@@ -125,11 +185,15 @@ def test_a_conversation_stays_in_sight_through_a_restart_a_reload_and_a_fork(ope
     reader = Reader(notebook)
     reader.look_at_the_card()
     reader.sees_the_answer("between $5 and $6.")
-    reader.sees(".ab-top", QUESTION)
+    expect(reader.card).not_to_contain_text(QUESTION)
     reader.sees(".ab-raised", "KeyError")
-    reader.sees("td", "2755")
     reader.sees("mfrac")
+    expect(reader.card.get_by_role("cell")).to_have_count(0)
+    table = reader.card.locator("summary", has_text='query("revenue")')
+    table.press("Enter")
+    reader.sees("td", "2755")
     shoot(page, "journey-1-table")
+    table.press("Enter")
 
     reader.say("Plot it.")
     reader.sees_the_answer("Here is the chart.")
@@ -183,6 +247,9 @@ def test_a_conversation_stays_in_sight_through_a_restart_a_reload_and_a_fork(ope
     reader.sees(".ab-drawer", "9.1 email")
     shoot(page, "journey-5-graph")
 
+    reader.press("Chat", "tab")
+    read_a_long_answer(reader, notebook, thinking, shoot)
+
     notebook.save()
     page.goto(lab.url(f"lab/tree/{notebook.name}"))
     reader.card.wait_for()
@@ -196,7 +263,7 @@ def test_a_conversation_stays_in_sight_through_a_restart_a_reload_and_a_fork(ope
     reader.card.get_by_role("textbox", name="Message", exact=True).fill("Danke.")
     reader.card.locator(".ab-forking .ab-primary").click()
     reader.sees_the_answer("Gern geschehen.")
-    shoot(page, "journey-6-fork")
+    shoot(page, "journey-8-fork")
     expect(notebook.saved_chat(TURN).filter(has=page.locator(".ab-drawing"))).to_contain_text("Gern geschehen.")
     notebook.save()
     saved = nbformat.read(lab.notebooks / notebook.name, 4).cells[2].outputs[-1]

@@ -23,7 +23,7 @@ QUESTION = "Which month is the wettest?"
 FACTS = RunFacts(agent="analyst", input=QUESTION, title=QUESTION)
 PICTURE = codec.encode(Image(url="data:image/png;base64,iVBORw0KGgo="))
 TABLE = codec.encode(pd.DataFrame({"month": ["November"], "mm": [160.6]}))
-CODE = {"code": "monthly = rain.mean()\nprint(monthly)"}
+CODE = {"code": "import numpy\nmonthly = rain.mean()\nprint(monthly)"}
 
 
 def turn(story, iteration, text=None):
@@ -126,6 +126,7 @@ def test_code_and_tables_fold_when_their_exchange_has_finished_and_figures_stay(
 
     finished, in_progress = (line for line in in_sight(chat) if "python" in line)
     assert ("160.6" in finished, "print" in finished, "(figure)" in finished) == (False, False, True)
+    assert finished.startswith("1.1 python(monthly = rain.mean() …)")
     assert "160.6" in in_progress
     assert re.search(r"(?s)print\(monthly\).*160\.6", page_of(chat).select_one(".ab-call > details").get_text())
 

@@ -168,5 +168,5 @@ def test_an_argument_of_several_lines_is_a_block_with_the_output_below_it(outcom
 
     parts = ".ab-call .ab-called, .ab-raised, .ab-inline :is(dt, dd, .ab-output)"
     shown = text_of(chat._repr_mimebundle_()["text/html"], parts)
-    assert shown == ['act(path="a.py", code=…)', "path", "a.py", "code", "if x:\n    y", output]
+    assert shown == ["act", "path", "a.py", "code", "if x:\n    y", output]
     assert "code:\n             │ if x:\n             │     y\n" in str(chat)
