@@ -2,7 +2,7 @@
 
 import { Forker } from "./chat_forms.js";
 import { Panel } from "./chat_panel.js";
-import { copyable, make, plural, targetOf } from "./dom.js";
+import { copyable, counting, make, plural, targetOf } from "./dom.js";
 
 const STUCK = 24; // within this many pixels of the end, the transcript scrolls automatically
 const MARGIN = 6; // pixels above an entry
@@ -37,7 +37,7 @@ export class Transcript {
   constructor(send, ...pending) {
     this.send = send;
     this.entries = new Map(); // id -> { entry, node, panel }
-    this.drafts = new Map(); // id -> { node, html }
+    this.drafts = new Map(); // id -> { node, html, below }
     this.more = make("button", { type: "button", class: "ab-earlier", hidden: true, onclick: () => this.earlier() });
     this.list = make("div", { class: "ab-entries", role: "log" });
     this.live = make("div", { class: "ab-drafts" });
@@ -157,6 +157,7 @@ export class Transcript {
     else this.render(entry, old);
     const { node } = this.entries.get(entry.id);
     this.place(node, entry);
+    this.drafts.forEach((draft) => draft.below === entry.position && this.placeDraft(draft));
     // What the user is reading must not disappear into a counted line.
     if (hadFocus || ownDetails(node)?.open) node.parentElement?.closest(".ab-counted")?.setAttribute("open", "");
     if (hadFocus && !node.contains(document.activeElement)) {
@@ -207,16 +208,33 @@ export class Transcript {
     held.panel.load();
   }
 
-  // Show streamed text, until the recorded entry replaces it.
+  // Show what a call streams, until its recorded entry replaces it.
   /** @param {ab.Draft} draft @param {number} at */
-  draft({ id, text }, at) {
-    if (!this.drafts.has(id)) this.drafts.set(id, { node: this.live.appendChild(make("div")), html: "" });
+  draft({ id, text, since, below }, at) {
+    if (!this.drafts.has(id)) this.drafts.set(id, { node: make("div", { class: "ab-in-flight" }), html: "" });
     const held = this.drafts.get(id);
     const gap = at > held.html.length ? "…" : "";
     held.html = held.html.slice(0, at) + gap + text;
-    held.node.replaceChildren(formatted(held.html));
-    const end = [...held.node.querySelectorAll(".ab-md, p, li, td, pre")].at(-1);
+    held.below = below;
+    const { node } = held;
+    const old = node.querySelector("details");
+    const hadFocus = old?.contains(document.activeElement);
+    node.replaceChildren(formatted(held.html));
+    const row = node.querySelector("details");
+    // The reader's choice holds until the reasoning folds.
+    if (row && old?.className === row.className) row.open = old.open;
+    if (hadFocus) row?.querySelector("summary").focus({ preventScroll: true });
+    if (since) node.querySelector(".ab-how")?.append(counting(since));
+    const end = [...node.querySelectorAll(".ab-growing, .ab-growing :is(p, li, td, pre)")].at(-1);
     end?.append(make("span", { class: "ab-caret", "aria-hidden": "true" }, "▍"));
+    this.placeDraft(held);
+  }
+
+  // A call's prints, and the requests of a sub-agent, stand at the end of that call's entry.
+  placeDraft({ node, below }) {
+    const isAbove = ({ entry }) => entry.kind === "call" && entry.position === below;
+    const parent = (below && [...this.entries.values()].findLast(isAbove)?.node) || this.live;
+    if (node.parentNode !== parent) parent.append(node);
   }
 
   /** @param {string[]} ids */

@@ -120,6 +120,8 @@ declare namespace ab {
   interface Draft {
     id: string;
     text: string;
+    since: string;
+    below: string;
   }
 
   interface FormField {

@@ -78,6 +78,7 @@ from agentbook.book.initial_state import InitialState, check_state
 from agentbook.book.waiting.enclosing_runs import CellBlock, enclosing_run, entering_other_run
 from agentbook.durable.calls.approval_edits import schema_of, with_changes, with_note
 from agentbook.durable.calls.call_policy import refusing_other_options
+from agentbook.durable.calls.call_previews import RequestPreview
 from agentbook.durable.calls.effect_naming import Once, check_once, properties_of, typed_by_function, typed_by_schema
 from agentbook.durable.calls.named.other_runs import admit_run, note_outcome
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
@@ -379,10 +380,15 @@ class AgentSession:
         """True if the session runs on the book's event loop, where a notebook's connections cannot be used."""
         return isinstance(self._steps.loop, UserLoop)
 
-    def stream(self, text: str) -> None:
-        """Send a chunk of the model's reply to the run's subscribers."""
+    def stream(self, text: str = "", reasoning: str = "", tool: tuple[str, object] | None = None) -> None:
+        """Send a chunk of the model's reply to the run's subscribers. Call it inside the `work` of `model`.
+
+        Only live views get the `reasoning`, and the name and arguments of a `tool` that the provider runs itself.
+        """
         with self.redactor.activated():
-            self._host.stream(text)
+            RequestPreview.show(reasoning, tool)
+            if text:
+                self._host.stream(text)
 
     def describe(self, agent: object, model: str, settings: object = None) -> None:
         """Identify the code that produces the next replies, so that a replay with changed code gives a warning."""

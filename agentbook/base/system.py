@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import IO, Any, NamedTuple, NoReturn, TypeVar
 
 if sys.platform == "win32":
     import _winapi
@@ -145,6 +145,15 @@ def open_plain(path: str | Path, flags: int) -> int:
     if sys.platform != "win32":
         flags |= os.O_NOFOLLOW | os.O_NONBLOCK
     return os.open(path, flags, 0o600)
+
+
+def read_at(file: IO[bytes], offset: int, count: int) -> bytes:
+    """Read from a `tempfile.TemporaryFile` without moving its position, which a child that writes to it shares."""
+    if sys.platform != "win32":
+        return os.pread(file.fileno(), count, offset)
+    with os.fdopen(os.open(file.name, os.O_RDONLY | os.O_BINARY | os.O_TEMPORARY), "rb") as reader:
+        reader.seek(offset)
+        return reader.read(count)
 
 
 def is_link(found: os.stat_result) -> bool:

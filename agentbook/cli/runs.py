@@ -49,6 +49,7 @@ from agentbook.cli.output import (
     short_duration,
     with_book,
 )
+from agentbook.cli.watching import showing_calls
 from agentbook.cli.worker import one_definition
 from agentbook.durable.journal.records import Commit, Pause, Record
 from agentbook.durable.runs import storage
@@ -159,7 +160,9 @@ def _watch(handle: Run) -> None:
         state += ". Ctrl-C stops watching, not the run"
     say(f"run {run}{state}")
     try:
-        say_lines(handle.wait())
+        with showing_calls(handle, console):
+            output = handle.wait()
+        say_lines(output)
     except JournalError:
         ended = book.core.snapshot_of(run)
         if ended is None or not ended.finished:

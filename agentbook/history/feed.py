@@ -16,6 +16,7 @@ from itertools import takewhile
 from typing import Any, NamedTuple, TypeVar
 
 from agentbook.base.errors import JournalError
+from agentbook.base.ids import root_of
 from agentbook.durable.journal.records import Record, decode
 from agentbook.history.previews import Preview
 from agentbook.jetstream.client.connection import Connection
@@ -137,7 +138,8 @@ class Feed:
 
     async def _consume(self) -> None:
         connection = self._connection
-        previews = await connection.subscribe(connection.names.tokens(self._run, "*"), self._on_preview, wait=False)
+        subject = connection.names.tokens(root_of(self._run), "*")
+        previews = await connection.subscribe(subject, self._on_preview, wait=False)
         try:
             self._buffered_after = await self.last_seq()
             size = 0
@@ -160,7 +162,7 @@ class Feed:
 
     async def _on_preview(self, message: Message) -> None:
         preview = Preview.decode(message.data)
-        if preview is not None:
+        if preview is not None and f"{preview.run}~".startswith(f"{self._run}~"):
             for subscriber in self._subscribers:
                 subscriber.on_preview(preview)
 
@@ -171,7 +173,7 @@ class Subscriber:
     Args:
         start: the first sequence to deliver.
         until: when to stop; None to follow the run until the subscriber is closed.
-        on_preview: receives each preview as it arrives.
+        on_preview: receives each preview of the run or its sub-agents as it arrives.
         skip_unreadable: log and skip a record that cannot be decoded, instead of raising its error.
     """
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from copy import copy
 from typing import NamedTuple
 
 from agentbook.base.ids import call_position, step_key
@@ -97,6 +98,14 @@ class Positions:
         self.calls[position] = call
         if call.kind == "tool":
             self._places[call.step or call.key] = _Place(position, call.turn)
+
+    def foresee(self, step: str, latest: Record, *, is_model: bool) -> str:
+        """Return the position that a step will have, if its first record is the next one after `latest`."""
+        trial = copy(self)
+        vars(trial).update({name: copy(table) for name, table in vars(self).items()})
+        if is_model:
+            trial._scopes.add(step.rpartition("/")[0])
+        return trial._of_name(step, latest).position
 
     def _enclosing(self, position: str) -> Call | None:
         while "/" in position:

@@ -1,13 +1,17 @@
-"""Previews: streamed text from a model or handler, for display only. The journal is authoritative.
+"""Previews: what a model, a handler or a call streams, for display only. The journal is authoritative.
 
 Previews are sent over core NATS, so a chunk can be lost, and a fenced holder's chunk can arrive late. Each chunk names
-its holder and call, which a `Listener` uses to discard stale ones.
+its holder and call, which a `Listener` uses to discard stale ones. The previews of a sub-agent use the subject of its
+root. A call in flight repeats the end of all but its answer, for a viewer that has just arrived.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import threading
+from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass, field
 
@@ -15,6 +19,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from agentbook.base import codec
 from agentbook.base.ids import call_position, is_own_reply
+from agentbook.durable.calls.call_previews import PreviewKind
 from agentbook.durable.journal.records import (
     FENCING,
     Commit,
@@ -25,6 +30,7 @@ from agentbook.durable.journal.records import (
     StepError,
     StepValue,
     Stopped,
+    ToolResult,
 )
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.jetstream.client.connection import Connection
@@ -34,6 +40,14 @@ log = logging.getLogger(__name__)
 
 INTERVAL_SECONDS = 0.06
 """Minimum interval between the messages of one turn."""
+
+MOMENT_SECONDS = 0.1
+"""A call that ends sooner sends nothing but its answer."""
+
+_REPEAT_SECONDS = 0.4, 3.0
+"""The first and the longest pause between two repetitions."""
+
+_REPEATED_CHARS = 2_000
 
 _MAX_CHARS = 8_000
 """Maximum characters per message. If text arrives faster, only the most recent part is sent."""
@@ -51,7 +65,8 @@ class Preview(BaseModel):
         holder: claim sequence, dispatch and delivery. A later holder compares greater.
         after: sequence of the failed request that this one retries, or of the claim for a first request.
         name: the named step that produces the text, if any.
-        upto: for a named step, the sequence of the newest record when the text started.
+        upto: for a named step or a print, the sequence of the newest record when the text started.
+        since: when the text of this kind started.
         at: offset of the chunk, in characters.
     """
 
@@ -67,6 +82,8 @@ class Preview(BaseModel):
     after: int = 0
     name: str = ""
     upto: int = 0
+    kind: PreviewKind = "text"
+    since: str = ""
     at: int
     text: str
 
@@ -93,6 +110,13 @@ class Preview(BaseModel):
             return None
         return call_position(self.iteration + 1, self.position, self.attempt)
 
+    @property
+    def source(self) -> str | int:
+        """Tells the concurrent calls of a turn apart: a step's name, a tool's position, or "" for the model."""
+        if self.kind == "printed" and not self.name:
+            return self.position
+        return self.name
+
 
 @dataclass(slots=True)
 class Listener:
@@ -103,7 +127,7 @@ class Listener:
     Attributes:
         past: the last recorded request.
         upto: sequence of the last record.
-        ended: sequence of the latest outcome of each named step.
+        ended: sequence of the latest outcome of each step and tool, by `Preview.source`.
     """
 
     fence: int = 0
@@ -111,7 +135,7 @@ class Listener:
     past: tuple[int, int, int, int] = (-1, 0, 0, 0)
     upto: int = 0
     claim: str = ""
-    ended: dict[str, int] = field(default_factory=dict[str, int])
+    ended: dict[str | int, int] = field(default_factory=dict[str | int, int])
 
     def recorded(self, record: Record) -> None:
         """Advance past a journal record, so that `accepts` rejects the streamed chunks that it supersedes."""
@@ -122,6 +146,8 @@ class Listener:
         self.claim = record.claim
         if isinstance(record, StepValue | StepError):
             self.ended[record.name] = record.seq
+        elif isinstance(record, ToolResult):
+            self.ended[record.position] = record.seq
         elif isinstance(record, ModelResponse):
             self.past = max(self.past, (record.iteration, record.attempt, record.position, _ANSWERED))
         elif isinstance(record, FailedRequest):
@@ -140,7 +166,7 @@ class Listener:
             return False
         if preview.holder < self.holder or preview.request <= self.past:
             return False
-        if preview.name and self.ended.get(preview.name, 0) > preview.upto:
+        if self.ended.get(preview.source, 0) > preview.upto:
             return False
         self.holder = preview.holder
         return True
@@ -165,25 +191,62 @@ class UnrecordedReply:
 
 
 @dataclass(slots=True)
-class _Unsent:
+class _Stream:
+    """The text of one kind from one call.
+
+    Attributes:
+        at: the offset of `unsent`.
+        sent: the end of the text before that offset.
+        is_due: whether the next batch has to look at this stream.
+        repeats: whether the next chunk starts with `sent`.
+    """
+
     of: Preview
     redactor: Redactor
-    text: str = ""
+    unsent: str = ""
     at: int = 0
+    sent: str = ""
+    is_due: bool = False
+    repeats: bool = False
+    timer: asyncio.TimerHandle | None = None
 
-    def advance(self, characters: int) -> None:
-        self.at += characters
-        self.text = self.text[characters:]
+    def add(self, text: str) -> None:
+        self.unsent += text
+        if len(self.unsent) > 2 * _MAX_CHARS:
+            self._truncate()
+
+    def _truncate(self) -> None:
+        # Redact first, because a partial secret would not be recognized.
+        self.unsent = self.redactor.text(self.unsent)
+        if len(self.unsent) > _MAX_CHARS:
+            self.at += len(self.unsent) - _MAX_CHARS
+            self.unsent = self.unsent[-_MAX_CHARS:]
+            self.sent = ""
+
+    def take(self) -> Preview | None:
+        """Take the text that is ready to send, holding back a suffix that could be the start of a secret."""
+        self._truncate()
+        end = len(self.unsent) - self.redactor.partial_match_length(self.unsent)
+        new = self.unsent[:end]
+        again = self.sent if self.repeats else ""
+        chunk = self.of.model_copy(update={"at": self.at - len(again), "text": again + new})
+        self.unsent = self.unsent[end:]
+        self.at += end
+        self.sent = (self.sent + new)[-_REPEATED_CHARS:]
+        self.is_due = self.repeats = False
+        return chunk if chunk.text or chunk.kind == "request" else None
 
 
 class PreviewSender:
-    """Batches and sends the streamed text of one turn. Runs on the user loop."""
+    """Batches and sends the previews of one turn. Runs on the user loop, and repeats nothing unless `is_held`."""
 
-    def __init__(self, connection: Connection, subject: str) -> None:
+    def __init__(self, connection: Connection, subject: str, is_held: Callable[[], bool]) -> None:
         self._loop = asyncio.get_running_loop()
         self._connection = connection
         self._subject = subject
-        self._unsent: dict[str, _Unsent] = {}  # by step name: several steps can stream concurrently
+        self._is_held = is_held
+        self._streams: dict[tuple[str | int, PreviewKind], _Stream] = {}
+        self._lock = threading.RLock()  # a finalizer or a log handler may print while it is held
         self._sending: asyncio.Task[None] | None = None
 
     def write(self, of: Preview, text: str, redactor: Redactor) -> None:
@@ -193,19 +256,47 @@ class PreviewSender:
             of: a preview without text that identifies the stream.
             redactor: that of the run or block which streams the text.
         """
-        self._loop.call_soon_threadsafe(self._add, of, text, redactor)
+        key = of.source, of.kind
+        with self._lock:
+            stream = self._streams.get(key)
+            if stream is None or (stream.of is not of and stream.of.request != of.request):
+                stream = self._streams[key] = _Stream(of, redactor)
+            stream.add(text)
+            if stream.is_due:
+                return
+            stream.is_due = True
+        with suppress(RuntimeError):  # the loop is closed
+            # Use a new context: the timers and the task are not part of the run's code.
+            self._loop.call_soon_threadsafe(self._wake, stream, context=Context())
 
-    def _add(self, of: Preview, text: str, redactor: Redactor) -> None:
-        unsent = self._unsent.get(of.name)
-        if unsent is None or unsent.of.request != of.request:
-            unsent = self._unsent[of.name] = _Unsent(of, redactor)
-        # Redact before truncating, because a partial secret would not be recognized.
-        unsent.text = redactor.text(unsent.text + text)
-        if len(unsent.text) > 2 * _MAX_CHARS:
-            unsent.advance(len(unsent.text) - _MAX_CHARS)
+    def end(self, of: Preview) -> None:
+        """Forget a stream of a call that has ended."""
+        with self._lock:
+            stream = self._streams.pop((of.source, of.kind), None)
+        if stream is not None and stream.timer is not None:
+            stream.timer.cancel()
+
+    def _is_open(self, stream: _Stream) -> bool:
+        return self._streams.get((stream.of.source, stream.of.kind)) is stream
+
+    def _wake(self, stream: _Stream) -> None:
+        if stream.of.kind == "text" or stream.timer is not None:
+            self._start_sending()
+        elif self._is_open(stream):
+            delay = MOMENT_SECONDS if stream.of.kind == "printed" else 0
+            stream.timer = self._loop.call_later(delay, self._repeat, stream, _REPEAT_SECONDS[0])
+
+    def _repeat(self, stream: _Stream, pause: float) -> None:
+        if not (self._is_open(stream) and self._is_held()):
+            return
+        with self._lock:
+            stream.is_due = stream.repeats = True
+        self._start_sending()
+        stream.timer = self._loop.call_later(pause, self._repeat, stream, min(2 * pause, _REPEAT_SECONDS[1]))
+
+    def _start_sending(self) -> None:
         if self._sending is None or self._sending.done():
-            # Use a new context: this task and its timer are not part of the run's code.
-            self._sending = asyncio.create_task(self._send(), name=f"preview {of.run}", context=Context())
+            self._sending = asyncio.create_task(self._send(), name=f"preview {self._subject}")
 
     async def _send(self) -> None:
         while chunks := self._take_all():
@@ -218,12 +309,6 @@ class PreviewSender:
             await asyncio.sleep(INTERVAL_SECONDS)
 
     def _take_all(self) -> list[Preview]:
-        chunks = [self._take(unsent) for unsent in self._unsent.values() if unsent.text]
-        return [chunk for chunk in chunks if chunk.text]
-
-    def _take(self, unsent: _Unsent) -> Preview:
-        """Take the text that is ready to send, holding back a suffix that could be the start of a secret."""
-        end = min(len(unsent.text) - unsent.redactor.partial_match_length(unsent.text), _MAX_CHARS)
-        chunk = unsent.of.model_copy(update={"at": unsent.at, "text": unsent.text[:end]})
-        unsent.advance(end)
-        return chunk
+        with self._lock:
+            chunks = [stream.take() for stream in list(self._streams.values()) if stream.is_due]
+        return [chunk for chunk in chunks if chunk is not None]

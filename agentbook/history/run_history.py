@@ -259,6 +259,19 @@ class History:
         """Return the call that has this `Call.own_position`."""
         return self._positions.calls.get(position)
 
+    def position_of_step(self, step: str, *, is_model: bool) -> str:
+        """Return the `Call.own_position` of a step of the current turn, which may have no record yet."""
+        latest = self.events[-1].record
+        for call in reversed(self.calls):
+            if call.step == step and call.iteration == latest.iteration:
+                return call.own_position
+        return self._positions.foresee(step, latest, is_model=is_model)
+
+    @property
+    def parent(self) -> Call | None:
+        """The call that has started this sub-agent, once `adopt` has linked it."""
+        return self._parent
+
     def number_of(self, seq: int) -> int:
         """Convert a record's sequence, which all runs of a book share, to its number within this run, from 1."""
         return bisect_right(self._seqs, seq)

@@ -11,6 +11,7 @@ from agentbook.models.provider_client import on_this_loop, secrets_of
 from agentbook.models.provider_messages import (
     check_complete,
     content_of,
+    preview_activity,
     recordable_message,
     recordable_request,
     response_of,
@@ -24,6 +25,7 @@ __all__ = [
     "check_complete",
     "content_of",
     "on_this_loop",
+    "preview_activity",
     "readable",
     "recordable_message",
     "recordable_request",

@@ -20,12 +20,16 @@ from pydantic_ai.messages import (
     ModelResponse,
     ModelResponsePart,
     ModelResponseStreamEvent,
+    NativeToolCallPart,
     PartDeltaEvent,
+    PartEndEvent,
     PartStartEvent,
     RetryFeedbackPart,
     SystemPromptPart,
     TextPart,
     TextPartDelta,
+    ThinkingPart,
+    ThinkingPartDelta,
     ToolCallPart,
     ToolReturnPart,
     UserPromptPart,
@@ -39,6 +43,7 @@ from pydantic_core import to_json
 from agentbook.base.codec import encode
 from agentbook.base.errors import ModelError
 from agentbook.base.usage import usage_of
+from agentbook.durable.calls.call_previews import RequestPreview
 from agentbook.models.messages import (
     PYDANTIC_AI,
     UNKNOWN_CALL,
@@ -202,6 +207,20 @@ def text_of(event: ModelResponseStreamEvent) -> str:
             return text
         case _:
             return ""
+
+
+def preview_activity(event: ModelResponseStreamEvent) -> None:
+    """Show the reasoning or the provider's tool that a stream event carries to those who watch the run."""
+    match event:
+        case PartStartEvent(part=ThinkingPart(content=text)):
+            # The break separates parts. It also says that a model thinks whose reasoning is withheld.
+            RequestPreview.show(well_formed(f"\n\n{text}"))
+        case PartDeltaEvent(delta=ThinkingPartDelta(content_delta=str(text))):
+            RequestPreview.show(well_formed(text))
+        case PartStartEvent(part=NativeToolCallPart() as call) | PartEndEvent(part=NativeToolCallPart() as call):
+            RequestPreview.show(tool=(call.tool_name, arguments_of(cast(Any, call.args))))
+        case _:
+            pass
 
 
 def _text_fields(part: ModelResponsePart) -> dict[str, Any]:

@@ -33,6 +33,7 @@ import asyncio, os, time
 from pathlib import Path
 import agentbook
 from agentbook import Agent, ModelReply, OutcomeUnknown, ScriptedModel, ToolCall, tool
+from agentbook.durable.calls.call_previews import RequestPreview
 %load_ext agentbook
 book = %agentbook up --durability process
 gates = Path(os.environ["GATES"])
@@ -99,6 +100,23 @@ async def spoken(request):
     yield "with the bank."
 
 
+@tool(replay="safe")
+async def load() -> str:
+    """Prints its progress."""
+    print("reading rain.csv")
+    print("10%", end="\\r")
+    print("90%", end="\\r")
+    await gate("loading")
+    return "1,461 rows"
+
+
+async def thinks(request):
+    RequestPreview.show("November leads in this table, and the normals agree. " * 40 + "A chart will show the gap.")
+    await gate("thinking")
+    yield "It is **November**."
+    await gate("answering")
+
+
 def looks(request):
     call = {{"id": "1", "name": "hold", "input": {{"gate_": first(request)}}}}
     return ModelReply(text="I look the order up first.", tool_calls=[call])
@@ -118,6 +136,7 @@ lister = Agent("lister", model=scripted(looks, TABLE, heard), tools=[hold])
 wirer = Agent("wirer", model=scripted(ToolCall("wire", {{"cents": 5900}}), ended), tools=[wire])
 charger = Agent("charger", model=scripted(ToolCall("charge", {{"cents": 5900}}), ended), tools=[charge])
 asker = Agent("asker", model=scripted(ToolCall("choose", {{}}), ended), tools=[choose])
+thinker = Agent("thinker", model=scripted(ToolCall("load", {{}}), thinks), tools=[load])
 echo = Agent("echo", model=scripted(HOSTILE))
 '''
 
@@ -213,6 +232,26 @@ def test_text_streams_and_gives_way_to_the_recorded_answer(open_cells, gates, sh
     gates.open("streamed")
     chat.locator(".ab-agent:not(.ab-draft)", has_text="checking with the bank.").wait_for()
     expect(draft).to_have_count(0)
+
+
+def test_prints_and_reasoning_are_visible_before_their_calls_end(open_cells, gates, shoot):
+    page = open_cells("%%turn thinker --run rain\nWhich month is the wettest?")
+    page.run_all()
+    chat = page.chat("--run rain")
+    expect(chat.locator(".ab-call .ab-in-flight pre")).to_have_text("reading rain.csv\n90%")
+    shoot(chat, "08-chat-printing-light")
+    gates.open("loading")
+    request = chat.locator(".ab-in-flight", has_text="2.0")
+    expect(request.locator(".ab-caret")).to_be_in_viewport()
+    expect(request.locator(".ab-thought")).to_contain_text("A chart will show the gap.")
+    expect(request.locator(".ab-counting")).to_contain_text(" s")
+    shoot(chat, "08-chat-thinking-light")
+    gates.open("thinking")
+    expect(request.locator(".ab-draft")).to_contain_text("It is November.")
+    expect(request.locator(".ab-thought")).to_be_hidden()
+    shoot(chat, "08-chat-thought-light")
+    gates.open("answering")
+    expect(chat.locator(".ab-in-flight")).to_have_count(0)
 
 
 def test_keys_typed_in_the_chat_change_no_cell(open_cells, gates):

@@ -201,8 +201,8 @@ def test_model_text_streams_word_by_word_and_is_replaced_by_the_record(talk):
     comm = start(talk, "speaker", "spoken")
     chat(talk, comm)
     talk.open_gate("spoken-begin")
-    for shown, word in enumerate(("one", "two", "three"), 1):
-        talk.until(lambda shown=shown: len(drafts(talk, comm)) == shown)
+    for word in ("one", "two", "three"):
+        talk.until(lambda word=word: f"{word}</p>" in reduce(with_piece, drafts(talk, comm), ""))
         talk.open_gate(f"spoken-{word}")
     assert "<p>one two three</p>" in reduce(with_piece, drafts(talk, comm), "")
     talk.open_gate("spoken-end")

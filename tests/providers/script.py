@@ -84,10 +84,13 @@ class Cut:
 
 @dataclass(frozen=True)
 class Held:
-    """An answer that stands still after so many events until the test lets it go, or the client has gone."""
+    """An answer that stands still after so many events until the test lets it go, or the client has gone.
+
+    If `after` is a string, it stands still before each event that contains it.
+    """
 
     answer: Answer
-    after: int
+    after: int | str
     reached: threading.Event = field(default_factory=threading.Event)
     released: threading.Event = field(default_factory=threading.Event)
 

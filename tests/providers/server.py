@@ -162,7 +162,9 @@ class ModelServer:
         for number, event in enumerate(events):
             if isinstance(item, Cut) and number == item.after:
                 break
-            if isinstance(item, Held) and number == item.after:
+            if isinstance(item, Held) and (
+                item.after in event if isinstance(item.after, str) else number == item.after
+            ):
                 item.reached.set()
                 item.released.wait(DEADLINE)
             data = event.encode()

@@ -251,9 +251,10 @@ class StreamRelay:
             await self._block.async_advance(self._exchange.step, failure)
 
     def _feed(self, chunk: bytes) -> bytes:
-        released, text = self._reader.feed(chunk)
-        if text and not self._block.is_closed:
-            self._exchange.outgoing.stream(text)
+        released, pieces = self._reader.feed(chunk)
+        if not self._block.is_closed:
+            for piece in pieces:
+                self._exchange.outgoing.stream(*piece)
         return released
 
     def _settle(self) -> None:

@@ -18,6 +18,7 @@ from typing import Any
 from pydantic.alias_generators import to_snake
 
 Json = dict[str, Any]
+ProviderTool = tuple[str, object]
 
 EVENT_STREAM = "text/event-stream"
 JSON_LINES = "application/x-ndjson"
@@ -75,6 +76,14 @@ class WireFormat(ABC):
         """Return the part of the answer's text that a stream event carries."""
 
     @abstractmethod
+    def reasoning_piece(self, event: Json) -> str:
+        """Return the part of the model's reasoning that a stream event carries."""
+
+    def provider_tool(self, events: list[Json]) -> ProviderTool | None:
+        """Return the name and arguments of a tool that the provider runs itself, if the last event adds to them."""
+        return None
+
+    @abstractmethod
     def started_calls(self, event: Json) -> list[str | None]:
         """Return the name of the tool of each call that a stream event starts."""
 
@@ -121,6 +130,9 @@ class ChatCompletionsFormat(WireFormat):
 
     def text_piece(self, event: Json) -> str:
         return "".join(text_of(delta.get("content")) for delta in self._deltas(event))
+
+    def reasoning_piece(self, event: Json) -> str:
+        return "".join(delta.get("reasoning_content") or delta.get("reasoning") or "" for delta in self._deltas(event))
 
     def started_calls(self, event: Json) -> list[str | None]:
         calls = []
@@ -212,6 +224,23 @@ class ResponsesFormat(WireFormat):
     def text_piece(self, event: Json) -> str:
         return event["delta"] if event.get("type") == "response.output_text.delta" else ""
 
+    def reasoning_piece(self, event: Json) -> str:
+        match event:
+            case {
+                "type": "response.reasoning_summary_text.delta" | "response.reasoning_text.delta",
+                "delta": str(text),
+            }:
+                return text
+            case {"type": "response.reasoning_summary_part.added"} | {"item": {"type": "reasoning"}}:
+                return "\n\n"
+        return ""
+
+    def provider_tool(self, events: list[Json]) -> ProviderTool | None:
+        item = events[-1].get("item") or {}
+        if not item.get("type", "").endswith("_call") or item.get("call_id"):  # the client runs a call with an id
+            return None
+        return item["type"].removesuffix("_call"), item.get("action")
+
     def started_calls(self, event: Json) -> list[str | None]:
         return [event["item"].get("name")] if event.get("item") else []
 
@@ -268,6 +297,21 @@ class MessagesFormat(WireFormat):
 
     def text_piece(self, event: Json) -> str:
         return self._delta(event).get("text", "")
+
+    def reasoning_piece(self, event: Json) -> str:
+        if event.get("content_block", {}).get("type") in ("thinking", "redacted_thinking"):
+            return "\n\n"
+        return text_of(self._delta(event).get("thinking"))
+
+    def provider_tool(self, events: list[Json]) -> ProviderTool | None:
+        if events[-1].get("type") not in ("content_block_start", "content_block_stop"):
+            return None
+        start, *rest = (event for event in events if event.get("index") == events[-1]["index"])
+        block = start["content_block"]
+        if block["type"] not in ("server_tool_use", "mcp_tool_use"):
+            return None
+        arguments = "".join(self._delta(event).get("partial_json", "") for event in rest)
+        return block["name"], json.loads(arguments) if arguments else block.get("input")
 
     def _delta(self, event: Json) -> Json:
         return event["delta"] if event.get("type") == "content_block_delta" else {}
@@ -407,6 +451,13 @@ class GeminiFormat(WireFormat):
     def text_piece(self, event: Json) -> str:
         return self._message(event)["text"] or ""
 
+    def reasoning_piece(self, event: Json) -> str:
+        return "".join(part.get("text", "") for part in self._parts(self._content(event)) if part.get("thought"))
+
+    def provider_tool(self, events: list[Json]) -> ProviderTool | None:
+        runs_code = any("executable_code" in part for part in self._parts(self._content(events[-1])))
+        return ("code_execution", None) if runs_code else None
+
     def started_calls(self, event: Json) -> list[str | None]:
         return [call["name"] for call in self._message(event)["tool_calls"]]
 
@@ -479,6 +530,9 @@ class OllamaChatFormat(WireFormat):
 
     def text_piece(self, event: Json) -> str:
         return self._message(event)["text"] or ""
+
+    def reasoning_piece(self, event: Json) -> str:
+        return text_of(self._texts(event).get("thinking"))
 
     def started_calls(self, event: Json) -> list[str | None]:
         return [call["name"] for call in self._message(event)["tool_calls"]]

@@ -10,15 +10,23 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
-from agentbook.adapters.any_library.formats import EVENT_STREAM, Json, WireFormat
+from agentbook.adapters.any_library.formats import EVENT_STREAM, UNREADABLE, Json, ProviderTool, WireFormat
 
 Redact = Callable[[str], str]
 
 _EVENT_END = re.compile(rb"\r\n\r\n|\n\n|\r\r")
 _LINE_END = re.compile(rb"\n")
 _JSON_LINE = re.compile(r"(data: ?)?(\{.*\})(\r?)")
+
+
+class Piece(NamedTuple):
+    """What one event adds to the preview of a reply, as the arguments of `AgentSession.stream`."""
+
+    text: str = ""
+    reasoning: str = ""
+    tool: ProviderTool | None = None
 
 
 class EventReader:
@@ -49,20 +57,20 @@ class EventReader:
         """The bytes that `feed` has not returned."""
         return bytes(self.received[self._released :])
 
-    def feed(self, chunk: bytes) -> tuple[bytes, str]:
-        """Take the next bytes. Return the bytes that may be passed on, and the answer's new text."""
+    def feed(self, chunk: bytes) -> tuple[bytes, list[Piece]]:
+        """Take the next bytes. Return the bytes that may be passed on, and what they add to the preview."""
         self.received += chunk
         first = self._released
-        text = ""
+        pieces = []
         while not self.is_complete:
             start = self._parsed
             end = self._separator.search(self.received, start)
             if end is None:
                 break
-            text += self._parse(end.end())
+            pieces.append(self._parse(end.end()))
             if not (self._is_ending or self._has_call):
                 self._released = self._parsed if self._format else start
-        return bytes(self.received[first : self._released]), text
+        return bytes(self.received[first : self._released]), list(filter(any, pieces))
 
     def finished(self) -> list[Json]:
         """Return the events of a stream that has ended. Raises ValueError if they are not a whole reply."""
@@ -75,8 +83,8 @@ class EventReader:
             raise ValueError("the stream ended before its last event")
         return self._events
 
-    def _parse(self, end: int) -> str:
-        """Read the event that ends at this offset, and return its part of the answer's text."""
+    def _parse(self, end: int) -> Piece:
+        """Read the event that ends at this offset, and return its part of the preview."""
         data = bytes(self.received[self._parsed : end]).strip()
         self._parsed = end
         if self._separator is _EVENT_END and not data.startswith(b"{"):  # Gemini sends an error as plain JSON
@@ -85,16 +93,19 @@ class EventReader:
             self._is_ending = True
             self.is_complete = True
         if not data.startswith(b"{"):
-            return ""
+            return Piece()
         event = json.loads(data)
         self._events.append(event)
         if self._format is None:
             self._has_call |= any(json.dumps(name).encode() in data for name in self._tools)
-            return ""
+            return Piece()
         self._has_call |= any(name in self._tools for name in self._format.started_calls(event))
         self._is_ending |= self._format.is_final(event)
         self.is_complete = self._format.is_last(event)
-        return self._format.text_piece(event)
+        text = self._format.text_piece(event)
+        with suppress(*UNREADABLE):  # a preview must not fail a reply
+            return Piece(text, self._format.reasoning_piece(event), self._format.provider_tool(self._events))
+        return Piece(text)
 
 
 def join_secrets(value: Any, redact: Redact) -> bool:

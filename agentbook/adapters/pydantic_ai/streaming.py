@@ -22,7 +22,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 
 from agentbook import ModelError
 from agentbook.adapters.api import AgentSession, Scope, stream_proxy
-from agentbook.models.interop import check_complete, on_this_loop, text_of
+from agentbook.models.interop import check_complete, on_this_loop, preview_activity, text_of
 
 Events = AsyncIterator[ModelResponseStreamEvent]
 
@@ -71,6 +71,7 @@ class Tapped(WrapperModel):
 
     async def _events(self, stream: StreamedResponse, relay: _Relay | None) -> Events:
         async for event in stream:
+            preview_activity(event)
             text = text_of(event)
             if text:
                 self._session.stream(text)

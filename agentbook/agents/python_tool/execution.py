@@ -23,7 +23,7 @@ _TRANSFER_SECONDS = 300.0
 """The limit for loading the values, and for storing them. A value's own code runs then, and may never return."""
 
 _MOST_PRINTED_BYTES = 100 * 2**20
-_WATCH_SECONDS = 0.5
+_WATCH_SECONDS = 0.2
 
 _RESULT_CHARACTERS = 10_000
 _ERROR_CHARACTERS = 4_000
@@ -47,7 +47,7 @@ async def execute(code: str, seconds: float | None) -> str:
     transcript = _for_the_user(printed, reply, notes)
     output = CallOutput.current()
     if output is not None:
-        output.write(_shortened(transcript, _RESULT_CHARACTERS, redactor))
+        output.keep(_shortened(transcript, _RESULT_CHARACTERS, redactor))
     if reply.error is not None:
         kind, trace = reply.error
         texts = [_shortened(text, _ERROR_CHARACTERS, redactor).rstrip() for text in (transcript, trace)]
@@ -110,14 +110,17 @@ async def _converse(
 
 
 async def _watch(process: Process, seconds: float | None) -> None:
-    """Wait until the code has finished, unless it takes too long or would fill the disk with its prints."""
+    """Wait until the code has finished, unless it takes too long or would fill the disk. Preview its prints."""
     deadline = time.monotonic() + (seconds or math.inf)
     finished = in_thread(process.wait)
+    output = CallOutput.current()
     try:
         while True:
             await asyncio.wait([finished], timeout=min(_WATCH_SECONDS, deadline - time.monotonic()))
             if finished.done():
                 return finished.result()
+            if output is not None:
+                output.preview(process.newly_printed())
             if time.monotonic() >= deadline:
                 raise _StoppedError("TimeoutError", f"The code was stopped after its timeout of {seconds:g} s.")
             if process.printed_size() > _MOST_PRINTED_BYTES:

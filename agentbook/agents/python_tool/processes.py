@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import codecs
 import contextlib
 import os
 import secrets
@@ -74,6 +75,8 @@ class Process:
         self._guard: subprocess.Popen[bytes] | None = None
         # A file without a name: the worker can read it after a crash, and it disappears with its last reader.
         self._printed = tempfile.TemporaryFile("a+b", buffering=0)  # noqa: SIM115 - closed by `end`
+        self._previewed = 0
+        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
         self._digests: set[str] = set()
         self._lifecycle = threading.Lock()
 
@@ -105,6 +108,8 @@ class Process:
         assert child.stdout is not None
         self._printed.seek(0)
         self._printed.truncate()
+        self._previewed = 0
+        self._decoder.reset()
         lacking = {digest: data for digest, data in objects.items() if digest not in self._digests}
         request = Request(code=code, values=dict(values), digests=list(objects), sent=list(lacking))
         send(child.stdin, request, lacking.values())
@@ -135,6 +140,16 @@ class Process:
 
     def printed_size(self) -> int:
         return os.fstat(self._printed.fileno()).st_size
+
+    def newly_printed(self) -> str:
+        """Return what the running code has printed since the last such call, or the end of a flood.
+
+        That end is longer than a preview, so a secret that is cut here never reaches a viewer.
+        """
+        start = max(self._previewed, self.printed_size() - _PRINTED_BYTES)
+        data = system.read_at(self._printed, start, _PRINTED_BYTES)
+        self._previewed = start + len(data)
+        return self._decoder.decode(data)
 
     def printed(self) -> str:
         """Return what the current call has printed, without the middle if it is very long. The code must have ended."""

@@ -38,7 +38,7 @@ async def record_stop(turn: Turn, stop: StopRequest | None = None) -> Stopped:
         if before is None:
             return Stopped()
         return await writer.append(Stopped(by=before.by, text=before.text))
-    text = "" if turn.previews is None else turn.previews.unrecorded_text()
+    text = turn.previews.unrecorded_text()
     await turn.record_known(by_stop=True)
     return await writer.append(Stopped(by=stop.by, text=text))
 

@@ -95,7 +95,6 @@ class Turn:
         call_code: Set in a try or a fork, whose calls a later try may reuse.
         events: Says whether and how the turn has ended.
         workflow: The named steps, sleeps and questions, once the code uses any.
-        previews: None while the code is suspended.
     """
 
     __slots__ = (
@@ -147,7 +146,7 @@ class Turn:
         self.events = events or TurnEvents(claim)
         self.state = TurnState(task.snapshot.step.state)
         self.budget = TurnBudget(claim.connection.settings.model_concurrency, budget_above)
-        self.previews: TurnPreviews | None = TurnPreviews(claim, task)
+        self.previews = TurnPreviews(claim, task)
         self.code = UserCode(claim.resume_early)
         self.call_code = TurnCode() if self.root.as_try or self.root.fork else None
         self.traced = tracing.TurnSpan()
@@ -240,6 +239,7 @@ class Turn:
             holds=interceptors.holds,
             earlier_calls=self.earlier_calls,
             record_late=partial(record_late_result, self.connection, asyncio.get_running_loop()),
+            previews=self.previews,
         )
 
     def _build_services(self) -> RunServices:
@@ -289,9 +289,7 @@ class Turn:
     def preview(self, text: str, name: str = "") -> None:
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance] - a handler may be untyped
             raise UsageError(f"ctx.stream() expects a string, not {type(text).__name__}.")
-        previews = self.previews  # any thread may call this
-        if previews is not None:
-            previews.write(text, name)
+        self.previews.write(text, name)
 
     async def earlier_calls(self) -> list[EarlierCall]:
         return await self.claim.earlier_calls(self.writers)
@@ -332,7 +330,7 @@ class Turn:
             if rest:
                 self.claim.rest()
                 self.events.leave_delivery()
-                self.previews = None
+                self.previews.rest()
                 self.task = replace(self.task, snapshot=_NO_RUN)
 
     async def resume(self, task: TurnTask, continue_here: ContinueHere | None = None) -> bool:
@@ -352,7 +350,7 @@ class Turn:
             if not await self.claim.reopen(now):
                 return False
             self.task = replace(task, earlier=self.task.earlier)  # which the journal's interceptors use
-            self.previews = TurnPreviews(self.claim, task)
+            self.previews.resume(task)
             self.events.resume(continue_here)
             self._signal = None
         self.code.resume()

@@ -37,7 +37,7 @@ from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.streams import JOURNAL
 from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.display import Chat
-from agentbook.views.chat.drafts import Drafts, render_draft
+from agentbook.views.chat.drafts import Drafts, InFlight, render_draft
 from agentbook.views.chat.exchanges import as_try
 from agentbook.views.chat.transcript import Transcript, chat_of
 from agentbook.views.chat.types import Ask, Draft, InputStatus
@@ -69,6 +69,7 @@ class LiveRun:
 
     Attributes:
         history: the run's history so far, which all its views share.
+        histories: that history and those of the sub-agents that have been read, by run.
         records: the records in that history, by sequence.
         trouble: why the server is unavailable or the history is incomplete, or empty. The card's header shows it.
         inputs_changed: an input may have changed since the chat last read the inputs.
@@ -78,6 +79,7 @@ class LiveRun:
         self.run = run
         self.book = book
         self.history = History()
+        self.histories = {run: self.history}
         self.records = self.history.records
         self.trouble = ""
         self._read_error = ""
@@ -247,6 +249,7 @@ class LiveRun:
 
     def add_to(self, history: History, record: Record) -> None:
         """Add a record to the history of the run or of a sub-agent. If that fails, the card says so from then on."""
+        self.histories[record.run] = history
         try:
             history.add(record)
         except Exception as error:  # the history has read a part of the record, so it cannot try again
@@ -259,6 +262,8 @@ class LiveRun:
     def _on_preview(self, preview: Preview) -> None:
         for view in self._views:
             view.previewed(preview)
+        if preview.run not in self.histories:
+            self._changed.set()  # a sub-agent has started
 
     async def _watch_connection(self) -> None:
         while True:
@@ -391,7 +396,7 @@ class LiveView(ABC):
             listener(messages)
 
     def previewed(self, preview: Preview) -> None:  # noqa: B027 - most views show only records
-        """Handle a chunk of a model's streamed response."""
+        """Handle a chunk that a call of the run or of a sub-agent has streamed."""
 
     def recorded(self, record: Record) -> None:  # noqa: B027 - most views need no single records
         """Receive a new record."""
@@ -434,7 +439,11 @@ class LiveTimeline(LiveView):
 
 
 class LiveChat(LiveView):
-    """The live chat of a run. Unless it is `with_tries`, it shows nothing that comes from another try."""
+    """The live chat of a run. Unless it is `with_tries`, it shows nothing that comes from another try.
+
+    Attributes:
+        in_flight: what the calls that are not recorded yet have streamed. Any thread may read it.
+    """
 
     def __init__(self, live: LiveRun, *, with_tries: bool = True) -> None:
         super().__init__(live)
@@ -444,7 +453,9 @@ class LiveChat(LiveView):
         self._transcript = Transcript(live.history)
         self._input: JsonValue = None
         self._large: deque[Record] = deque()
-        self._drafts = Drafts()
+        self.in_flight: tuple[InFlight, ...] = ()
+        self._drafts = Drafts(live.histories)
+        self._no_holder = False
         self._shown: tuple[Draft, ...] = ()
         self._flushed = 0.0
         self._rendering = 0.0
@@ -479,7 +490,7 @@ class LiveChat(LiveView):
 
     @property
     def drafts(self) -> tuple[Draft, ...]:
-        """The streaming responses, as the listeners have received them."""
+        """The calls in flight, as the listeners have received them."""
         return self._shown
 
     def previewed(self, preview: Preview) -> None:
@@ -489,7 +500,6 @@ class LiveChat(LiveView):
             self._flushing = asyncio.get_running_loop().call_later(wait, self._flush)
 
     def recorded(self, record: Record) -> None:
-        self._drafts.recorded(record)
         if references(record):
             self._large.append(record)
 
@@ -506,7 +516,8 @@ class LiveChat(LiveView):
         self.publish(self._drafted(shown + kept))
 
     def _rendered(self) -> tuple[Draft, ...]:
-        return tuple(replace(draft, text=render_draft(draft)) for draft in self._drafts.shown())
+        self.in_flight = () if self._no_holder else self._drafts.shown()
+        return tuple(map(render_draft, self.in_flight))
 
     def _drafted(self, shown: tuple[Draft, ...]) -> list[ViewMessage]:
         changed = chat_display.drafted(self._shown, shown)
@@ -520,6 +531,7 @@ class LiveChat(LiveView):
 
     def rebuild(self, timeline: Timeline) -> list[ViewMessage]:
         changed = self._update(self._prepared)
+        self._no_holder = timeline.facts.no_holder
         if self.chat.frame.tone == "busy" and time.monotonic() > self._alive + _ALIVE_SECONDS:
             self._alive = time.monotonic()
             changed.append({"type": "alive"})

@@ -155,6 +155,8 @@ class _Stream:
         return [*batch, *self._translator.events(await filled_to_show(self._connection, record))]
 
     def _on_preview(self, preview: Preview) -> None:
+        if preview.kind != "text" or preview.run != self._run:
+            return  # tokens are the run's own answer
         self._previews.append(preview)
         while sum(len(queued.text) for queued in self._previews) > _BUFFERED_CHARACTERS:
             self._previews.popleft()

@@ -12,6 +12,7 @@ from pydantic_core import to_json
 
 from agentbook.base import codec
 from agentbook.base.errors import ValueNotJournalable
+from agentbook.durable.calls.call_previews import PreviewPort
 from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.journal.records import Changes
 from agentbook.durable.journal.redaction import Redactor
@@ -28,6 +29,11 @@ _OVERWRITTEN = re.compile(r"^[^\n]*\r(?=[^\r\n])", re.MULTILINE)
 _COLOURS = re.compile(r"\x1b\[[0-9;]*m")
 
 
+def without_overwritten(text: str) -> str:
+    """Remove what a carriage return has overwritten, as when a progress bar redraws its line."""
+    return _OVERWRITTEN.sub("", text)
+
+
 class CallOutput(Scope):
     """Collects the output of one execution of a call, inside a ``with`` block.
 
@@ -39,9 +45,11 @@ class CallOutput(Scope):
 
     __slots__ = (
         "_bytes",
+        "_call",
         "_displayed",
         "_omitted",
         "_open",
+        "_previews",
         "_redactor",
         "_text",
         "_values",
@@ -50,7 +58,11 @@ class CallOutput(Scope):
         "on_end",
     )
 
-    def __init__(self, redactor: Redactor, *, in_cell: bool = False) -> None:
+    def __init__(
+        self, redactor: Redactor, previews: PreviewPort | None = None, call: int | str = "", *, in_cell: bool = False
+    ) -> None:
+        self._previews = previews
+        self._call = call
         self.in_cell = in_cell
         self.changed: Changes | None = None
         self.on_end: list[Callable[[], None]] = []
@@ -73,6 +85,9 @@ class CallOutput(Scope):
                 log.exception("Could not collect the output of a call")
         self._open = False
         self._displayed.clear()
+        if self._previews is not None:
+            self._previews.end(self._call)
+        self._previews = None
         self.leave()
 
     @staticmethod
@@ -91,9 +106,20 @@ class CallOutput(Scope):
         return not (self._text or self._values or self._omitted)
 
     def write(self, text: str) -> None:
+        self.preview(text)
+        self.keep(text)
+
+    def preview(self, text: str) -> None:
+        """Show printed text to those who watch the run, without storing it."""
+        previews = self._previews  # any thread may print
+        if previews is not None and text:
+            previews.show(self._call, "printed", _COLOURS.sub("", text))
+
+    def keep(self, text: str) -> None:
+        """Store printed text, without a preview."""
         self._text += text
-        if "\r" in text:  # a progress bar redraws its line
-            self._text = _OVERWRITTEN.sub("", self._text)
+        if "\r" in text:
+            self._text = without_overwritten(self._text)
         if len(self._text) > 2 * MAX_CHARACTERS:
             self._truncate()
 

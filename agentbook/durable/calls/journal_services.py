@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from agentbook.durable.calls import gate
 from agentbook.durable.calls.call_code import TurnCode
+from agentbook.durable.calls.call_previews import PreviewPort
 from agentbook.durable.calls.model_concurrency import ModelSlots
 from agentbook.durable.calls.step_roles import TallyPort
 from agentbook.durable.calls.tool_call_types import Answers, CodeHost, ToolContextPort, no_answers
@@ -52,6 +53,7 @@ class JournalServices:
         holds: the interceptors that hold calls for an approval: the `fork`, and that of ``step=True``.
         earlier_calls: returns the calls in this run's tree that a new call could repeat.
         record_late: records a late result in the background.
+        previews: shows viewers what the calls in flight do.
     """
 
     host: CodeHost | None = None
@@ -66,6 +68,7 @@ class JournalServices:
     holds: tuple[gate.Interceptor, ...] = ()
     earlier_calls: Callable[[], Awaitable[list[EarlierCall]]] | None = None
     record_late: Callable[[LateResult], None] | None = None
+    previews: PreviewPort | None = None
 
 
 WITHOUT_WORKER = JournalServices()

@@ -1,84 +1,256 @@
-"""Drafts: what a chat shows before it is recorded.
+"""Drafts: what a chat shows of a call before it is recorded.
 
-`Drafts` collects streamed text until its record arrives. Each chunk carries its offset, so late, lost and duplicate
-chunks are harmless.
+`Drafts` collects previews until the call's record arrives. Each chunk carries its offset, so late, lost and repeated
+chunks are harmless. `render_draft` makes a call look like the entries that will replace it.
 """
 
 from __future__ import annotations
 
+import json
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from html import escape
 
-from agentbook.durable.journal.records import Record
+from agentbook.base.ids import call_position, is_own_reply
+from agentbook.durable.calls.call_output import without_overwritten
+from agentbook.durable.calls.call_previews import PreviewKind
+from agentbook.history.model_activity import Activity
 from agentbook.history.previews import Listener, Preview
-from agentbook.views import markdown
+from agentbook.history.reply_formats import ProviderCall, Reasoning
+from agentbook.history.run_history import History
+from agentbook.views import markdown, model_activity, words
 from agentbook.views.chat.types import Draft
-from agentbook.views.untrusted_text import prose
+from agentbook.views.untrusted_text import prose, visible
 
 LONGEST = 20_000
-"""The maximum number of characters that are kept of a streaming response. Older text is dropped."""
+"""The maximum number of characters that are kept of a stream. Older text is dropped."""
 
 GAP = "…"
 
+_IN_SIGHT = 2_000
+"""More characters than fit into the box of a call's reasoning or prints."""
+
+_MOST_EARLY = 200
+
+_ORDER = ("request", "reasoning", "provider_tool", "text", "printed")
+
+_ONGOING = {"searched": "searching", "opened": "opening", "ran": "running", "called": "calling", "used": "using"}
+
+
+@dataclass(frozen=True, slots=True)
+class InFlight:
+    """What a call has streamed so far. Control characters are escaped.
+
+    Attributes:
+        name: ``model`` or the name of a step; empty if the call has a row already.
+        below: the position of that row, or else of the row of the sub-agent that makes the call.
+        doing: what a model does, such as ``thinking``, or what it did before its text started.
+    """
+
+    id: str
+    position: str
+    name: str = ""
+    below: str = ""
+    since: str = ""
+    doing: str = ""
+    reasoning: str = ""
+    text: str = ""
+    printed: str = ""
+
 
 @dataclass(slots=True)
-class _PartialText:
+class _Text:
+    """The text of one stream, which has no gap between the offsets `whole_from` and `reached`."""
+
     of: Preview
-    text: str
-    reached: int
+    text: str = ""
+    whole_from: int = 0
+    reached: int = 0
 
-
-@dataclass(slots=True)
-class Drafts:
-    """Collects a run's model responses while they stream. Records and text chunks may arrive in any order."""
-
-    _listener: Listener = field(default_factory=Listener)
-    _texts: dict[str, _PartialText] = field(default_factory=dict[str, _PartialText])
-    _early: list[Preview] = field(default_factory=list[Preview])
-
-    def recorded(self, record: Record) -> bool:
-        """Track a journal record. Return whether the streaming responses changed."""
-        self._listener.recorded(record)
-        kept = {id_: draft for id_, draft in self._texts.items() if self._listener.accepts(draft.of)}
-        has_changed = len(kept) < len(self._texts)
-        self._texts = kept
-        early = self._early
-        self._early = []
-        for preview in early:
-            if self.receive(preview):
-                has_changed = True
-        return has_changed
-
-    def receive(self, preview: Preview) -> bool:
-        """Add a chunk of streamed text. Return whether the streaming responses changed."""
-        if self._listener.outruns(preview):
-            self._early = [*self._early[-200:], preview]  # its claim has not arrived yet
+    def add(self, chunk: Preview) -> bool:
+        """Return whether the chunk has changed the text."""
+        end = chunk.at + len(chunk.text)
+        if chunk.at < self.whole_from and end >= self.reached:  # a repetition has brought what was missed
+            self.text = ""
+            self.whole_from = self.reached = 0
+        if end <= self.reached:
             return False
-        if not self._listener.accepts(preview):
-            return False
-        id_ = preview.step
-        if preview.name:
-            id_ += f"/{preview.name}"
-        draft = self._texts.get(id_)
-        if draft is None or (draft.of.holder, draft.of.request) != (preview.holder, preview.request):
-            draft = self._texts[id_] = _PartialText(preview, "", 0)
-        if preview.at < draft.reached:
-            return False
-        gap = GAP if preview.at > draft.reached else ""
-        draft.text = (draft.text + gap + preview.text)[-LONGEST:]
-        draft.reached = preview.at + len(preview.text)
+        if chunk.at > self.reached:
+            self.text += GAP
+            self.whole_from = self.reached = chunk.at
+        self.text += chunk.text[self.reached - chunk.at :]
+        if chunk.kind == "printed":
+            self.text = without_overwritten(self.text)
+        self.text = self.text[-LONGEST:]
+        self.reached = end
         return True
 
-    def shown(self) -> tuple[Draft, ...]:
-        return tuple(
-            Draft(step, held.of.call_position or "", prose(held.text, LONGEST))
-            for step, held in sorted(self._texts.items())
+
+@dataclass(slots=True)
+class _Call:
+    """The streams of one call, of which the last has grown last."""
+
+    streams: dict[PreviewKind, _Text] = field(default_factory=dict[PreviewKind, _Text])
+    step_position: str = ""
+
+    def add(self, chunk: Preview) -> bool:
+        """Return whether the chunk has changed the call."""
+        stream = self.streams.get(chunk.kind)
+        if stream is None or (stream.of.holder, stream.of.request) != (chunk.holder, chunk.request):
+            stream = self.streams[chunk.kind] = _Text(chunk)
+            stream.add(chunk)
+            # A viewer that has just arrived gets the repetitions in any order.
+            kinds = sorted(self.streams, key=lambda kind: (self.streams[kind].of.since, _ORDER.index(kind)))
+            self.streams = {kind: self.streams[kind] for kind in kinds}
+            return True
+        if chunk.at + len(chunk.text) > stream.reached:
+            self.streams[chunk.kind] = self.streams.pop(chunk.kind)
+        return stream.add(chunk)
+
+    def text_of(self, kind: PreviewKind) -> str:
+        return self.streams[kind].text if kind in self.streams else ""
+
+
+class Drafts:
+    """Collects the previews of a run and its sub-agents. Records and chunks may arrive in any order.
+
+    Args:
+        histories: the growing histories of those runs, by id.
+    """
+
+    def __init__(self, histories: Mapping[str, History]) -> None:
+        self._histories = histories
+        self._listeners: dict[str, Listener] = {}
+        self._read: dict[str, int] = {}
+        self._calls: dict[tuple[str, str, str | int], _Call] = {}
+        self._early: deque[Preview] = deque(maxlen=_MOST_EARLY)
+
+    def receive(self, preview: Preview) -> bool:
+        """Add a chunk. Return whether `shown` has changed."""
+        self._catch_up(preview.run)
+        listener = self._listeners[preview.run]
+        if listener.outruns(preview):
+            self._early.append(preview)
+            return False
+        if not listener.accepts(preview):
+            return False
+        return self._calls.setdefault((preview.run, preview.step, preview.source), _Call()).add(preview)
+
+    def _catch_up(self, run: str) -> None:
+        """Read a run's new records, drop the streams that they replace, and accept the chunks that overtook them."""
+        listener = self._listeners.setdefault(run, Listener())
+        history = self._histories.get(run)
+        events = history.events[self._read.get(run, 0) :] if history else []
+        if not events:
+            return
+        self._read[run] = self._read.get(run, 0) + len(events)
+        for event in events:
+            listener.recorded(event.record)
+        for key, call in list(self._calls.items()):
+            if key[0] == run:
+                call.streams = {kind: text for kind, text in call.streams.items() if listener.accepts(text.of)}
+            if not call.streams:
+                del self._calls[key]
+        early = [preview for preview in self._early if preview.run == run]
+        self._early = deque((preview for preview in self._early if preview.run != run), _MOST_EARLY)
+        for preview in early:
+            self.receive(preview)
+
+    def shown(self) -> tuple[InFlight, ...]:
+        for run in list(self._listeners):
+            self._catch_up(run)
+        return tuple(self._in_flight("/".join(map(str, key)), call) for key, call in self._calls.items())
+
+    def _in_flight(self, id_: str, call: _Call) -> InFlight:
+        of = next(iter(call.streams.values())).of
+        history = self._histories.get(of.run) or History()
+        is_model = "printed" not in call.streams and (call.streams.keys() != {"text"} or is_own_reply(of.name))
+        if of.name and not call.step_position:
+            call.step_position = history.position_of_step(of.name, is_model=is_model) if history.events else of.name
+        own_position = call.step_position or call_position(of.iteration + 1, of.position, of.attempt)
+        below = history.parent.position if history.parent else ""
+        position = f"{below}/{own_position}" if below else own_position
+        name = "model" if is_model else visible(own_position)
+        recorded = history.call_at(own_position)
+        if not is_model and recorded is not None and recorded.status == "open":
+            name = ""
+            below = position
+        return InFlight(
+            id=id_,
+            position=position,
+            name=name,
+            below=below,
+            since=min(stream.of.since for stream in call.streams.values()) if name else "",
+            doing=_doing(call) if is_model else "",
+            reasoning=prose(call.text_of("reasoning").strip(), LONGEST),
+            text=prose(call.text_of("text"), LONGEST),
+            printed=prose(call.text_of("printed").replace("\r\n", "\n").rstrip("\r"), LONGEST),
         )
 
 
-def render_draft(draft: Draft) -> str:
-    """Render a streaming response as its recorded entries will look."""
-    position = f'<span class="ab-position">{escape(draft.position)}</span>'
-    row = f'{position} <span class="ab-called">model</span> <span class="ab-how ab-running">streaming</span>'
-    text = f'<div class="ab-entry ab-agent ab-draft"><div class="ab-md">{markdown.render(draft.text)}</div></div>'
-    return f'<div><div class="ab-called-row">{row}</div>{text}</div>'
+def _doing(call: _Call) -> str:
+    kinds = [kind for kind in call.streams if kind != "request"]
+    if kinds[-1:] == ["reasoning"]:
+        return "thinking"
+    tool = _provider_tool(call.text_of("provider_tool"))
+    if kinds[-1:] == ["provider_tool"]:
+        verb, _, rest = tool.partition(" ")
+        return f"{_ONGOING.get(verb, verb)} {rest}".strip()
+    if "reasoning" not in kinds:
+        return tool
+    return words.joined(model_activity.thought(None if tool else _ms_until_text(call)), tool)
+
+
+def _provider_tool(lines: str) -> str:
+    """Say what the provider's newest tool has done. A line may have lost a chunk."""
+    for line in reversed(lines.split("\n")):
+        with suppress(ValueError, LookupError, TypeError):
+            fields = json.loads(line)
+            return model_activity.phrase(ProviderCall(str(fields["name"]), fields["input"]))
+    return ""
+
+
+def _ms_until_text(call: _Call) -> float | None:
+    try:
+        starts = {kind: datetime.fromisoformat(stream.of.since) for kind, stream in call.streams.items()}
+    except ValueError:
+        return None
+    return (starts["text"] - min(starts.values())).total_seconds() * 1000
+
+
+def render_draft(call: InFlight) -> Draft:
+    """Render a call in flight as its recorded entries will look. The card puts a caret into the last `ab-growing`."""
+    shown = _html_row(call) if call.name else ""
+    if call.printed:
+        printed = f'<pre class="ab-output">{escape(call.printed[-_IN_SIGHT:])}</pre>'
+        shown += f'<div class="ab-inline ab-newest">{printed}</div>'
+    if call.text:
+        text = f'<div class="ab-md ab-growing">{markdown.render(call.text)}</div>'
+        shown += f'<div class="ab-entry ab-agent ab-draft">{text}</div>'
+    is_nested = call.name and call.below
+    kind = ' class="ab-inside"' if is_nested else ""
+    return Draft(call.id, f"<div{kind}>{shown}</div>", call.since, call.below)
+
+
+def _html_row(call: InFlight) -> str:
+    is_model = call.name == "model"
+    called = f'<bdi class="ab-gist">{escape(call.name)}</bdi>'
+    if call.doing:
+        called += f' <bdi class="ab-gist ab-did">{escape(call.doing)}</bdi>'
+    row = (
+        f'<bdi class="ab-position">{escape(visible(call.position)) if is_model else ""}</bdi> '
+        f'<span class="ab-called">{called}</span> <span class="ab-how ab-running">⋯ running</span>'
+    )
+    if not call.reasoning:
+        return f'<div class="ab-called-row">{row}</div>'
+    if call.text:
+        lead = model_activity.render(Activity((Reasoning(call.reasoning),)))
+        return f'<details><summary class="ab-called-row">{row}</summary><div class="ab-lead">{lead}</div></details>'
+    thought = f'<div class="ab-thought ab-growing">{escape(call.reasoning[-_IN_SIGHT:])}</div>'
+    return (
+        f'<details class="ab-thinking" open><summary class="ab-called-row">{row}</summary>'
+        f'<div class="ab-lead ab-newest">{thought}</div></details>'
+    )

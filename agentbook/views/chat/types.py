@@ -180,8 +180,15 @@ class Box:
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """A model's response while it is streamed. A later draft with the same `id` replaces it."""
+    """What a card shows of a call that is not recorded yet. A later draft with the same `id` replaces it.
+
+    Attributes:
+        text: its HTML.
+        since: when the call started, if the draft has a row that counts the time.
+        below: the position of the row that it follows; empty for the end of the chat.
+    """
 
     id: str
-    position: str
     text: str
+    since: str = ""
+    below: str = ""

@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 from support.views_stories import Story
 
 from agentbook.history.previews import Preview
+from agentbook.history.run_history import History
 from agentbook.views.chat.display import drafted
-from agentbook.views.chat.drafts import LONGEST, Drafts
-from agentbook.views.chat.types import Draft
+from agentbook.views.chat.drafts import LONGEST, Drafts, render_draft
 
 
 def piece(text: str, at: int = 0, *, claim: int = 1, turn: int = 0, position: int = 0, step: str = "agent") -> Preview:
@@ -26,11 +26,8 @@ def piece(text: str, at: int = 0, *, claim: int = 1, turn: int = 0, position: in
     )
 
 
-def drafts_of(story: Story) -> Drafts:
-    drafts = Drafts()
-    for record in story.records:
-        drafts.recorded(record)
-    return drafts
+def drafts_of(story: Story, history: History | None = None) -> Drafts:
+    return Drafts({"order-42": history or History(story.records)})
 
 
 def claimed(worker: str = "kernel 1", claim: str = "aaaa", story: Story | None = None) -> Story:
@@ -47,7 +44,7 @@ def test_chunks_are_concatenated() -> None:
     drafts = drafts_of(claimed())
     assert drafts.receive(piece("I could "))
     assert drafts.receive(piece("not", 8))
-    assert drafts.shown() == (Draft("agent", "1.0", "I could not"),)
+    assert [(call.position, call.text) for call in drafts.shown()] == [("1.0", "I could not")]
 
 
 def test_duplicate_chunk_is_ignored() -> None:
@@ -70,20 +67,56 @@ def test_late_subscriber_sees_a_gap_at_the_start() -> None:
     assert texts(drafts) == ["…the bank"]
 
 
+def test_a_repetition_fills_a_gap_and_adds_no_text_twice() -> None:
+    drafts = drafts_of(claimed())
+    drafts.receive(piece("not", 8))
+    drafts.receive(piece("I could not"))
+    drafts.receive(piece("could not say", 2))
+    assert texts(drafts) == ["I could not say"]
+
+
+def test_the_prints_of_a_fenced_holder_are_dropped() -> None:
+    printed = piece("loading", position=1).model_copy(update={"kind": "printed"})
+    assert drafts_of(claimed()).receive(printed)
+    assert not drafts_of(claimed("kernel 2", "bbbb", claimed())).receive(printed)
+
+
+def test_reasoning_folds_when_the_text_starts() -> None:
+    drafts = drafts_of(claimed())
+    drafts.receive(piece("Hm.").model_copy(update={"kind": "reasoning", "since": "2026-03-01T09:30:00.000Z"}))
+    assert " open>" in render_draft(*drafts.shown()).text
+    drafts.receive(piece("No.").model_copy(update={"since": "2026-03-01T09:30:03.000Z"}))
+    assert [(call.doing, call.text) for call in drafts.shown()] == [("thought for 3 s", "No.")]
+    assert " open>" not in render_draft(*drafts.shown()).text
+
+
+def test_streamed_text_of_every_kind_is_no_markup() -> None:
+    hostile = "<img src=x>"
+    tool = f'{{"name": "web_search", "input": {{"query": "{hostile}"}}}}\n'
+    drafts = drafts_of(claimed())
+    for kind, text in [("reasoning", hostile), ("provider_tool", tool), ("text", hostile), ("printed", hostile)]:
+        drafts.receive(piece(text).model_copy(update={"kind": kind, "name": hostile * (kind == "printed")}))
+        html = render_draft(drafts.shown()[-1]).text
+        assert "&lt;img" in html
+        assert "<img" not in html
+
+
 def test_draft_is_dropped_when_its_response_is_recorded() -> None:
     story = claimed()
-    drafts = drafts_of(story)
+    history = History(story.records)
+    drafts = drafts_of(story, history)
     drafts.receive(piece("I could not"))
-    assert drafts.recorded(story.model(0))
+    history.add(story.model(0))
     assert texts(drafts) == []
     assert not drafts.receive(piece(" late", 11))
 
 
 def test_draft_and_late_chunks_of_a_fenced_holder_are_dropped() -> None:
     story = claimed()
-    drafts = drafts_of(story)
+    history = History(story.records)
+    drafts = drafts_of(story, history)
     drafts.receive(piece("the old one"))
-    assert drafts.recorded(story.claim("kernel 2", "bbbb"))
+    history.add(story.claim("kernel 2", "bbbb"))
     assert texts(drafts) == []
     assert not drafts.receive(piece(" speaks", 11))
     assert drafts.receive(piece("the new one", claim=2))
@@ -92,9 +125,10 @@ def test_draft_and_late_chunks_of_a_fenced_holder_are_dropped() -> None:
 
 def test_chunk_that_precedes_its_claim_is_buffered() -> None:
     story = claimed()
-    drafts = drafts_of(story)
+    history = History(story.records)
+    drafts = drafts_of(story, history)
     assert not drafts.receive(piece("early", claim=2))
-    assert drafts.recorded(story.claim("kernel 2", "bbbb"))
+    history.add(story.claim("kernel 2", "bbbb"))
     assert texts(drafts) == ["early"]
 
 
@@ -128,13 +162,12 @@ def front_end(messages: list[dict], shown: dict[str, str]) -> dict[str, str]:
 
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.text(st.sampled_from("x🙂é \n"), max_size=4)), max_size=12))
 def test_applying_the_updates_reproduces_the_drafts(said: list[tuple[str, str]]) -> None:
-    drafts, before, shown = Drafts(), (), {}
+    drafts, before, shown = drafts_of(claimed()), (), {}
     reached = {"a": 0, "b": 0}
-    drafts.recorded(claimed().records[0])
     for step, text in said:
         drafts.receive(piece(text, reached[step]).model_copy(update={"name": step}))
         reached[step] += len(text)
-        now = drafts.shown()
+        now = tuple(map(render_draft, drafts.shown()))
         shown = front_end(drafted(before, now), shown)
         before = now
         assert shown == {draft.id: draft.text for draft in now}

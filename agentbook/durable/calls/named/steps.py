@@ -39,6 +39,7 @@ from agentbook.base.usage import is_auxiliary
 from agentbook.durable.calls import effect_keys, gate, mismatches
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.call_path import DurableCall, FunctionResult, ms_since
+from agentbook.durable.calls.call_previews import RequestPreview
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.named.step_functions import (
@@ -609,9 +610,11 @@ class DurableStep(DurableCall[StepOutcome]):
             self.on_late = self._late_result_handler()
         if call.mutable:
             self._fields_before = fields_of_self(call)
+        previews = self._journal.services.previews
         if call.described is not None and call.role != "tool":
-            return await self._call_in_span()
-        with CallOutput(self.writer.redactor, in_cell=self._steps.services.mode.shows_output) as output:
+            with RequestPreview(previews if call.role == "model" else None, call.name):
+                return await self._call_in_span()
+        with CallOutput(self.writer.redactor, previews, call.name, in_cell=self._services.mode.shows_output) as output:
             self._output = output
             return await self._call_in_span()
 

@@ -16,6 +16,7 @@ from agentbook.base.failpoints import failpoint
 from agentbook.base.ids import call_key
 from agentbook.durable.calls import gate
 from agentbook.durable.calls.call_path import ms_since
+from agentbook.durable.calls.call_previews import RequestPreview
 from agentbook.durable.calls.journal_port import JournalPort
 from agentbook.durable.calls.tool_call_types import CallProgress
 from agentbook.durable.journal import replay_by_position
@@ -139,7 +140,8 @@ class ModelCalls:
     async def _send(self, new: _NewRequest, request: Callable[[], Awaitable[Response]]) -> Response:
         started = time.perf_counter()
         try:
-            return await request()
+            with RequestPreview(self._journal.services.previews, new.position):
+                return await request()
         except asyncio.CancelledError:
             self.note_cancelled(new.model, new.parts, ms_since(started), position=new.position)
             raise

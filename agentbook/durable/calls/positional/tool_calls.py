@@ -333,7 +333,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         binding = self._binding()
         self._journal.counts.report(CallProgress(self._position, "tool", self.name, "started"))
         self._started_at = time.perf_counter()
-        self._output = CallOutput(self.writer.redactor)
+        self._output = CallOutput(self.writer.redactor, self._journal.services.previews, self._position)
         try:
             with self._span(), ToolScope(self.writer, self.name, self.policy.replay), CallScope(), self._output:
                 stored = await self._stored_value(binding)

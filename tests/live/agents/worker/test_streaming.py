@@ -24,7 +24,9 @@ class Heard:
 
     async def _hear(self, message):
         with self._news:
-            self.pieces.append(Preview.decode(message.data))
+            piece = Preview.decode(message.data)
+            if piece.kind == "text":
+                self.pieces.append(piece)
             self._news.notify_all()
 
     @property
