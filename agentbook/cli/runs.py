@@ -28,6 +28,7 @@ from agentbook.base.errors import (
 )
 from agentbook.base.notices import one_message, printable
 from agentbook.base.times import parse_duration
+from agentbook.base.value_lines import lines_of
 from agentbook.book import Book, Input, Run, RunInfo
 from agentbook.book.commands import operations
 from agentbook.book.commands.effects import unsettled_keys
@@ -450,6 +451,9 @@ def pending(book: Book, json: AsJson = False) -> None:
         age = short_duration(book.core.connection.clock.now() - datetime.fromisoformat(item.since))
         say(f"{item.kind}  run {item.run}  {item.label}  {age} ago", "bold")
         say(f"    {item.text}".replace("\n  ", "\n      "))
+        if item.kind == "halt" and item.arguments:
+            for line in lines_of(item.arguments, exact=True):
+                say(f"      {line}")
         if item.key:
             say(f"    to find its outcome, look up the key {item.key} at the service that it called")
         if item.until:

@@ -78,5 +78,5 @@ def test_code_is_shown_in_lines_and_one_click_allows_it_for_the_run(open_cells, 
     card.get_by_role("button", name="Allow for the rest of this run").press("Enter")
 
     expect(card).to_contain_text("It is 1790.")
-    expect(card.locator(".ab-question summary")).to_have_text("May python run?")
+    expect(card.locator(".ab-question summary:visible")).to_have_text("May python run?")
     shoot(card, "approval-code-answered")

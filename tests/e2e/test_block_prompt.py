@@ -24,7 +24,7 @@ def test_the_prompt_and_the_card_both_decide_and_the_next_cell_can_run(open_cell
     expect(box.filter(has_text="order=2")).to_be_visible()
 
     card = page.chat("with journaled")
-    choose(card.locator(".ab-ask", has_text="order=2").get_by_role("button", name="Approve", exact=True))
+    choose(card.locator(".ab-ask:has(dd > :text-is('2'))").get_by_role("button", name="Approve", exact=True))
     expect(card.locator(".ab-state")).to_contain_text("finished")
     expect(box).to_have_count(0)
     page.run_cell("print('paid'")

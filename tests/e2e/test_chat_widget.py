@@ -462,7 +462,7 @@ async with book.run("payments") as run:
 
 SECOND_PAYMENT = """
 async with book.run("payments") as second:
-    print(await second.step("pay", pay, "bob", 100, note="Dear Bob, " * 90), paid)
+    print(await second.step("pay", pay, "bob", 100, note="Dear Bob, " * 250 + "bye"), paid)
 """
 
 
@@ -472,9 +472,7 @@ def test_a_cell_that_ends_with_a_step_mismatch_offers_the_rulings_under_its_erro
     cell, card = page.cell("as second"), page.chat("as second")
     ask = card.get_by_role("group", name="pay was not started")
     ask.wait_for()
-    expect(ask).to_contain_text('returned "receipt 1"')
-    expect(ask).to_contain_text('customer="bob"')
-    expect(ask).to_contain_text("show all 909 characters")
+    expect(ask.locator("dd:not(:has(dd))")).to_contain_text(["receipt 1", "bob", "show all 2,503 characters"])
     shoot(cell, "08-chat-mismatch-light")
     assert page.violations(card) == []
     choose(ask.get_by_role("button", name="New call: execute pay"), clicks=2)

@@ -276,7 +276,7 @@ def test_an_approval_shows_its_recipient_and_a_second_click_does_not_approve_the
     page = visit(f"{served.page}#token={served.token}")
     cards = page.locator(".ab-ask")
     expect(cards).to_have_count(2)
-    shows(page, 'to="rival@example.org"')
+    shows(page, "rival@example.org")
     shoot(page, "page-long-approval")
     stays = "rival" if "board@" in cards.first.inner_text() else "board"
     # The second click comes in the frame in which the next card has moved up, however slow the machine is.
@@ -294,7 +294,7 @@ def test_an_approval_shows_its_recipient_and_a_second_click_does_not_approve_the
     page.wait_for_function("() => window.sent !== undefined")
     assert page.evaluate("window.sent") is False
     assert [each.run for each in book.pending()] == [stays]
-    cards.locator("summary").click()
+    cards.locator(".ab-long summary").click()
     assert cards.inner_text().count("not public yet") == 40
     shoot(page, "page-long-approval-unfolded")
     choose(button(page, "Approve"))

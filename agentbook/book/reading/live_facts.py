@@ -18,7 +18,6 @@ from agentbook.agents.worker.forks import FOR_REAL
 from agentbook.agents.worker.interceptors import load_calls
 from agentbook.agents.worker.originals import Original
 from agentbook.agents.worker.tries import EARLIER_TRY
-from agentbook.base import codec
 from agentbook.base.codec import schemas
 from agentbook.base.halt_messages import how_to_resume
 from agentbook.base.notices import printable, what_happened
@@ -210,13 +209,6 @@ def _halt_detail(halt: Waiting) -> str:
     )
 
 
-def _halted_arguments(halt: Waiting) -> dict[str, JsonValue]:
-    arguments = codec.plain(codec.encode(halt.input, "input"))
-    if isinstance(arguments, dict):
-        return {name: value for name, value in arguments.items() if value or name not in ("args", "kwargs")}
-    return {} if arguments is None else {"input": arguments}
-
-
 async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> Ask:
     assert waiting.kind != "key", "only `Book.pending` lists waits for effect keys, which need no decision"
     if waiting.mismatch:
@@ -228,7 +220,7 @@ async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> As
         case "halt":
             title = f"{name} {what_happened(waiting.cause)}."
             halt = ask(title, _halt_detail(waiting), since=waiting.since, position=waiting.position)
-            return views.asks.about_call(halt, _halted_arguments(waiting))
+            return views.asks.about_call(halt, waiting.arguments)
         case "approval":
             return await _approval_ask(connection, run, waiting)
         case "question":

@@ -9,7 +9,7 @@ import shlex
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Any, Literal
 
 from pydantic import JsonValue
 
@@ -110,6 +110,14 @@ class Waiting:
         return f"{self.position} {self.name}"
 
     @property
+    def arguments(self) -> dict[str, JsonValue]:
+        """The `input` as plain JSON, by name."""
+        plain = codec.plain(codec.encode(self.input, "input"))
+        if isinstance(plain, dict):
+            return plain
+        return {} if plain is None else {"input": plain}
+
+    @property
     def text(self) -> str:
         """The `prompt` or the `cause`, for a reader: a long call has a line for each field."""
         if self.kind == "approval":
@@ -118,6 +126,9 @@ class Waiting:
 
     def __str__(self) -> str:
         return one_message(f"run {self.run}, {self.kind} {self.label}: {self.text}")
+
+    def _repr_pretty_(self, printer: Any, _cycle: bool) -> None:
+        printer.text(one_message(f"{self}\n  {self.code}"))
 
 
 async def list_pending(connection: Connection) -> list[Waiting]:

@@ -4,6 +4,7 @@ import html
 import re
 
 import pytest
+from IPython.lib.pretty import pretty
 from support.deadlines import DEADLINE
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
@@ -134,6 +135,7 @@ def test_an_approval_has_its_position_and_says_whether_the_call_is_unsafe(book, 
     model = ScriptedModel([ToolCall("send", {"body": "Hi,\nbye"})])
     run = book.start(Agent("office", model=model, tools=[tool(replay=replay, approve=True)(send)]), "Send it.")
     assert str(run.pending(DEADLINE)[0]).endswith("May send run?\n  body:\n    │ Hi,\n    │ bye")
+    assert "│ Hi,\n    │ bye" in pretty(run.pending(DEADLINE))
     words = re.findall(">([^<]*[^< ])<", run.chat.asks[0].html)
     assert words == ["1.1", "May send run?", *["unsafe"] * (replay == "unsafe"), "body", "Hi,\nbye"]
 
