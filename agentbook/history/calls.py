@@ -283,7 +283,8 @@ class Call:
     @property
     def origin(self) -> Origin:
         """How the latest process got the outcome: ``ran``, ``from the journal``, ``ran again`` and so on."""
-        if self.events[-1].resolution:
+        last = self.events[-1]
+        if last.resolution and last.kind != "interrupted":  # that resolution only says that nobody knows
             return "resolved"
         origins = self.origins
         if not origins:
