@@ -87,6 +87,16 @@ class LeapingLoop(UserLoop):
         return self.now
 
 
+class _OneTry:
+    """The attempts of a request to a server that never fails."""
+
+    def __init__(self, deadline):
+        self.deadline, self.error = deadline, None
+
+    async def __aiter__(self):
+        yield self.deadline
+
+
 class World:
     """What survives a crash: the server's messages, the bank and the time. It acts as a connection and a clock."""
 
@@ -137,8 +147,8 @@ class World:
 
     publish_decided = publish
 
-    async def tries(self, deadline):
-        yield deadline
+    def tries(self, deadline):
+        return _OneTry(deadline)
 
     async def last(self, _, subject, **__):
         return next(reversed(self._matching(subject)), None)

@@ -1,0 +1,325 @@
+"""Seeded sagas with sub-agents, whose processes are killed or stalled, and a ledger that knows nothing of the journal.
+
+They run in the simulated world of `program_hosts`. A fault freezes a process before one of its records or effects, and
+the next process takes over. A killed process stays frozen. A stalled one wakes later, and finds itself fenced.
+"""
+
+import asyncio
+import random
+from dataclasses import dataclass, field, replace
+from itertools import count
+from typing import NamedTuple
+
+from agentbook import Agent, ModelReply, SagaAborted, ToolCall, sub_agent, tool, workflow
+from agentbook.agents.worker.event_loops import Loops
+from agentbook.book.reading.export import LoadedRun, read_tree
+from agentbook.book.runtime.definitions import first_snapshot
+from agentbook.durable.journal.records import ErrorInfo
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.resolutions import StatedOutcome
+from agentbook.durable.runs import idempotent_start
+from agentbook.durable.runs.liveness import FencedNotice
+from agentbook.durable.runs.timers import now_of
+from agentbook.views.run_facts import RefusedWrite
+from support.perturbed_programs import current
+from support.program_hosts import RUN, Process, World
+
+
+class Declined(Exception):
+    """The effect has failed."""
+
+
+@dataclass
+class Node:
+    """An ``effect``, ``agent``, ``saga``, ``row``, ``parallel`` or ``sleep``. An agent has one part for each reply."""
+
+    kind: str
+    name: str
+    parts: list = field(default_factory=list)
+    is_safe: bool = False
+    fails: bool = False
+    takes: int = 0
+
+    def __str__(self):
+        if self.kind == "effect":
+            return self.name + " safe" * self.is_safe + " fails" * self.fails
+        return f"{self.kind} {self.name}({', '.join(map(str, self.parts))})"
+
+    def effects(self):
+        if self.kind == "effect":
+            return [self]
+        return [effect for part in self.parts for effect in part.effects()]
+
+    def may_overlap(self, one, other):
+        """Return whether two entries of the ledger are in different lanes of a parallel part."""
+        names = {one.removeprefix("undo "), other.removeprefix("undo ")}
+        for part in self.parts:
+            if names <= {effect.name for effect in part.effects()}:
+                return part.may_overlap(one, other)
+        if self.kind != "parallel":
+            return False
+        # A sub-agent that fails rolls itself back within its lane. All other compensations follow the lanes.
+        agents = (part for part in self.parts if part.kind == "agent")
+        rolls_back = any(effect.fails for agent in agents for effect in agent.effects())
+        return rolls_back or "undo" not in one + other
+
+
+def saga_tree(seed):
+    """Return a workflow with sagas, or an agent that is started as one."""
+    rng = random.Random(seed)
+    numbers = count(1)
+
+    def node(kind, parts=(), **fields):
+        return Node(kind, f"{kind[0]}{next(numbers)}", list(parts), **fields)
+
+    def call(depth):
+        if depth and rng.random() < 0.4:
+            return agent(depth - 1)
+        return node("effect", is_safe=rng.random() < 0.3, takes=rng.randrange(4))
+
+    def stage(depth):
+        return node("parallel", [call(depth), call(depth)]) if rng.random() < 0.25 else call(depth)
+
+    def agent(depth):
+        return node("agent", [stage(depth) for _ in range(rng.randint(1, 2))])
+
+    def saga(kind):
+        made = node(kind, [stage(2) for _ in range(rng.randint(2, 3))])
+        if kind == "saga" and rng.random() < 0.2:
+            made.parts.insert(1, node("sleep"))
+        if rng.random() < 0.75:
+            failing = rng.choice(made.effects()[-2:])
+            failing.fails = True
+            failing.is_safe = False
+        return made
+
+    if rng.random() < 0.35:
+        return saga("agent")
+    parts = [saga("saga"), *(rng.choice((stage(1), saga("saga"))) for _ in range(rng.randrange(2)))]
+    rng.shuffle(parts)
+    return node("row", parts)
+
+
+class Done(NamedTuple):
+    """An entry of the ledger. `what` is the name of an effect, or ``undo NAME``."""
+
+    what: str
+    process: int
+    is_late: bool
+
+
+async def _do(effect):
+    process = current.get()
+    await asyncio.sleep(effect.takes / 2)
+    await process.note(effect.name)
+    await asyncio.sleep(effect.takes / 2)
+    if effect.fails:
+        raise Declined(effect.name)
+    return effect.name
+
+
+async def _undo(result):
+    await current.get().note(f"undo {result}")
+    await asyncio.sleep(1)
+
+
+def _tool(node):
+    if node.kind == "agent":
+        return sub_agent(node.name, "Delegate.", _agent(node))
+    options = {"replay": "safe"} if node.is_safe else {"replay": "unsafe", "compensate": _undo}
+
+    @tool(name=node.name, **options)
+    async def act() -> str:
+        """Have an effect."""
+        return await _do(node)
+
+    return act
+
+
+def _agent(node):
+    replies = [part.parts if part.kind == "parallel" else [part] for part in node.parts]
+
+    async def model(request):
+        await asyncio.sleep(1)
+        usage = {"input_tokens": 10 * len(request.messages), "output_tokens": 3}
+        if request.replies == len(replies):
+            return ModelReply(text="Done.", usage=usage)
+        calls = [ToolCall(each.name, {"input": "Go."} if each.parts else {}) for each in replies[request.replies]]
+        return ModelReply(tool_calls=calls, usage=usage)
+
+    return Agent(node.name, model=model, tools=[_tool(each) for reply in replies for each in reply])
+
+
+async def _perform(node, run, saga=None):
+    async def act():
+        return await _do(node)
+
+    match node.kind:
+        case "effect" if saga and not node.is_safe:
+            await saga.do(node.name, act, undo=_undo)
+        case "effect":
+            await run.step(node.name, act, replay="safe" if node.is_safe else "unsafe")
+        case "agent":
+            await run.agent(node.name, _agent(node), "Go.")
+        case "sleep":
+            await run.sleep(node.name, 5)
+        case "parallel":
+            lanes = (_perform(part, run, saga) for part in node.parts)
+            for end in await asyncio.gather(*lanes, return_exceptions=True):
+                if isinstance(end, BaseException):
+                    raise end
+        case "row":
+            for part in node.parts:
+                await _perform(part, run, saga)
+        case "saga":
+            try:
+                async with run.saga(node.name) as opened:
+                    await _perform(replace(node, kind="row"), run, opened)
+            except SagaAborted:
+                pass
+
+
+class Fault(NamedTuple):
+    """Freezes a process at its `nth` record or effect. A stalled one `wakes` so many seconds after the takeover."""
+
+    nth: int
+    wakes: float | None = None
+
+
+class FreezingWorld(World):
+    """A world that frozen processes cannot reach.
+
+    Attributes:
+        ledger: the effects and compensations, in the order in which they happened.
+        refused: the notices of fenced holders.
+        seen: the run after each fault, at each halt and at its end, each with the ledger until then.
+    """
+
+    def __init__(self):
+        super().__init__()
+        self.ledger, self.refused, self.seen = [], [], []
+
+    async def publish(self, subject, data, **options):
+        await current.get().pass_gate(counts=subject.startswith("journal."))
+        return await super().publish(subject, data, **options)
+
+    publish_decided = publish
+
+    async def send(self, subject="", data=b"", **_):
+        if subject == self.names.refused(RUN):
+            notice = FencedNotice.model_validate_json(data)
+            self.refused.append(RefusedWrite(notice.claim, notice.what))
+
+    async def request(self, *_):
+        """Answer a liveness probe like a server without a holder."""
+
+    async def look(self):
+        self.seen.append((await watched(self, self.refused), list(self.ledger)))
+
+
+class _Watched(LoadedRun):
+    """A run as a book shows it that has heard the notices of its fenced holders."""
+
+    refused = ()
+
+    def _facts(self, records):
+        return replace(super()._facts(records), refused=self.refused)
+
+
+async def watched(world, refused=()):
+    """Return the run of a simulated world."""
+    root, *others = await read_tree(world, RUN)
+    below = {}
+    below |= {whole.snapshot.run: LoadedRun(whole, below) for whole in others}
+    run = _Watched(root, below)
+    run.refused = tuple(refused)
+    return run
+
+
+class InSagaTree(Process):
+    """A process that runs a saga tree until the first of its `faults`, and then starts its successor.
+
+    Attributes:
+        gates: the number of records and effects that it has reached.
+    """
+
+    def __init__(self, world, program, faults, number=1):
+        super().__init__(world, program, None)
+        self.faults, self.number, self.gates = faults, number, 0
+        self._is_at_work = False
+        self._frozen, self._woken = asyncio.Event(), asyncio.Event()
+
+    def may_crash(self):
+        """Keep no copies of the world: this host has its own faults."""
+
+    def declare(self):
+        if self.program.kind == "agent":
+            return _agent(self.program)
+
+        @workflow("program")
+        async def flow(run, _):
+            await _perform(self.program, run)
+
+        return flow
+
+    async def pass_gate(self, *, counts=True):
+        if counts and self._is_at_work:
+            self.gates += 1
+            if self.faults and self.gates == self.faults[0].nth:
+                self._frozen.set()
+        if self._frozen.is_set():
+            await self._woken.wait()
+
+    async def note(self, what):
+        await self.pass_gate()
+        self.world.ledger.append(Done(what, self.number, self._woken.is_set()))
+
+    def truth(self, halt):
+        if halt.name not in {done.what for done in self.world.ledger}:
+            return StatedOutcome("did_not_happen", "user", None)
+        if next(effect.fails for effect in self.program.effects() if effect.name == halt.name):
+            return StatedOutcome("failed", "user", None, ErrorInfo(type="Declined", message=halt.name))
+        return StatedOutcome("happened", "user", halt.name)
+
+    async def run(self):
+        world = self.world
+        if self.number == 1:
+            is_saga = self.program.kind == "agent"
+            first = first_snapshot(self.declare(), RUN, "Go.", book="", created=now_of(world), saga=is_saga)
+            await idempotent_start.start(world, first)
+        serving = asyncio.create_task(super().run())
+        await asyncio.wait([serving, asyncio.create_task(self._frozen.wait())], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.sleep(20)
+        await world.look()
+        if serving.done():
+            return serving.result()
+        succeeding = asyncio.create_task(self._successor())
+        if self.faults[0].wakes is not None:
+            await asyncio.sleep(self.faults[0].wakes)
+            self._woken.set()
+        return await succeeding
+
+    async def _successor(self):
+        successor = InSagaTree(self.world, self.program, self.faults[1:], self.number + 1)
+        successor.loops = Loops(self.world, self.world, self.loops.user_loop, f"book{successor.number}", Redactor())
+        current.set(successor)
+        return await successor.run()
+
+    async def _deliver(self, dispatch):
+        self._is_at_work = True
+        await super()._deliver(dispatch)
+        self._is_at_work = False
+        if self._frozen.is_set():
+            await asyncio.Event().wait()  # its successor does the rest
+
+    async def _attend(self, run):
+        await self.world.look()
+        return await super()._attend(run)
+
+
+def lived_through(program, faults=()):
+    """Run a saga tree. Return how it ended, its world, and the number of places for a fault in its first process."""
+    world = FreezingWorld()
+    process = InSagaTree(world, program, faults)
+    end, _ = process.execute()
+    return end, world, process.gates

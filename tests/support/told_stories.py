@@ -1,0 +1,201 @@
+"""Reads back what the chat, the timeline and the graph of a run have rendered, and compares it with `run.calls()`."""
+
+import re
+from collections import defaultdict
+from itertools import pairwise
+from typing import NamedTuple
+
+from agentbook.views.words import ORIGINS, duration
+
+_WORK = ("model", "tool", "step")
+_SIGNS = "".join({word.sign for word in ORIGINS.values()})
+_ORIGIN = re.compile(f"[{re.escape(_SIGNS)}] ({'|'.join(sorted(ORIGINS, key=len, reverse=True))})")
+
+
+class Told(NamedTuple):
+    """A ``call`` or an ``undo`` by the call's position, a ``rollback``, or a ``takeover`` by the new process."""
+
+    kind: str
+    what: str = ""
+    origin: str = ""
+
+    def __str__(self):
+        return " ".join(self).strip()
+
+
+def _call(call, text):
+    """Return a call with the origin that a view's text names. Views word the progress of an open call differently."""
+    if call.status == "open" and call.origin in ("started", "ran again", "continued"):
+        return Told("call", call.position)
+    found = _ORIGIN.search(text.replace("duplicate of a call", "already done"))  # the chat's words for one that failed
+    return Told("call", call.position, found[1] if found else "ran")
+
+
+def _undo(named, calls):
+    """Return the compensation of a call that is named by its position, and perhaps by its name after that."""
+    positions = (call.position for call in calls if named in (call.position, f"{call.position} {call.name}"))
+    return Told("undo", next(positions, named))
+
+
+def in_timeline(timeline, calls):
+    work = {call.position: call for call in calls if call.kind in _WORK}
+    told = []
+    for row in timeline.to_json()["rows"]:
+        cells = row["processes"]
+        if row["position"] in work:
+            # A cell says what its process met. The note says that the user has resolved the call since.
+            call = work[row["position"]]
+            note = "".join(row["notes"][-1:])
+            has_run_since = note == "user said it did not happen" and call.status != "open"
+            is_resolved = note.startswith("user said") and not has_run_since
+            told.append(_call(call, "✓ resolved" if is_resolved else [*cells.values()][-1]))
+        elif row["call"].startswith("compensate ") and cells:
+            told.append(_undo(row["call"].removeprefix("compensate "), calls))
+        elif row["call"].startswith("rollback "):
+            told.append(Told("rollback"))
+        elif "took over" in cells.values() and not row["notes"]:
+            told.append(Told("takeover", [*cells][-1]))
+    return told
+
+
+def in_chat(chat, calls):
+    work = {call.position: call for call in calls if call.kind in _WORK}
+    told = []
+    for entry in chat.rows:
+        takeover = re.match(r"Process \d+ was lost. Process (\d+) took over", entry.text)
+        undo = re.match(r"compensation of (.*?)( failed: .*| \(.*| · .*)?$", entry.text)
+        if entry.kind in ("call", "model") and entry.position in work:
+            told.append(_call(work[entry.position], entry.note))
+        elif takeover:
+            told.append(Told("takeover", takeover[1]))
+        elif undo:
+            told.append(_undo(undo[1], calls))
+        elif entry.text.startswith("rollback "):
+            told.append(Told("rollback"))
+    return told
+
+
+class Drawing:
+    """A graph, read from its DOT source.
+
+    Attributes:
+        nodes: what each node tells, by id; None for one that tells nothing to compare, such as a question.
+        fences: the node at which each takeover is drawn, and the takeover.
+        is_merged: whether a node stands for several calls, because the graph would be too wide.
+    """
+
+    def __init__(self, dot, calls):
+        self._calls = [call for call in calls if call.kind in _WORK]
+        labels = dict(re.findall(r'^\s*(n\d+) \[label="(.*?)"', dot, re.MULTILINE))
+        self.nodes = {node: self._told(label.split("\\n")) for node, label in labels.items()}
+        self.is_merged = any(re.search(r"×\d|^\d+ calls", label) for label in labels.values())
+        self.fences = []
+        self._next = defaultdict(list)
+        for source, target, rest in re.findall(r"(n\d+) -> (n\d+)(.*)", dot):
+            self._next[source].append(target)
+            numbers = re.findall(r"fence:process(\d+)", rest.replace("\\n", "").replace(" ", ""))
+            self.fences += [(target, Told("takeover", number)) for number in numbers]
+
+    def _told(self, lines):
+        if lines[0] == "rollback":
+            return Told("rollback")
+        # A long title is wrapped, so compare without spaces.
+        starts = {"".join(lines[: end + 1]).replace(" ", "") for end in range(len(lines))}
+        for call in sorted(self._calls, key=lambda call: -len(call.position)):
+            name = {"model": "model", "tool": call.name, "step": ""}[call.kind]
+            title = f"{call.position}{name}".replace(" ", "")
+            if title in starts:
+                return _call(call, " ".join(lines))
+            if f"compensate{title}" in starts and "skipped" not in lines:
+                return Told("undo", call.position)
+        return None
+
+    def after(self, node):
+        """Return the nodes that the arrows from a node lead to."""
+        reached = list(self._next[node])
+        for later in reached:
+            reached += [target for target in self._next[later] if target not in reached]
+        return reached
+
+
+def _difference(name, told, expected):
+    if told == expected:
+        return
+    same = next((at for at, pair in enumerate(zip(told, expected, strict=False)) if pair[0] != pair[1]), None)
+    at = min(len(told), len(expected)) if same is None else same
+    yield f"{name} tells {[*map(str, told[at : at + 3])]}, and the timeline {[*map(str, expected[at : at + 3])]}"
+
+
+def _graph_disagreements(drawing, story):
+    rows = [told for told in story if told.kind != "takeover"]
+    drawn = {node: told for node, told in drawing.nodes.items() if told}
+    if drawing.is_merged:
+        drawn = {node: told for node, told in drawn.items() if told in rows}
+    else:
+        yield from _difference("sorted, the graph", sorted(drawn.values()), sorted(rows))
+    places = {node: story.index(told) for node, told in drawn.items() if rows.count(told) == 1}
+    for node, place in places.items():
+        for later in drawing.after(node):
+            if places.get(later, place) < place:
+                yield f"the graph leads from {drawn[node]} to {drawn[later]}, which the timeline tells earlier"
+    takeovers = [told for told in story if told.kind == "takeover"]
+    if not drawing.is_merged:
+        yield from _difference("of takeovers, the graph", sorted(told for _, told in drawing.fences), takeovers)
+    for node, takeover in drawing.fences:
+        following = [told for told in story[story.index(takeover) :] if told.kind != "takeover"]
+        if node in drawn and [drawn[node]] != following[:1]:
+            yield f"the graph draws {takeover} before {drawn[node]}, and the timeline before {following[:1]}"
+
+
+def _total_disagreements(run, timeline, chat, calls):
+    footer = chat.frame.summary
+    if footer != str(timeline).splitlines()[1]:
+        yield f"the chat's totals are {footer!r}, and the timeline's {str(timeline).splitlines()[1]!r}"
+    shown = {noun: int(number.replace(",", "")) for number, noun in re.findall(r"([\d,]+) ([a-z]+?)s?\b", footer)}
+    costs = run.costs().total
+    expected = {
+        "tool": len({call.key for call in calls if call.kind == "tool"}),
+        "token": (costs.input or 0) + (costs.output or 0),
+        "record": sum(len(part.journal()) for part in (run, *run.below.values())),
+    }
+    if "step" in shown:
+        expected["step"] = len({call.key for call in calls if call.kind == "step" and call.status != "skipped"})
+    for noun, number in expected.items():
+        if shown.get(noun, 0) != number:
+            yield f"the totals are {footer!r}, but there are {number} {noun}s"
+    reported = sum(call.usage.get(name, 0) for call in calls for name in ("input_tokens", "output_tokens"))
+    if reported != expected["token"]:
+        yield f"the calls report {reported} tokens, and the costs {expected['token']}"
+    total_ms = 1000 * timeline.to_json()["totals"]["seconds"]
+    for call in calls:
+        if call.kind in _WORK and (call.ms or 0) > total_ms + 0.01:
+            yield f"{call.position} took {duration(call.ms)}, and the whole run {duration(total_ms)}"
+
+
+def _replay_disagreements(timeline, chat, calls):
+    """Compare the number in the chat's last line of a takeover with the column of that process."""
+    lines = re.findall(r"Process (\d+) took over(?: and replayed (\d+))?", "\n".join(row.text for row in chat.rows))
+    processes = [process for process, _ in lines]
+    # A new attempt that reuses a result makes a call of its own, which is no part of the takeover's replay.
+    rows = [row for row in timeline.to_json()["rows"] if "reused from attempt" not in "".join(row["notes"])]
+    inputs = {call.position for call in calls if call.kind == "input"}
+    for process, number in lines:
+        column = (row["processes"].get(process) for row in rows if row["position"] not in inputs)
+        replayed = sum(cell == "↺ from the journal" for cell in column)
+        if processes.count(process) == 1 and int(number or 0) != replayed:
+            yield f"the chat says that process {process} replayed {number or 0} calls, and the timeline {replayed}"
+
+
+def disagreements(run):
+    """Yield each way in which the views of a `LoadedRun` differ in order, origins, takeovers or totals."""
+    calls, timeline, chat = run.calls(), run.timeline, run.chat
+    story = in_timeline(timeline, calls)
+    listed = [_call(call, f"● {call.origin}") for call in calls if call.kind in _WORK]
+    yield from _difference("run.calls()", listed, [told for told in story if told.kind == "call"])
+    yield from _difference("the chat", in_chat(chat, calls), story)
+    yield from _graph_disagreements(Drawing(run.graph(folded=False).to_dot(), calls), story)
+    yield from _replay_disagreements(timeline, chat, calls)
+    yield from _total_disagreements(run, timeline, chat, calls)
+    for one, other in pairwise(told for told in story if told.kind == "takeover"):
+        if int(one.what) >= int(other.what):
+            yield f"{one} is told before {other}"

@@ -1,0 +1,114 @@
+"""Chat, timeline, graph and `run.calls()` tell one story of a generated program, and it is what really happened.
+
+To repeat one program: ``SEED=123 pytest tests/unit/views/test_one_story.py``. ``STORIES=2000`` runs more of them.
+"""
+
+import asyncio
+import os
+import random
+from collections import defaultdict
+from itertools import combinations
+
+import pytest
+from support.program_hosts import HOSTS, World
+from support.saga_trees import Fault, lived_through, saga_tree, watched
+from support.tiers import slow
+from support.told_stories import Drawing, Told, disagreements, in_timeline
+
+pytestmark = pytest.mark.filterwarnings("ignore::agentbook.base.notices.AgentbookWarning")
+
+STORIES = int(os.environ.get("STORIES") or 60)
+
+
+def seeds(number):
+    return [int(os.environ["SEED"])] if os.environ.get("SEED") else range(number)
+
+
+def faults_for(seed, places):
+    """Return a kill or a stall of the first process, and sometimes another one of its successor."""
+    rng = random.Random(f"{seed} faults")
+    first = rng.randint(2, places)
+    nths = [first, rng.randint(2, 12)] if rng.random() < 0.3 else [first]
+    return [Fault(nth, rng.choice((None, None, 0.5, 4))) for nth in nths]
+
+
+def departures(run, program, ledger):
+    """Yield each way in which the views depart from the ledger. The views must already agree with each other."""
+    calls = run.calls()
+    story = in_timeline(run.timeline, calls)
+    names = {call.position: call.name for call in calls}
+    prefixes = {"call": "", "undo": "undo "}
+    places = defaultdict(list)
+    for place, told in enumerate(story):
+        if told.kind in prefixes:
+            places[prefixes[told.kind] + names[told.what]].append(place)
+    # What a stalled process does after the takeover overlaps with everything.
+    in_time = [done for done in ledger if not done.is_late]
+    yield from _wrong_origins(calls, program, ledger)
+    shown = [what for what in dict.fromkeys(done.what for done in in_time) if what in places]
+    drawing = Drawing(run.graph(folded=False).to_dot(), calls)
+    nodes = {told: node for node, told in drawing.nodes.items()}
+    for first, second in combinations(shown, 2):
+        if program.may_overlap(first, second):
+            continue
+        earlier, later = story[places[first][0]], story[places[second][0]]
+        if places[first][0] > places[second][0]:
+            yield f"{first} happened before {second}, but is told after it"
+        elif not drawing.is_merged and nodes[later] not in drawing.after(nodes[earlier]):
+            yield f"{first} happened before {second}, but no arrows lead from one to the other"
+    for done in in_time:
+        takeover = Told("takeover", str(done.process))
+        is_recorded = done.what in places and (done.what.startswith("undo") or story[places[done.what][-1]].origin)
+        if takeover in story and is_recorded and story.index(takeover) > places[done.what][-1]:
+            yield f"process {done.process} did {done.what}, which is told before it took over"
+    labels = [row.label for row in run.timeline.rows()]
+    first_incident = next((label for label in labels if label.startswith(("halted", "fence"))), "")
+    if first_incident.startswith("halted"):
+        yield "only a takeover halts these programs, but a halt is told before it"
+    if run.info.ended:
+        yield from (f"{done.what} happened, but is not told" for done in in_time if done.what not in places)
+        happened = {done.what for done in ledger}
+        yield from (f"{what} is told, but did not happen" for what in places if "undo" in what and what not in happened)
+
+
+def _wrong_origins(calls, program, ledger):
+    effects = {effect.name for effect in program.effects()}
+    done_by = {(done.what, done.process) for done in ledger}
+    for call in calls:
+        if call.name not in effects or call.status == "open":
+            continue
+        for process, origin in call.origins.items():
+            was_executed = (call.name, process) in done_by
+            if origin in ("ran", "ran again") and not was_executed:
+                yield f"{call.position} {origin} in process {process}, which has not executed it"
+            if origin in ("from the journal", "resolved", "skipped") and was_executed:
+                yield f"{call.position} is {origin} in process {process}, which has executed it"
+
+
+@pytest.mark.rule("one-story")
+@pytest.mark.parametrize("third", [0, slow(1), slow(2)])
+def test_all_views_tell_what_happened_in_a_saga_with_sub_agents(third):
+    for seed in seeds(STORIES):
+        if seed % 3 != third:
+            continue
+        program = saga_tree(seed)
+        _, undisturbed, places = lived_through(program)
+        faults = faults_for(seed, places)
+        end, world, _ = lived_through(program, faults)
+        assert end in ("completed", "aborted"), f"SEED={seed}"
+        for run, ledger in (*undisturbed.seen, *world.seen):
+            wrong = list(disagreements(run)) or list(departures(run, program, ledger))
+            assert not wrong, f"SEED={seed}: {wrong[0]}\n{program}\n{faults}\n\n{run.timeline}\n\n{run.chat}"
+
+
+@pytest.mark.parametrize("host", [host if host == "workflow" else slow(host) for host in HOSTS])
+def test_all_views_agree_on_a_program_that_has_crashed(host):
+    for seed in seeds(STORIES // 10):
+        rng = random.Random(f"{host} {seed}")
+        program = HOSTS[host].generate(seed, (), HOSTS[host].features)
+        first = HOSTS[host](World(), program, rng)
+        first.execute()
+        _, left = HOSTS[host](rng.choice(first.crashes), program, rng).execute()
+        run = asyncio.run(watched(left))
+        wrong = list(disagreements(run))
+        assert not wrong, f"SEED={seed}: {wrong[0]}\n{program.source}\n\n{run.timeline}\n\n{run.chat}"
