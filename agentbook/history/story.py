@@ -127,7 +127,7 @@ def _handover_moment(history: History, handover: Handover, under: Call | None) -
 def _is_progress(moment: Moment) -> bool:
     """Return False for the bookkeeping with which a new holder takes up a sub-agent or closes a call."""
     event = moment.event
-    return bool(moment.call or event.resolution) or event.record.kind in ("answer", *_OF_ROLLBACK)
+    return bool(moment.call or event.resolution) or event.record.kind in ("answer", "pause", *_OF_ROLLBACK)
 
 
 def _until(waiting: deque[Moment], seq: int) -> list[Moment]:
