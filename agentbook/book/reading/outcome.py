@@ -12,7 +12,6 @@ from typing import NamedTuple, NoReturn
 
 from pydantic import JsonValue
 
-from agentbook.agents.worker.usage_tally import spent_below
 from agentbook.base import codec
 from agentbook.base.errors import (
     JournalError,
@@ -27,9 +26,12 @@ from agentbook.base.errors import (
     ToolError,
 )
 from agentbook.base.halt_messages import describe_unknown
+from agentbook.base.ids import AGENT_STEP
+from agentbook.base.usage import Spent
 from agentbook.durable.journal.check import CheckReport, combined
 from agentbook.durable.journal.effect_ledger import audit_keys
 from agentbook.durable.journal.error_locations import place_in_user_code
+from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.reader import FoldCache, audit, read_fold
 from agentbook.durable.journal.records import Record, Wait
 from agentbook.durable.runs import storage
@@ -197,7 +199,7 @@ async def figures_of(connection: Connection, runs: Sequence[str], *, values: boo
         with storage.unless_unreadable(name), suppress(RunEnded, RunNotFound, LookupError):
             run = (await storage.require(connection, name)).snapshot
             fold = await storage.fold_of(connection, run)
-            spent = fold.spent + await spent_below(connection, fold)
+            spent = await _spent_in_tree(connection, fold)
             tokens = int(spent.tokens) if spent.tokens_untold < spent.model_calls else None
             cost = spent.cost if spent.cost_untold < spent.model_calls else None
             if not values:
@@ -209,6 +211,13 @@ async def figures_of(connection: Connection, runs: Sequence[str], *, values: boo
                 read = newest_answer if resting(run) else output_of
                 found[name] = found[name]._replace(answer=await read(connection, run, codec.plain))
     return [found.get(name, RunFigures()) for name in runs]
+
+
+async def _spent_in_tree(connection: Connection, fold: Fold) -> Spent:
+    spent = fold.spent
+    for child in fold.children:
+        spent += await _spent_in_tree(connection, await read_fold(connection, child, AGENT_STEP, None, FoldCache()))
+    return spent
 
 
 def summary(waiting: Waiting, limit: int) -> str:

@@ -160,6 +160,18 @@ def test_each_word_that_a_table_shows_is_a_filter(book):
     assert found("your turn") == found("interrupted") == found("rolling back") == []
 
 
+def test_the_table_of_runs_and_the_result_count_the_sub_agents_of_a_workflow(book):
+    async def model(_):
+        return agentbook.ModelReply(text="Done.", usage={"input_tokens": 20, "output_tokens": 5})
+
+    @workflow()
+    async def delegate(run, _):
+        await run.agent("clerk", agentbook.Agent("clerk", model=model), "Go.")
+
+    assert book.start(delegate).result().usage == {"input_tokens": 20, "output_tokens": 5}
+    assert list(book.runs().to_frame()["tokens"].fillna(0)) == [25]
+
+
 def test_runs_are_filtered_by_agent_time_and_batch(new_book, clock):
     book = new_book(clock=clock)
     book.start(asks, run_id="old")
