@@ -116,6 +116,11 @@ NORMALS = Search("Seattle rainfall normals", {f"https://example.org/{n}": f"Clim
 THOUGHT = "November leads in this table, and the normals agree. A bar chart will show the gap to the other months."
 ANSWER = "## November is the wettest month\n\nIt has **160.6 mm** on average, which agrees with the published normals."
 LETTER = "Hi all,\n\nNovember is the wettest month, with 160.6 mm."
+# The editor of a long cell holds only the lines that are in sight, so the cell cannot be found by its text.
+RUN_FIRST_CELL = """() => {
+  jupyterapp.shell.currentWidget.content.activeCellIndex = 0;
+  return jupyterapp.commands.execute('notebook:run-cell');
+}"""
 TABS = {"Chat": ".ab-entries", "Timeline": ".ab-tab:not([hidden]) table", "Graph": ".ab-tab svg .node"}
 
 
@@ -159,13 +164,14 @@ def test_an_analyst_a_batch_and_a_saga_at_two_widths_in_both_themes(open_cells, 
                 found = [*notebook.violations(card), *broken_words(card), *out_of_reach(card)]
                 flaws.extend(f"{look}: {flaw}" for flaw in found)
 
-    saga = notebook.chat("run_id=")
-    for cell in ("import asyncio", "run_id="):
-        notebook.run_cell(cell)
+    saga = notebook.chat("book.start")
+    notebook.page.evaluate(RUN_FIRST_CELL)
+    notebook.run_cell("book.start")
     expect(saga).to_contain_text("find_hotels")
     notebook.restart()
     Path(lab.environment["GATES"], "Oslo").touch()
-    for cell in ("import asyncio", "run_id=", "os.environ.update", "the wettest?"):
+    notebook.page.evaluate(RUN_FIRST_CELL)
+    for cell in ("book.start", "os.environ.update", "the wettest?"):
         notebook.run_cell(cell)
     expect(saga.locator(".ab-top")).to_contain_text("Card declined")
 
