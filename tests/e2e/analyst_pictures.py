@@ -29,7 +29,7 @@ from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, python_tool, t
 %load_ext agentbook
 book = %agentbook up --durability process
 days = pd.date_range("2012-01-01", periods=1461)
-rain = (days.month - 6.2) ** 2 / 6 * (days.month != 12) + 0.7
+rain = (days.month - 5.9) ** 2 / 6 * (days.month != 12) + 0.7
 df = pd.DataFrame({"date": days, "rain": rain, "status": ["void" if day % 25 == 0 else "ok" for day in range(1461)]})
 
 
@@ -100,7 +100,7 @@ dataset = Dataset(name="refunds", cases=cases, evaluators=[EqualsExpected()])
 '''
 ANALYST = """
 tools = [python_tool(df=df, approve=False), describe, send_email]
-analyst = Agent("analyst", model="anthropic:claude-test", tools=tools)
+analyst = Agent("analyst", model="openai:gpt-test", tools=tools)
 """
 EVALUATE = """
 refunds = Agent("refunds", model=decide, output=Decision, instructions="Refund within 27 days")

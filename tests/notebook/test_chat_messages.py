@@ -129,7 +129,7 @@ def is_holding(now):
 def test_chat_snapshot_has_the_transcript(talk):
     comm = start(talk, "greeter", "opened")
     found = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
-    assert texts(found) == ["opened", "You said: opened"]
+    assert texts(found) == ["You said: opened"]
     answer = ask(talk, comm, type="snapshot")
     assert answer["hidden"] == 0
 
@@ -145,7 +145,7 @@ def test_an_edited_message_opens_a_fork_in_the_card_with_a_way_back(talk):
     assert ask(talk, comm, type="edit", position=reply)["field"]["text"] == "You said: edited"
     assert "20 requests" in ask(talk, comm, type="estimate", position=reply)["text"]
     ask(talk, comm, type="show_original")
-    assert texts(chat(talk, comm)) == ["forked", "You said: forked"]
+    assert texts(chat(talk, comm)) == ["You said: forked"]
 
 
 def test_steer_is_read_by_the_next_model_call(talk):

@@ -34,6 +34,7 @@ from agentbook.history.calls import Call
 from agentbook.history.run_history import History
 from agentbook.history.stored_calls import read_histories
 from agentbook.jetstream.client.connection import Connection
+from agentbook.models.messages import FINAL_ANSWER
 
 if TYPE_CHECKING:
     from agentbook import Book
@@ -335,7 +336,8 @@ async def _read_result(
         records = await read_journal(connection, run.run, run.step_name, start=head, matching=matching)
         if matching is None:
             calls = History(records).calls
-            row.tools = Counter(call.name for call in calls if call.kind in ("tool", "step"))
+            names = (call.name for call in calls if call.kind in ("tool", "step"))
+            row.tools = Counter(name for name in names if name != FINAL_ANSWER)
             row.reused = sum(call.is_copied for call in calls if call.kind in ("model", "tool"))
         if run.fork is not None and run.as_try is not None and run.as_try.ledger is not None:
             row.saved = await _saved_by_reuse(connection, run)

@@ -48,7 +48,7 @@ from agentbook.views.chat.asks import UNSAFE
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.layout import Placed, arrange
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, InputStatus
-from agentbook.views.html import figure
+from agentbook.views.html import breakable, figure
 from agentbook.views.messages import Message, to_json
 from agentbook.views.run_head import Head
 from agentbook.views.state import line_html, line_text
@@ -371,7 +371,7 @@ def _by(entry: Entry) -> str | None:
 def _called(placed: Placed) -> str:
     entry = placed.entry
     is_listed_below = entry.listings and not placed.is_finished
-    called = f'<bdi class="ab-gist">{escape(entry.who if is_listed_below else entry.call or "")}</bdi>'
+    called = f'<bdi class="ab-gist">{breakable(entry.who if is_listed_below else entry.call or "")}</bdi>'
     if entry.did:
         called += f' <bdi class="ab-gist ab-did">{escape(entry.did)}</bdi>'
     if entry.declared == "unsafe":
