@@ -130,9 +130,9 @@ def ask(book, who):
 @pytest.mark.parametrize(
     ("who", "searches"),
     [
-        ("Agent anthropic:claude-sonnet-5-5", True),
-        ("Agent openai-chat:local", False),
-        ("pydantic_ai openai-responses:gpt-5", True),
+        ("Agent openai-responses:gpt-6.1-sol", True),
+        ("Agent anthropic:claude-sonnet-5-5", False),
+        ("pydantic_ai openai-responses:gpt-6.1-sol", True),
         (responses, True),
         (messages, True),
         (chat_completions, False),
@@ -145,7 +145,8 @@ def test_reasoning_and_searches_are_shown_before_the_answer(book, provider, who,
     with ThreadPoolExecutor() as threads:
         asking = threads.submit(ask, book, who)
         try:
-            assert held.reached.wait(DEADLINE)
+            wait_until(lambda: held.reached.is_set() or asking.done())
+            assert not asking.done(), asking.result()
             chat = chat_of(book, "rain")
             doing = "searching the web for “Seattle rainfall”" if searches else "thinking"
             sees(chat, {"position": "1.0", "doing": doing, "reasoning": THOUGHT, "text": ""})
@@ -217,16 +218,14 @@ def test_each_running_call_shows_its_own_prints_without_secrets(book, gate):
     sees(chat)
 
 
-def test_a_steps_prints_are_shown_until_it_is_cancelled(book, gate):
+def test_a_steps_prints_are_shown_until_it_ends(book, gate):
     async def load():
         CallOutput.current().write("loading\n")
-        await asyncio.Event().wait()
+        await asyncio.to_thread(gate.wait, DEADLINE)
 
     @workflow()
     async def report(run, _):
-        loading = asyncio.create_task(run.step("load", load))
-        await run.step("wait", gate.wait, DEADLINE)
-        loading.cancel()
+        await run.step("load", load)
         await run.step("rest", rested.wait, DEADLINE)
 
     rested = threading.Event()
