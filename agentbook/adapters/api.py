@@ -428,7 +428,7 @@ class AgentSession:
         if turn not in self._requests.recorded:
             return None
         stored: Any = codec.decode(self._requests.recorded[turn].value)
-        return AdapterReply(**stored)
+        return as_steps.loaded_reply(stored)
 
     async def model(
         self,

@@ -313,7 +313,7 @@ class ModelReply(_AssistantContent):
             value. An incomplete reply is an error, and its tool calls are not executed.
         reasoning: What a custom or scripted model thought before it answered. It is shown, and never sent back to a
             model. A provider's reasoning is in `provider`. `Call.reasoning` returns either.
-        reasoning_ms: The milliseconds until the first output after the reasoning, if they were measured.
+        reasoning_ms: The milliseconds until the reasoning ended. The worker measures them if the reasoning is streamed.
 
     Example:
         >>> ModelReply(text="Done.", usage={"input_tokens": 12, "output_tokens": 2}).final

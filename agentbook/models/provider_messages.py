@@ -215,6 +215,8 @@ def preview_activity(event: ModelResponseStreamEvent) -> None:
         case PartStartEvent(part=ThinkingPart(content=text)):
             # The break separates parts. It also says that a model thinks whose reasoning is withheld.
             RequestPreview.show(well_formed(f"\n\n{text}"))
+        case PartEndEvent(part=ThinkingPart()):
+            RequestPreview.note_reasoning()  # withheld reasoning has no other chunk that marks its end
         case PartDeltaEvent(delta=ThinkingPartDelta(content_delta=str(text))):
             RequestPreview.show(well_formed(text))
         case PartStartEvent(part=NativeToolCallPart() as call) | PartEndEvent(part=NativeToolCallPart() as call):

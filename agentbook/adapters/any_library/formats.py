@@ -301,6 +301,8 @@ class MessagesFormat(WireFormat):
     def reasoning_piece(self, event: Json) -> str:
         if event.get("content_block", {}).get("type") in ("thinking", "redacted_thinking"):
             return "\n\n"
+        if self._delta(event).get("signature"):  # withheld reasoning has no other chunk that marks its end
+            return "\n\n"
         return text_of(self._delta(event).get("thinking"))
 
     def provider_tool(self, events: list[Json]) -> ProviderTool | None:

@@ -27,6 +27,7 @@ from agentbook.base.errors import (
 from agentbook.base.usage import AUXILIARY, read_usage
 from agentbook.book.cells.block_display import RequestCounts
 from agentbook.durable.calls.call_policy import CallPolicy
+from agentbook.durable.calls.call_previews import RequestPreview
 from agentbook.durable.calls.provenance import Provenance
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal.model_requests import credentials_of
@@ -112,7 +113,7 @@ class ModelRequests:
             reply = await work()
             usage = {**(reply.usage or {}), **mark}
             facts.update(usage=usage or None, name=reply.model or model)
-            return as_steps.stored_reply(reply)
+            return as_steps.stored_reply(reply) | RequestPreview.timing()
 
         def read_request() -> object:
             arguments = None if sent is None else sent()
@@ -137,7 +138,7 @@ class ModelRequests:
         usage = value.role.usage if value.role else None
         if not facts:
             self.counts.replayed.append(read_usage(usage))
-        return AdapterReply(**stored, usage=usage)
+        return as_steps.loaded_reply(stored, usage)
 
     async def inputs(self, turn: int, modes: Sequence[str]) -> list[object]:
         """Return the messages that are placed before a turn's request. For a new turn, first place the queued ones."""

@@ -43,6 +43,7 @@ from agentbook.base.ids import root_of
 from agentbook.durable.calls.approval_edits import with_note
 from agentbook.durable.calls.call_path import ms_since
 from agentbook.durable.calls.call_policy import TOOL
+from agentbook.durable.calls.call_previews import RequestPreview
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.replay.code_tasks import library
@@ -488,7 +489,8 @@ def _remaining_backoff(failure: FailedRequest, pause: float, now: datetime) -> f
 
 
 async def _ask_model(model: Model, request: ModelRequest, on_text: Callable[[str], None]) -> JsonValue:
-    return cast("JsonValue", (await ask_model(model, request, on_text)).model_dump())
+    reply = await ask_model(model, request, on_text)
+    return cast("JsonValue", reply.model_dump() | RequestPreview.timing())
 
 
 def _usage(response: object) -> dict[str, JsonValue] | None:

@@ -1,8 +1,9 @@
-"""How a call in flight shows its viewers what it does. Nothing of it is recorded (history/previews.py)."""
+"""How a call in flight shows its viewers what it does. No chunk is recorded (history/previews.py)."""
 
 from __future__ import annotations
 
 import json
+import time
 from typing import Literal, Protocol, Self, cast
 
 from agentbook.durable.calls.scopes import Scope
@@ -34,11 +35,13 @@ class PreviewPort(Protocol):
 class RequestPreview(Scope):
     """Encloses a model request, whose client can then `show` what the model does before it answers."""
 
-    __slots__ = ("_call", "_port")
+    __slots__ = ("_call", "_port", "_reasoning_ms", "_started")
 
     def __init__(self, port: PreviewPort | None, call: int | str) -> None:
         self._port = port
         self._call = call
+        self._started = time.perf_counter()
+        self._reasoning_ms: float | None = None
 
     def __enter__(self) -> Self:
         if self._port is not None:
@@ -54,6 +57,8 @@ class RequestPreview(Scope):
     @staticmethod
     def show(reasoning: str = "", tool: tuple[str, object] | None = None) -> None:
         """Show a chunk of reasoning, or the name and arguments of a provider's tool. Does nothing outside a request."""
+        if reasoning:
+            RequestPreview.note_reasoning()
         request = RequestPreview.innermost()
         port = None if request is None else request._port
         if request is None or port is None:
@@ -62,6 +67,21 @@ class RequestPreview(Scope):
             port.show(request._call, "reasoning", reasoning)
         if tool is not None:
             port.show(request._call, "provider_tool", _line_of(*tool))
+
+    @staticmethod
+    def note_reasoning() -> None:
+        """Note that the model has reasoned until now."""
+        request = RequestPreview.innermost()
+        if request is not None:
+            request._reasoning_ms = (time.perf_counter() - request._started) * 1000
+
+    @staticmethod
+    def timing() -> dict[str, float]:
+        """Return the `reasoning_ms` to store with the reply: the time until the last chunk of reasoning, if any."""
+        request = RequestPreview.innermost()
+        if request is None or request._reasoning_ms is None:
+            return {}
+        return {"reasoning_ms": round(request._reasoning_ms)}
 
 
 def _line_of(name: str, arguments: object) -> str:

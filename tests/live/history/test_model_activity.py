@@ -191,3 +191,25 @@ def test_a_failed_request_is_not_red_after_its_retry_has_succeeded(book, provide
     assert str(run.chat).count("slow down") == 1
     assert "(2 times) · retried successfully" in str(run.chat)
     assert "bad" not in tones(run)
+
+
+@pytest.mark.parametrize("host", [own_agent, pydantic_agent, messages])
+def test_streamed_reasoning_is_timed(book, provider, host):
+    provider.say(Answer(TEXT, thinking="Four years.", pace=0.01))
+    if host is messages:
+        run = block_of(book, messages, stream=True)
+    else:
+        run = book.start(host(ANTHROPIC), "Which month?")
+        run.wait()
+    call = model_call(run)
+    assert 0 < (call.end.activity.reasoning_ms or 0) <= call.ms
+
+
+def test_a_row_states_the_time_of_reasoning_only_if_it_is_known(book):
+    def chat(**timing):
+        run = book.start(own_agent(ScriptedModel([ModelReply(text=TEXT, reasoning=THOUGHT, **timing)])), "Which month?")
+        run.wait()
+        return str(run.chat)
+
+    assert "model · thought for 3 s · " in chat(reasoning_ms=3_200)
+    assert "model · thought · " in chat()
