@@ -86,14 +86,18 @@ export class Transcript {
     else if (this.root.clientHeight > 0) this.follows = this.isAtEnd() && !this.list.querySelector("[open]");
   }
 
-  // A finished card grows to the height of its newest exchange (chat.css). Only earlier exchanges need scrolling.
+  // A finished card grows until its newest exchange fits (card.css). Only earlier exchanges need scrolling.
   measureNewest() {
-    const opening = [...this.list.querySelectorAll(":scope > [data-opens]")].at(-1);
+    /** @type {HTMLElement | null} */
+    const card = this.root.closest(".ab-live-card");
+    if (!card || this.root.clientHeight === 0) return;
+    const opening = [...this.list.querySelectorAll(":scope > [data-opens]:not(:first-child)")].at(-1);
     const content = this.list.parentElement.getBoundingClientRect();
-    const top = opening && opening !== this.list.firstChild ? opening.getBoundingClientRect().top - MARGIN : content.top;
-    const height = `${Math.ceil(content.bottom - top) + 1}px`;
+    const top = opening ? opening.getBoundingClientRect().top - MARGIN : content.top;
+    const around = card.offsetHeight - this.root.offsetHeight;
+    const height = Math.ceil(content.bottom - top) + around + 1;
     // Resizing an observed element in the observer's callback is reported as an error.
-    window.requestAnimationFrame(() => this.root.style.setProperty("--ab-newest", height));
+    window.requestAnimationFrame(() => card.style.setProperty("--ab-newest", `${height}px`));
   }
 
   toEnd() {
