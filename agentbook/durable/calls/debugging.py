@@ -26,6 +26,7 @@ class DebuggedTime:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._limits: WeakKeyDictionary[asyncio.Timeout, asyncio.AbstractEventLoop] = WeakKeyDictionary()
+        self._remaining: WeakKeyDictionary[asyncio.Timeout, float] = WeakKeyDictionary()
         self._stops = 0
         self._since = 0.0
         self._seconds = 0.0
@@ -39,7 +40,7 @@ class DebuggedTime:
             return self._seconds
 
     def timeout(self, seconds: float | None) -> asyncio.Timeout:
-        """Return the timeout of a call. It is lifted if the process stops at a breakpoint meanwhile."""
+        """Return the timeout of a call. Its clock stands still while the process is stopped at a breakpoint."""
         limit = asyncio.timeout(seconds)
         if seconds is not None:
             with self._lock:
@@ -50,14 +51,10 @@ class DebuggedTime:
     def stopped(self) -> Generator[None]:
         """Enclose the time in which a thread is stopped at a breakpoint."""
         with self._lock:
-            limits = list(self._limits.items())
             if not self._stops:
                 self._since = time.monotonic()
             self._stops += 1
-        for limit, loop in limits:
-            with suppress(RuntimeError):  # the loop is closed
-                # A loop that the breakpoint blocks will run this before its overdue timers.
-                loop.call_soon_threadsafe(_lift, limit, context=Context())
+            self._for_each_limit(self._pause)
         try:
             yield
         finally:
@@ -65,11 +62,26 @@ class DebuggedTime:
                 self._stops -= 1
                 if not self._stops:
                     self._seconds += time.monotonic() - self._since
+                    self._for_each_limit(self._resume)
 
+    def _for_each_limit(self, change: Callable[[asyncio.Timeout, float], None]) -> None:
+        for limit, loop in list(self._limits.items()):
+            with suppress(RuntimeError):  # the loop is closed
+                # A loop that the breakpoint blocks will run this before its overdue timers.
+                loop.call_soon_threadsafe(change, limit, loop.time(), context=Context())
 
-def _lift(limit: asyncio.Timeout) -> None:
-    with suppress(RuntimeError):  # its block has ended
-        limit.reschedule(None)
+    def _pause(self, limit: asyncio.Timeout, now: float) -> None:
+        deadline = limit.when()
+        if deadline is not None:
+            with suppress(RuntimeError):  # its block has ended
+                limit.reschedule(None)
+                self._remaining[limit] = deadline - now
+
+    def _resume(self, limit: asyncio.Timeout, now: float) -> None:
+        remaining = self._remaining.pop(limit, None)
+        if remaining is not None:
+            with suppress(RuntimeError):  # its block has ended
+                limit.reschedule(now + remaining)
 
 
 debugged_time = DebuggedTime()
