@@ -129,7 +129,7 @@ def _tool(node):
     options = {"replay": "safe"} if node.is_safe else {"replay": "unsafe", "compensate": _undo}
 
     @tool(name=node.name, **options)
-    async def act() -> str:
+    async def act(input: str) -> str:  # noqa: A002 - a sub-agent's parameter has this name
         """Have an effect."""
         return await _do(node)
 
@@ -144,7 +144,8 @@ def _agent(node):
         usage = {"input_tokens": 10 * len(request.messages), "output_tokens": 3}
         if request.replies == len(replies):
             return ModelReply(text="Done.", usage=usage)
-        calls = [ToolCall(each.name, {"input": "Go."} if each.parts else {}) for each in replies[request.replies]]
+        # Equal arguments would need an approval beside a call whose outcome is unknown.
+        calls = [ToolCall(each.name, {"input": each.name}) for each in replies[request.replies]]
         return ModelReply(tool_calls=calls, usage=usage)
 
     return Agent(node.name, model=model, tools=[_tool(each) for reply in replies for each in reply])
