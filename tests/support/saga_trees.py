@@ -17,7 +17,7 @@ from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import ErrorInfo
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.resolutions import StatedOutcome
-from agentbook.durable.runs import idempotent_start
+from agentbook.durable.runs import answers, idempotent_start
 from agentbook.durable.runs.liveness import FencedNotice
 from agentbook.durable.runs.timers import now_of
 from agentbook.views.run_facts import RefusedWrite
@@ -129,7 +129,7 @@ def _tool(node):
     options = {"replay": "safe"} if node.is_safe else {"replay": "unsafe", "compensate": _undo}
 
     @tool(name=node.name, **options)
-    async def act(input: str) -> str:  # noqa: A002 - a sub-agent's parameter has this name
+    async def act() -> str:
         """Have an effect."""
         return await _do(node)
 
@@ -144,8 +144,7 @@ def _agent(node):
         usage = {"input_tokens": 10 * len(request.messages), "output_tokens": 3}
         if request.replies == len(replies):
             return ModelReply(text="Done.", usage=usage)
-        # Equal arguments would need an approval beside a call whose outcome is unknown.
-        calls = [ToolCall(each.name, {"input": each.name}) for each in replies[request.replies]]
+        calls = [ToolCall(each.name, {"input": "Go."} if each.parts else {}) for each in replies[request.replies]]
         return ModelReply(tool_calls=calls, usage=usage)
 
     return Agent(node.name, model=model, tools=[_tool(each) for reply in replies for each in reply])
@@ -312,6 +311,10 @@ class InSagaTree(Process):
         self._is_at_work = False
         if self._frozen.is_set():
             await asyncio.Event().wait()  # its successor does the rest
+
+    async def _approve(self, question):
+        """Approve a call that might repeat one whose outcome is unknown: no effect of these programs repeats."""
+        await answers.answer(self.world, RUN, question, True, by="user", reason=None, redactor=Redactor())
 
     async def _attend(self, run):
         await self.world.look()
