@@ -62,7 +62,12 @@ export class Card {
 
   /** @param {ab.Send} send */
   makeChat(send) {
-    this.asks = new Asks(send, (isOpen) => this.box.reveal(isOpen));
+    // A click on a request is no wish to stop following the conversation.
+    const decide = (message, done) => {
+      if (this.log.follows) this.log.toEnd();
+      send(message, done);
+    };
+    this.asks = new Asks(decide, (isOpen) => this.box.reveal(isOpen));
     this.queue = new Queue(send);
     this.log = new Transcript(send, this.queue.root, this.asks.root);
     this.box = new Box(send, this.stop, () => this.log.toEnd());
@@ -297,6 +302,7 @@ export class Card {
     this.cancel.hidden = !frame.cancel;
     this.tries.show(frame, before);
     this.summary.textContent = frame.summary;
+    if (frame.is_finished && before.title !== undefined && !before.is_finished) this.log.keepAnswerInSight();
     this.fit();
   }
 

@@ -6,6 +6,8 @@ import { copyable, counting, make, plural, targetOf } from "./dom.js";
 
 const STUCK = 24; // within this many pixels of the end, the transcript scrolls automatically
 const MARGIN = 6; // pixels above an entry
+const READABLE = 0.6; // the share of the window that surely shows the page, and not toolbars
+const GROWN = 100; // milliseconds in which a finished card gets its height
 const REPLAY_STEP = 350; // milliseconds
 const REPLAY_ROWS = 6; // later rows light up together
 
@@ -98,6 +100,21 @@ export class Transcript {
     const height = Math.ceil(content.bottom - top) + around + 1;
     // Resizing an observed element in the observer's callback is reported as an error.
     window.requestAnimationFrame(() => card.style.setProperty("--ab-newest", `${height}px`));
+  }
+
+  // Call this before the card grows. If the user was watching the end of the conversation, the page then follows it.
+  keepAnswerInSight() {
+    const { bottom, height } = this.root.getBoundingClientRect();
+    if (!this.follows || height === 0 || bottom < 0 || bottom > window.innerHeight) return;
+    window.setTimeout(() => {
+      const answer = [...this.list.querySelectorAll(":scope > .ab-agent")].at(-1);
+      if (!answer) return;
+      const { top } = answer.getBoundingClientRect();
+      const end = this.root.parentElement.lastElementChild;
+      const fits = end.getBoundingClientRect().bottom - top < window.innerHeight * READABLE;
+      if (fits) end.scrollIntoView({ block: "nearest" });
+      else if (top > window.innerHeight * READABLE) answer.scrollIntoView({ block: "start" });
+    }, GROWN);
   }
 
   toEnd() {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from io import BytesIO
 from pathlib import Path
@@ -322,6 +323,37 @@ def test_questions_approvals_and_unknown_outcomes_are_settled_in_the_chat(open_c
     choose(wired.get_by_role("button", name="Record that it happened"))
     wired.locator(".ab-agent", has_text="receipt 7").wait_for()
     shoot(wired, "08-chat-resolved-dark")
+
+
+BUSY = """
+async def reports(request):
+    yield "It begins here.\\n\\n"
+    await gate("reported")
+    yield "\\n\\n".join(f"Paragraph {number}." for number in range(40))
+
+@tool(replay="unsafe")
+async def pay(order: int) -> str:
+    return "paid"
+
+paying = [ToolCall("pay", {"order": order}) for order in range(40)]
+busy = Agent("busy", model=scripted(paying, asks[0], reports), tools=[pay, charge])
+"""
+
+
+def test_the_answer_stays_in_sight_after_an_approval_and_when_the_card_grows(open_cells, gates):
+    page = open_cells(BUSY, "%%turn busy\nPay them all.")
+    page.run_all()
+    chat = page.chat("%%turn busy")
+    chat.locator(".ab-ask").wait_for()
+    chat.evaluate("(card) => card.scrollIntoView()")
+    choose(chat.get_by_role("button", name="Approve"))
+    expect(chat.locator(".ab-draft", has_text="It begins here.")).to_be_in_viewport()
+
+    gates.open("reported")
+
+    expect(chat).to_have_class(re.compile("ab-grows"))
+    page.page.wait_for_function("(log) => log.scrollTop === 0", arg=chat.locator(".ab-log").element_handle())
+    expect(chat.locator(".ab-entries p", has_text="It begins here.")).to_be_in_viewport()
 
 
 def test_views_work_if_the_browser_takes_seconds_to_load_their_module(open_cells):

@@ -9,7 +9,11 @@ from support.deadlines import NEVER
 from agentbook.durable.calls.debugging import DebuggedTime
 
 
-async def test_a_timeout_stands_still_at_a_breakpoint_and_then_continues():
+def test_a_timeout_stands_still_at_a_breakpoint_and_then_continues():
+    asyncio.run(stop_twice_in_a_call())
+
+
+async def stop_twice_in_a_call():
     debugged = DebuggedTime()
     async with debugged.timeout(NEVER) as limit:
         deadline = limit.when()
