@@ -109,6 +109,7 @@ class TryNote:
         previous: the id of the nearest earlier try that is not purged. `next` is that of the nearest later one.
         is_outdated: whether a later try has taken the place of what this card shows.
         reasons: why the card's exchange was answered again, as in `Try.changes`; empty if it was not.
+        left_behind: the number of messages that were typed in the previous try's card, and not repeated.
         keeps_old_answers: whether the agent was edited, and the try has copied the answers to earlier messages.
         is_recorded: whether the try had ended before the card's cell was executed.
         html: the sentences and the word diff.
@@ -125,6 +126,7 @@ class TryNote:
     more_effects: int = 0
     reasons: tuple[str, ...] = field(default=(), compare=False)
     reused: int = field(default=0, compare=False)
+    left_behind: int = field(default=0, compare=False)
     changes: tuple[Change, ...] = field(default=(), compare=False)
     keeps_old_answers: bool = field(default=False, compare=False)
     is_recorded: bool = field(default=False, compare=False)
@@ -150,6 +152,9 @@ class TryNote:
         if self.reused and not self.is_recorded:
             verb = "was" if self.reused == 1 else "were"
             sentences.append(f"{plural(self.reused, 'call')} {verb} reused.")
+        if self.left_behind and self.previous:
+            messages = plural(self.left_behind, "message")
+            sentences.append(f"{messages} typed in the card stayed in try {try_number(self.previous)}.")
         if self.keeps_old_answers:
             sentences.append("The answers above are from before the edit, until you run their cells.")
         return " ".join(sentences)
@@ -235,6 +240,7 @@ class TryFacts:
         changes: how the `start` message, and the request that read it, differ from those of the previous try.
         reused: the number of reused calls, by message.
         reused_within: the number of reused calls of each sub-agent, by the position of the call that started it.
+        left_behind: the number of the previous try's typed messages that this one has not repeated, by message.
         remarks: why the row of a reused effect does not tell the whole story, by position.
         held: how a call that waits for approval differs from an earlier one, by its key.
     """
@@ -251,6 +257,7 @@ class TryFacts:
     changes: tuple[Change, ...] = ()
     reused: Mapping[str, int] = field(default_factory=dict[str, int])
     reused_within: Mapping[str, int] = field(default_factory=dict[str, int])
+    left_behind: Mapping[str, int] = field(default_factory=dict[str, int])
     effects: tuple[Effect, ...] = ()
     remarks: Mapping[str, str] = field(default_factory=dict[str, str])
     held: Mapping[str, Difference] = field(default_factory=dict[str, Difference])
@@ -269,6 +276,7 @@ class TryFacts:
         effects = [effect for effect in self.effects if message in (None, effect.message)]
         if not (self.is_newest and is_idle):
             effects = []
+        left_behind = sum(count for id_, count in self.left_behind.items() if message in (None, id_))
         has_changes = message in (None, self.start) and not is_outdated
         is_agent_edited = not set(self.reasons).issubset(get_args(Why))
         return TryNote(
@@ -283,6 +291,7 @@ class TryFacts:
             more_effects=len(effects[_MOST_EFFECTS:]),
             reasons=self._reasons_for(message),
             reused=sum(count for id_, count in self.reused.items() if message in (None, id_)),
+            left_behind=left_behind if is_idle else 0,
             changes=self.changes if has_changes and "cells" not in self.reasons else (),
             keeps_old_answers=has_changes and is_agent_edited and bool(self.kept),
         )

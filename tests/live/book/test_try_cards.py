@@ -69,6 +69,25 @@ def test_a_try_says_why_it_ran_and_where_each_reused_call_comes_from(book):
     assert "This is an earlier try. The newest is try 2." in str(card(first))
 
 
+def test_a_try_counts_the_typed_messages_that_it_has_not_repeated(book):
+    first = answered(book, planned_agent("read"), conversation=True)
+    for text in "ab":
+        first.follow_up(text)
+        first.wait(DEADLINE)
+    follow_up(first, "from a cell")
+
+    repeating = answered(book, planned_agent("read", mail=edited_mail), conversation=True)
+    assert "stayed" not in str(card(repeating))
+    follow_up(repeating, "from a cell")
+    differing = answered(book, planned_agent("read", style="Be brief."), conversation=True)
+
+    said = "2 messages typed in the card stayed in try 2."
+    assert said in str(card(differing))
+    assert said in render_html(card(differing, OPENING))
+    follow_up(differing, "from a cell")
+    assert "stayed" not in str(card(differing, f"{CELL_REQUEST}from a cell"))
+
+
 @pytest.mark.parametrize(
     ("reasons", "because"),
     [
