@@ -28,8 +28,9 @@ from itertools import chain, compress
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
+from agentbook.base.ids import try_number
 from agentbook.durable.journal.records import TERMINAL
-from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.snapshots import REPLACED, RunSnapshot
 from agentbook.durable.runs.status_words import word_of
 from agentbook.views import tables, words
 from agentbook.views.chat.types import Ask
@@ -80,6 +81,7 @@ class RunLine:
         asks: the pending requests; empty until they have been loaded.
         batch: the name of the batch that the run belongs to.
         fork: which run this one is a fork of, in words; empty if it is no fork.
+        which_try: such as ``try 2``; empty unless the run is known to be one of several tries.
         size: the number of runs, if the row stands for a batch.
     """
 
@@ -97,6 +99,7 @@ class RunLine:
     asks: tuple[Ask, ...] = ()
     batch: str = ""
     fork: str = ""
+    which_try: str = ""
     size: int = 0
 
     @property
@@ -107,10 +110,15 @@ class RunLine:
     @property
     def name(self) -> str:
         if self.title:
-            return self.title
+            return words.joined(self.title, self.which_try)
         if self.batch and self.asked:
-            return self.asked
+            return words.joined(self.asked, self.which_try)
         return self.run
+
+    @property
+    def warning(self) -> str:
+        """The `detail`, unless it only says that a later try exists."""
+        return "" if self.detail == REPLACED else self.detail
 
     @property
     def word(self) -> str:
@@ -124,9 +132,9 @@ class RunLine:
 
     @property
     def tone(self) -> Tone:
-        if self.batch and self.status == "completed" and not self.detail:
+        if self.batch and self.status == "completed" and not self.warning:
             return "quiet"  # not green: a case may have failed its assertions
-        unsure = self.status == "completed" and self.detail
+        unsure = self.status == "completed" and self.warning
         if self.person or unsure:
             return "you"
         return words.TONES.get(self.word) or words.TONES.get(self.status, "quiet")
@@ -281,6 +289,7 @@ def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
     if status_text == words.NEEDS_ANSWER or run.status in ("running", "halted"):
         turns += 1  # the turn in progress, as on the card
     title = visible(run.shown_title, 80) if run.shown_title != run.run else None
+    number = try_number(run.run)
     return RunLine(
         run=run.run,
         agent=visible(run.shown_type, 80),
@@ -294,6 +303,7 @@ def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
         asked=in_one_line(run.input),
         batch=run.batch,
         fork=fork_note(run.fork and run.fork.of),
+        which_try=f"try {number}" if number > 1 or run.replaced else "",
     )
 
 
@@ -316,6 +326,8 @@ def _detail(run: RunSnapshot, status_text: str) -> str:
     final = run.final
     if final and final.error:
         return f"{final.error.type}: {final.error.message}"
+    if run.replaced:
+        return words.joined(left_to_check(run), REPLACED)
     if final and final.reason:
         return final.reason
     return left_to_check(run) or ""

@@ -23,6 +23,7 @@ from agentbook.views.highlighting import highlighted
 from agentbook.views.untrusted_text import prose
 
 _WIDE = '<div class="ab-md-table" tabindex="0">'
+_EXCERPT = 2000  # characters that are parsed for an excerpt
 _ADDRESS = re.compile("https?://|mailto:", re.IGNORECASE)
 _SITE = re.compile("https?:/+(?P<user>[^/?#]*@)?(?P<host>[^/?#]*)|mailto:(?P<mailbox>[^?]*)", re.IGNORECASE)
 
@@ -95,6 +96,7 @@ class _Parser(MarkdownIt):
 _parser = _Parser("js-default", {"html": False, "breaks": True, "maxNesting": 20}).disable("image")
 _parser.inline.ruler.before("escape", "formula", _inline_formula)
 _parser.block.ruler.before("fence", "formula", _block_formula, {"alt": ["paragraph"]})
+_excerpt_parser = _Parser("js-default", {"maxNesting": 20})  # it leaves formulas as they are written
 
 
 @lru_cache(maxsize=512)
@@ -112,6 +114,33 @@ def render(text: str) -> str:
     html = html.replace("<table>", f"{_WIDE}<table>").replace("</table>", "</table></div>")
     # A character entity may have encoded a direction mark.
     return prose(html, len(html))
+
+
+def excerpt(text: str) -> str:
+    """Return the beginning of a Markdown text without its marks. The result is not escaped."""
+    if values.structure_in(text) is not None:
+        return text
+    blocks: list[str] = []
+    for token in _excerpt_parser.parse(text[:_EXCERPT]):
+        if token.type == "list_item_open" and token.info:  # the number may be the answer
+            blocks.append(token.info + token.markup)
+        blocks.append("".join(_unmarked(token.children)) if token.children else token.content)
+    return " ".join(" ".join(blocks).split()) or text
+
+
+def _unmarked(tokens: list[Token]) -> Iterator[str]:
+    """Yield the text of inline tokens. Emphasis that opens inside a word keeps its marks: ``2*3*4`` is not 234."""
+    closing: list[str] = []
+    text = ""
+    for token in tokens:
+        if token.type in ("em_open", "strong_open"):
+            text = token.markup if text[-1:].isalnum() else ""
+            closing.append(text)
+        elif token.type in ("em_close", "strong_close"):
+            text = closing.pop()
+        else:
+            text = " " if token.tag == "br" else token.content
+        yield text
 
 
 def _with_sites(tokens: list[Token]) -> Iterator[Token]:

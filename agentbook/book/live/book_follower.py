@@ -26,6 +26,7 @@ from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.run_index import Entry
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.streams import JOURNAL, RUNS
+from agentbook.views import markdown
 from agentbook.views.costs import tokens
 from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
 
@@ -258,6 +259,8 @@ class LiveRuns:
                 answer = cast("JsonValue", await read(self._book.core.connection, snapshot, lambda stored: stored))
             except (AgentbookError, LookupError) as error:  # a conversation may have continued in the meantime
                 answer = f"(could not be read: {error})"
+            if isinstance(answer, str):
+                answer = markdown.excerpt(answer)
             if self._runs.get(run) is snapshot:
                 self._update(run, answer=in_one_line(answer))
 

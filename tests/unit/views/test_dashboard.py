@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from IPython.core.formatters import DisplayFormatter
@@ -12,9 +13,10 @@ from agentbook.book.listings import RunList, WaitingList
 from agentbook.book.reading.outcome import RunInfo
 from agentbook.durable.journal.records import ErrorInfo, Wait
 from agentbook.durable.runs.pending import Waiting
-from agentbook.durable.runs.snapshots import Final, RunSnapshot, StepSnapshot
+from agentbook.durable.runs.snapshots import REPLACED, Final, RunSnapshot, StepSnapshot
 from agentbook.views import dashboard as messages
 from agentbook.views.dashboard import NO_RUNS, Dashboard, RunLine, RunQuery, dashboard, line_of, order
+from agentbook.views.markdown import excerpt
 
 HOSTILE = '<img src=x onerror="alert(1)">\x1b[31m'
 
@@ -88,6 +90,29 @@ def test_row_shows_what_a_run_waits_for_or_why_it_stopped():
     error = ErrorInfo(type="ValueError", message="no\nsuch order")
     failed = snapshot(StepSnapshot(status="failed"), status="failed", final=Final(status="failed", error=error))
     assert (line_of(failed).detail, line_of(failed).person) == ("ValueError: no\\nsuch order", False)
+
+
+def test_tries_are_numbered_and_a_replaced_one_is_amber_only_with_a_warning():
+    only = snapshot(StepSnapshot(status="completed"), status="completed", title="Review")
+    first = only.model_copy(update={"final": Final(status="completed", reason=REPLACED)})
+    second = only.model_copy(update={"run": "r--try2"})
+    assert [line_of(run).name for run in (only, first, second)] == ["Review", "Review · try 1", "Review · try 2"]
+    assert line_of(first).tone == line_of(only).tone
+    warned = line_of(first.model_copy(update={"skipped": {"mail": "equal"}}))
+    assert (warned.tone, warned.detail) == ("you", f"mail: got the result of an equal step · {REPLACED}")
+
+
+@pytest.mark.parametrize(
+    ("answer", "shown"),
+    [
+        ("## Sales\n\nThe **West**\nleads:\n- `a_b`\n- [c](https://c.org)", "Sales The West leads: a_b c"),
+        ("42.", "42."),
+        ("2*3*4 is $x$", "2*3*4 is $x$"),
+        ('{"name": "__main__"}', '{"name": "__main__"}'),
+    ],
+)
+def test_the_excerpt_of_an_answer_loses_only_its_markdown_marks(answer, shown):
+    assert excerpt(answer) == shown
 
 
 def test_static_view_has_no_ages_and_escapes_markup():
