@@ -72,7 +72,7 @@ async def test_the_index_agrees_with_a_scan_after_random_changes(connection, see
         assert index.counts() == Counter(run.status for run in runs)
         assert await unfinished_runs(connection) == [run for run in runs if not run.ended]
         second = rng.randrange(60)
-        conditions = {"status": rng.choice(STATUSES), "agent": "agent1", "batch": "b", "since": at(second)}
+        conditions = {"statuses": (rng.choice(STATUSES),), "agent": "agent1", "batch": "b", "since": at(second)}
         conditions |= {"until": at(second), "after": (at(second), f"r{second}"), "label": None}
         for name, value in conditions.items():
             wanted = RunFilter(**{name: value})
