@@ -290,6 +290,7 @@ export class Card {
   /** @param {ab.Frame} frame */
   showFrame(frame) {
     const before = this.frame ?? {};
+    const wasWorking = this.frame !== undefined && !this.frame.is_finished;
     const changed = (...names) => names.some((name) => frame[name] !== before[name]);
     this.frame = frame;
     this.root.setAttribute("aria-label", `Run: ${frame.title}`);
@@ -302,7 +303,7 @@ export class Card {
     this.cancel.hidden = !frame.cancel;
     this.tries.show(frame, before);
     this.summary.textContent = frame.summary;
-    if (frame.is_finished && before.title !== undefined && !before.is_finished) this.log.keepAnswerInSight();
+    if (frame.is_finished && wasWorking) this.log.keepAnswerInSight();
     this.fit();
   }
 
