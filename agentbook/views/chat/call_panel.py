@@ -20,8 +20,8 @@ from agentbook.models.messages import UNKNOWN_CALL, AssistantMessage, Message, T
 from agentbook.models.plain_values import as_text
 from agentbook.views import model_activity, state, values, words
 from agentbook.views.chat.direct_call import DirectCall, direct_call
-from agentbook.views.chat.listings import arguments_html, listed_arguments
 from agentbook.views.highlighting import highlighted
+from agentbook.views.listings import arguments_html, listed_arguments
 from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.values import LIVE, SAVED, DisplayLimits, note, text
 from agentbook.views.words import plural

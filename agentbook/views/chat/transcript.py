@@ -48,7 +48,8 @@ from agentbook.views.chat.asks import earlier_approval, placed
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.latest_try import latest_try
-from agentbook.views.chat.listings import (
+from agentbook.views.chat.types import YOU, Ask, Box, Entry, EntryKind, EntryTone, InputStatus
+from agentbook.views.listings import (
     error_of,
     excerpt_of_output,
     excerpts_of,
@@ -56,7 +57,6 @@ from agentbook.views.chat.listings import (
     listings_of,
     output_of,
 )
-from agentbook.views.chat.types import YOU, Ask, Box, Entry, EntryKind, EntryTone, InputStatus
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import Child, Timeline
 from agentbook.views.timeline.run_timeline import build as timeline_of

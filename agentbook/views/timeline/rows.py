@@ -33,6 +33,7 @@ from agentbook.history.positions import without_approval
 from agentbook.history.processes import Handover
 from agentbook.models.model import RECORDED
 from agentbook.views import model_activity, words
+from agentbook.views.listings import excerpts_of
 from agentbook.views.run_head import AT_WORK, paused
 from agentbook.views.timeline.bars import Bar
 from agentbook.views.timeline.outline import Line
@@ -120,7 +121,7 @@ def _label(call: Call) -> str:
     arguments = call.start.value if call.start else None
     first = call.events[0]
     if call.child is not None:
-        return f"sub-agent {words.call(call.name, arguments)}"
+        return f"sub-agent {words.call(call.name, arguments, excerpts_of(call))}"
     match call.kind:
         case "model" if is_auxiliary(first.usage):
             return f"request to {visible(call.name)}"
@@ -129,7 +130,7 @@ def _label(call: Call) -> str:
         case "model":
             return "model"
         case "tool":
-            return words.call(call.name, arguments)
+            return words.call(call.name, arguments, excerpts_of(call))
         case "input":
             return f"{visible(call.name).replace('_', '-')} {words.brief(first.value)}"
         case "question":
@@ -182,8 +183,9 @@ def _notes(call: Call) -> Iterator[Mark]:
         yield Mark(source)
     if call.permission is not None:
         yield Mark(words.PERMITTED)
-    did = model_activity.summary(call.events[-1].activity)
-    if did:
+    activity = call.events[-1].activity
+    did = model_activity.summary(activity)
+    if did and (activity.provider_calls or activity.sources):  # most models think at every request
         yield Mark(did)
     for event in call.events:
         record = event.record

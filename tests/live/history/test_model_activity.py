@@ -213,3 +213,10 @@ def test_a_row_states_the_time_of_reasoning_only_if_it_is_known(book):
 
     assert "model · thought for 3 s · " in chat(reasoning_ms=3_200)
     assert "model · thought · " in chat()
+
+
+def test_the_timeline_spends_no_line_on_mere_reasoning(book):
+    run = book.start(Agent("analyst", model=ScriptedModel([ModelReply(text=TEXT, reasoning=THOUGHT)])), "Which month?")
+    run.wait()
+    assert "thought" in str(run.chat)
+    assert "thought" not in str(run.timeline)
