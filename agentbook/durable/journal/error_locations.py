@@ -17,9 +17,14 @@ from agentbook.durable.journal.records import ErrorInfo
 _FRAME = re.compile(
     r'^  File "(?P<file>[^"\n]+)", line (?P<line>\d+), in (?P<name>\S+)(?:\n    (?P<code>\S.*))?$', re.M
 )
-_LIBRARY_PATH = re.compile(r"[\\/](site-packages|dist-packages|lib[\\/]python3[^\\/]*)[\\/]|^<frozen ")
+_WHOLE_FRAME = re.compile(r'^  File "(?P<file>[^"\n]+)", line .*\n(?:    .*\n)*', re.M)
+_AFTER_CAUSE = re.compile(r"(?<=following exception:\n\n)|(?<=another exception occurred:\n\n)")
+# The frames of compiled libraries have relative paths, such as `pandas/_libs/index.pyx`.
+_LIBRARY_PATH = re.compile(r"[\\/](site-packages|dist-packages|lib[\\/]python3[^\\/]*)[\\/]|^<frozen |\.(pyx|px[di])$")
 _LIBRARIES = tuple(str(folder / "_")[:-1] for folder in (Path(__file__).parents[2], Path(re.__file__).parents[1]))
 """The directories of agentbook and the standard library. On Windows the latter has no recognizable name."""
+
+_OMITTED = "  … library code …\n"
 
 _CELL = re.compile(r"[\\/]ipykernel_\d+[\\/]|^<ipython-input-(?P<number>\d+)")
 
@@ -97,6 +102,14 @@ def user_frames_of(error: ErrorInfo) -> list[tuple[str, str]]:
     """Return the file and the function of each frame in user code."""
     frames = _FRAME.finditer(error.traceback or "")
     return [(frame["file"], frame["name"]) for frame in frames if is_user_file(frame["file"])]
+
+
+def without_library_frames(trace: str) -> str:
+    """Shorten a traceback: one line stands for each run of library frames, and causes without user code are omitted."""
+    *causes, last = _AFTER_CAUSE.split(trace)
+    kept = [cause for cause in causes if any(is_user_file(frame["file"]) for frame in _FRAME.finditer(cause))]
+    marked = _WHOLE_FRAME.sub(lambda frame: frame[0] if is_user_file(frame["file"]) else _OMITTED, "".join(kept) + last)
+    return re.sub(f"(?:{_OMITTED})+", _OMITTED, marked)
 
 
 def _innermost(error: ErrorInfo) -> re.Match[str] | None:

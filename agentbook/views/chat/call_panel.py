@@ -14,6 +14,7 @@ from pydantic import JsonValue
 from pydantic_core import from_json, to_json
 
 from agentbook.base import codec
+from agentbook.durable.journal.error_locations import without_library_frames
 from agentbook.history.calls import Call, Event
 from agentbook.history.model_requests import Request
 from agentbook.models.messages import UNKNOWN_CALL, AssistantMessage, Message, ToolMessage, UserMessage
@@ -189,7 +190,10 @@ def _outcome(end: Event, limits: DisplayLimits) -> str:
         trace = ""
         if limits is LIVE:  # in a saved notebook, a traceback would reveal the paths of this machine
             trace = _OWN_FRAME.sub("", error.traceback or "")
-        shown = text(prose(trace or f"{error.type}: {error.message}", limits.text))
+        short = without_library_frames(trace)
+        shown = text(prose(short or f"{error.type}: {error.message}", limits.text))
+        if short != trace:
+            shown += _folded("The whole traceback", text(prose(trace, limits.text)))
     elif end.of == "model" and isinstance(end.value, dict) and isinstance(end.value.get("tool_calls"), list):
         reply: Any = codec.plain(end.value)
         shown = _row("assistant", _reply(reply.get("text"), reply["tool_calls"], limits))

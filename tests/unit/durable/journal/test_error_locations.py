@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pandas as pd
 import pytest
 
-from agentbook.durable.journal.error_locations import place_in_user_code
+from agentbook.durable.journal.error_locations import place_in_user_code, without_library_frames
 from agentbook.durable.journal.records import ErrorInfo
 from agentbook.durable.journal.tool_results import error_info
 
@@ -32,6 +33,7 @@ def test_innermost_user_frame_is_chosen_over_library_frames() -> None:
         ("<dynamic-code>", "line 3, in answer: no()"),
         ("billing.ipynb, cell 2", "billing.ipynb, cell 2:3, in answer: no()"),
         ("/srv/venv/lib/python3.12/site-packages/httpx/_client.py", None),
+        ("pandas/_libs/parsers.pyx", None),
         (error_info.__code__.co_filename, None),
     ],
 )
@@ -39,3 +41,13 @@ def test_cell_frames_have_no_path_and_library_frames_no_location(file: str, plac
     trace = f'Traceback (most recent call last):\n  File "{file}", line 3, in answer\n    no()\nValueError: no\n'
     assert place_in_user_code(ErrorInfo(type="ValueError", message="no", traceback=trace)) == place
     assert place_in_user_code(ErrorInfo(type="ValueError", message="no")) is None
+
+
+def test_a_shortened_traceback_has_only_the_user_frames_and_the_error() -> None:
+    with pytest.raises(KeyError) as caught:
+        pd.DataFrame({"revenue": [1]})["costs"]
+    short = without_library_frames(error_info(caught.value).traceback or "")
+    _, frame, code, *rest = [line.strip() for line in short.splitlines() if line.strip(" ~^")]
+    assert __file__ in frame
+    assert code.endswith('["costs"]')
+    assert rest == ["… library code …", "KeyError: 'costs'"]
