@@ -30,6 +30,7 @@ from agentbook.models.plain_values import as_text, readable
 from agentbook.views.highlighting import colored, highlighted, language_of, listing, tokens
 from agentbook.views.untrusted_text import PROSE, prose, sentence, visible
 
+_ROWS_IN_SIGHT = 8  # in the lowest `.ab-frame` of view_chat.css
 _COLUMNS = 40
 _CELL = 200
 _PARTS = 12
@@ -418,6 +419,8 @@ def _table(rows: Any, total: int) -> str:
     table = f'<div class="ab-frame" tabindex="0"><table><thead>{head}</thead><tbody>{body}</tbody></table></div>'
     if cut:
         table += note(f"The first {cut}.")
+    if _ROWS_IN_SIGHT < total == len(rows):
+        table += note(f"{total:,} rows.")
     return table
 
 

@@ -60,3 +60,10 @@ def test_markdown_has_headings_by_level_and_highlighted_code():
 
     assert texts(html, "p.ab-md-h2[role=heading][aria-level='2']") == ["Rain"]
     assert texts(html, ".ab-listing .ab-keyword") == ["SELECT"]
+
+
+@pytest.mark.parametrize(("rows", "notes"), [(8, []), (12, ["12 rows."]), (30, ["The first 20 of 30 rows."])])
+def test_a_table_that_scrolls_says_how_many_rows_it_has(rows, notes):
+    html = values.render(encode(pd.DataFrame({"month": range(rows)})), values.DisplayLimits(20, 1_000, 0))
+
+    assert texts(html, ".ab-frame ~ *") == notes
