@@ -22,7 +22,7 @@ from agentbook.base.tracebacks import is_user_frame
 from agentbook.book.runtime.loop_thread import interrupted, waiting_for_book
 from agentbook.book.waiting import breakpoints
 from agentbook.durable.calls.call_output import CallOutput
-from agentbook.durable.calls.debugging import failure_listeners
+from agentbook.durable.calls.debugging import failure_listeners, post_mortems
 from agentbook.durable.journal.error_locations import is_user_file
 from agentbook.views.untrusted_text import sentence
 
@@ -61,6 +61,10 @@ class _LastFailure:
             return
         if any(is_user_frame(frame) for frame, _ in walk_tb(traceback)):
             self.failure = _Failure(run, name, type(error).__name__, _message_of(error), traceback)
+
+    def holds(self, run: str, name: str) -> bool:
+        failure = self.failure
+        return failure is not None and (failure.run, failure.name) == (run, name)
 
     def note_cell(self, error: BaseException | None) -> None:
         failure = self.failure
@@ -142,10 +146,12 @@ def extend(shell: Any) -> None:
     shell.debugger = partial(_debug, shell, shell.debugger)
     shell.events.register("post_run_cell", _last.after_cell)
     failure_listeners.append(_last.note_call)
+    post_mortems.append(_last.holds)
 
 
 def restore(shell: Any) -> None:
     if vars(shell).pop("debugger", None) is not None:
         shell.events.unregister("post_run_cell", _last.after_cell)
         failure_listeners.remove(_last.note_call)
+        post_mortems.remove(_last.holds)
     _last.failure = None

@@ -196,6 +196,16 @@ def test_debug_opens_the_newer_of_a_failed_call_and_a_failed_cell(kernel, code):
     assert "of the cellof the cell" in debug(kernel, "%debug", "p secret", "q").text
 
 
+@pytest.mark.parametrize(
+    "start", ["calling(describe), 'go'", "with_step, 'describe'", "library_agent(describe.function), 'go'"]
+)
+def test_a_failed_row_offers_debug_only_if_that_would_open_its_call(kernel, start):
+    for name in ("earlier", "latest"):
+        kernel.execute(f"{name} = book.start({start}); {name}.wait()")
+    offers = "['%debug' in run.chat._repr_mimebundle_()['text/html'] for run in (earlier, latest)]"
+    assert kernel.value(offers) == "[False, True]"
+
+
 REPEATED = """
 from datetime import date
 

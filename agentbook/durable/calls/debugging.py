@@ -16,6 +16,9 @@ from weakref import WeakKeyDictionary
 failure_listeners: list[Callable[[str, str, BaseException], None]] = []
 """Each receives the run, the name and the exception of a call whose function has raised."""
 
+post_mortems: list[Callable[[str, str], bool]] = []
+"""Each tells whether ``%debug`` would open a failed call, given its run and its name."""
+
 
 class DebuggedTime:
     """Keeps the time at breakpoints from counting against timeouts. Thread-safe.

@@ -18,7 +18,7 @@ from typing import Any, Literal, NamedTuple, cast
 from pydantic import JsonValue
 from pydantic.fields import FieldInfo
 
-from agentbook.base.optional_libraries import ipython_shell
+from agentbook.durable.calls.debugging import post_mortems
 from agentbook.durable.calls.tool_call_types import DeclaredTool
 from agentbook.durable.journal.error_locations import user_frames_of
 from agentbook.history.calls import Call
@@ -39,8 +39,10 @@ class DirectCall(NamedTuple):
     advice: str
     code: str = ""
 
-    def html(self) -> str:
-        advice = self.advice if ipython_shell() is None else f"{_DEBUG} {self.advice}"
+    def html(self, call: Call) -> str:
+        advice = self.advice
+        if any(holds(call.run, call.name) for holds in post_mortems):
+            advice = f"{_DEBUG} {advice}"
         if not self.code:
             return note(advice)
         return f'{note(advice)}<div class="ab-data">{highlighted(self.code, "python")}</div>'

@@ -306,8 +306,10 @@ def _html_call(placed: Placed, pictures: str, tables: str, panel: str) -> str:
         outcome += line_html(entry.changed)
     is_in_progress = not placed.is_finished and entry.kind == "call"
 
-    direct = entry.panel.direct_call if entry.panel else None
-    opened = _wrapped("ab-lead", lead + direct.html() if direct else lead)
+    offer = ""
+    if entry.panel and entry.panel.direct_call:
+        offer = entry.panel.direct_call.html(entry.panel.call)
+    opened = _wrapped("ab-lead", lead + offer)
     below = pictures
     if is_in_progress:
         below = lead + outcome + pictures
