@@ -302,19 +302,18 @@ def _html_call(placed: Placed, pictures: str, tables: str, panel: str) -> str:
     entry = placed.entry
     lead = entry.panel.lead if entry.panel else ""
     outcome = _html_output(entry) + tables
-    if entry.changed:
-        outcome += line_html(entry.changed)
+    changed = line_html(entry.changed) if entry.changed else ""
     is_in_progress = not placed.is_finished and entry.kind == "call"
 
     offer = ""
     if entry.panel and entry.panel.direct_call:
         offer = entry.panel.direct_call.html(entry.panel.call)
-    opened = _wrapped("ab-lead", lead + offer)
-    below = pictures
     if is_in_progress:
-        below = lead + outcome + pictures
+        opened = _wrapped("ab-lead", lead + offer)
+        below = lead + outcome + changed + pictures
     else:
-        opened += _wrapped("ab-outcome", outcome)
+        opened = _wrapped("ab-lead", lead + changed + offer) + _wrapped("ab-outcome", outcome)
+        below = pictures
     if entry.panel:
         opened += panel or entry.panel.brief
     shown = f'<details class="ab-opens"><summary class="ab-called-row">{_called(placed)}</summary>{opened}</details>'

@@ -51,9 +51,11 @@ def _without_message(chat: Chat, typed: str | None) -> Chat:
 def frame_below_cell(chat: Chat, typed: str | None) -> Frame:
     """Return the frame of a notebook's card. If its title only repeats the question, it names the agent instead."""
     frame = chat.frame
+    if not frame.agent or frame.title == chat.head.run:
+        return frame
     title = frame.title.removesuffix("…")
     questions = [typed or "", *(entry.text for entry in chat.rows[:1] if entry.kind == "person")]
-    if frame.agent and any(" ".join(question.split()).startswith(title) for question in questions):
+    if any(" ".join(question.split()).startswith(title) for question in questions):
         return replace(frame, title=frame.agent, agent="")
     return frame
 

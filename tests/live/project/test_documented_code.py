@@ -176,7 +176,7 @@ def test_every_command_and_option_that_a_page_mentions_exists():
 
 def test_every_magic_that_a_page_mentions_exists():
     magics = {name for owner in MAGICS for names in owner.magics.values() for name in names}
-    magics |= {"autoreload", "load_ext", "pip"}
+    magics |= {"autoreload", "debug", "load_ext", "pip"}
     assert [(page, name) for page, (name,) in mentions(r"%%?(\w+)", "text", "ipython") if name not in magics] == []
 
 
@@ -206,6 +206,7 @@ def test_every_method_that_a_page_mentions_exists():
 
 def test_every_class_that_a_page_mentions_is_public():
     elsewhere = {
+        "BdbQuit",
         "Command",
         "Counter",
         "DataFrame",

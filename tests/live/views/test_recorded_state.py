@@ -30,10 +30,11 @@ def test_a_fork_and_a_loaded_file_say_what_each_call_changed(run, tmp_path):
     fork.wait()
     loaded = agentbook.load(run.export(tmp_path / "run.jsonl"))
 
-    expected = ["new notes 1 item", "no variable or file was changed", "changed notes 1 → 2 items"]
+    of_helper = "changed notes 1 → 2 items"  # below the sub-agent's row, and below its own call
+    expected = ["new notes 1 item", "no variable or file was changed", of_helper, of_helper]
     assert lines(run) == lines(fork) == lines(loaded) == expected
     (below,) = loaded.below.values()
-    assert lines(below) == ["changed notes 1 → 2 items"]
+    assert lines(below) == [of_helper]
 
 
 def test_the_code_at_the_slider_loads_the_state_that_it_shows(run):

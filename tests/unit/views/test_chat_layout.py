@@ -156,3 +156,5 @@ def test_a_card_repeats_neither_the_message_of_its_cell_nor_its_own_first_messag
     assert shown("Which month is the {extreme}?") == ("analyst", True)
     titled = replace(chat, frame=replace(chat.frame, title="Rain study"))
     assert frame_below_cell(titled, QUESTION).title == "Rain study"
+    named = replace(chat, frame=replace(chat.frame, title="order-42"))
+    assert frame_below_cell(named, "order-42 is late").title == "order-42"
