@@ -412,7 +412,8 @@ def render_text(chat: Chat) -> str:
     """Render a chat as text: the newest entries, the pending requests, and the unread messages."""
     head = chat.head
     tries = chat.frame.tries
-    lines = [words.joined(chat.frame.title, chat.frame.agent, tries.position if tries else None, head.headline, head.check)]
+    position = tries.position if tries else None
+    lines = [words.joined(chat.frame.title, chat.frame.agent, position, head.headline, head.check)]
     news = f"{chat.frame.lead} {chat.frame.news}".strip()
     if news:
         lines.append(news)
