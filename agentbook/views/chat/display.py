@@ -279,9 +279,6 @@ def _html_entry(placed: Placed, pictures: str = "", tables: str = "", panel: str
     if entry.kind in ("note", "handover"):
         return f'<div class="{kind} ab-{entry.tone}">{escape(words.joined(entry.text, entry.note))}</div>'
     text = _html_message(entry)
-    if entry.kind == "question" and entry.fields and placed.is_finished:  # the call's row follows, with its arguments
-        question = entry.text.partition("\n")[0]
-        text = f'<details class="ab-nested"><summary>{escape(question)}</summary>{text}</details>'
     if entry.note:
         kind += " ab-steer"
         text += f'<div class="ab-delivery">{escape(entry.note)}</div>'
