@@ -284,7 +284,7 @@ class Call:
     def origin(self) -> Origin:
         """How the latest process got the outcome: ``ran``, ``from the journal``, ``ran again`` and so on."""
         last = self.events[-1]
-        if last.resolution and last.kind != "interrupted":  # that resolution only says that nobody knows
+        if last.resolution and last.kind != "interrupted":  # that one only records an unknown outcome
             return "resolved"
         origins = self.origins
         if not origins:

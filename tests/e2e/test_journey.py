@@ -77,7 +77,7 @@ def calling(name, /, **arguments):
 
 @pytest.fixture
 def thinking():
-    """A reply that stands still in the middle of its reasoning."""
+    """A reply that pauses in the middle of its reasoning."""
     return Held(Answer(REPORT, thinking=THOUGHT), after=12)
 
 

@@ -84,9 +84,9 @@ class Cut:
 
 @dataclass(frozen=True)
 class Held:
-    """An answer that stands still after so many events until the test lets it go, or the client has gone.
+    """An answer that pauses after so many events until the test releases it, or the client disconnects.
 
-    If `after` is a string, it stands still before each event that contains it.
+    If `after` is a string, it pauses before each event that contains it.
     """
 
     answer: Answer

@@ -43,7 +43,7 @@ class DebuggedTime:
             return self._seconds
 
     def timeout(self, seconds: float | None) -> asyncio.Timeout:
-        """Return the timeout of a call. Its clock stands still while the process is stopped at a breakpoint."""
+        """Return the timeout of a call. Its clock is paused while the process is stopped at a breakpoint."""
         limit = asyncio.timeout(seconds)
         if seconds is not None:
             with self._lock:
