@@ -89,20 +89,21 @@ portable: setup ## Run the demo and the tests that depend on the platform: proce
 	$(BIN)/agentbook demo
 	PYTHONUTF8=1 $(PYTEST) $(ARGS) $(PORTABLE)
 
-# None of these libraries is a dependency, so they have their own environments.
+# None of these libraries and front ends is a dependency, so they have their own environments.
 LIBRARIES := build/libraries
 CREWAI := build/crewai
+FRONT_ENDS := build/front_ends
 WITH_LIBRARIES := AGENTBOOK_LIBRARIES=1 $(abspath $(LIBRARIES))/$(SCRIPTS)/python
-$(LIBRARIES)/.installed $(CREWAI)/.installed: build/%/.installed: tests/%.lock pyproject.toml | $(UV)
+$(LIBRARIES)/.installed $(CREWAI)/.installed $(FRONT_ENDS)/.installed: build/%/.installed: tests/%.lock pyproject.toml | $(UV)
 	test -d $(@D) || $(UV) venv --quiet --python $(PYTHON) $(@D)
 	$(UV) pip install --quiet --python $(@D) --requirement $< --editable '.[notebook]'
 	@touch $@
 
-LOCK_LIBRARIES := $(UV) pip compile pyproject.toml --extra notebook --quiet --no-annotate --universal \
-	--python-version 3.11 --custom-compile-command 'make soak NAME=library-locks'
+PIN = $(UV) pip compile pyproject.toml --extra notebook --quiet --no-annotate --universal \
+	--python-version 3.11 --custom-compile-command 'make soak NAME=$@'
 library-locks: $(UV) ## Pin the environments with other agent libraries. ARGS=--upgrade takes the newest versions.
-	$(LOCK_LIBRARIES) tests/libraries.in --extra evals --extra models --extra serve --output-file tests/libraries.lock $(ARGS)
-	$(LOCK_LIBRARIES) tests/crewai.in --output-file tests/crewai.lock $(ARGS)
+	$(PIN) tests/libraries.in --extra evals --extra models --extra serve --output-file tests/libraries.lock $(ARGS)
+	$(PIN) tests/crewai.in --output-file tests/crewai.lock $(ARGS)
 
 # The libraries use deprecated names, and leave their clients open.
 THEIR_WARNINGS := -W ignore::DeprecationWarning -W ignore::ResourceWarning
@@ -128,6 +129,12 @@ library-examples: $(LIBRARIES)/.installed ## Make a published example of each du
 	  --constraint tests/libraries.lock --no-binary anthropic,openai,openai-agents anthropic openai openai-agents
 	cd $(PUBLISHED) && for archive in *.tar.gz; do tar xzf $$archive || exit 1; done
 	cd tests && PUBLISHED=$(PUBLISHED) $(WITH_LIBRARIES) -m crash.library_examples $(ARGS)
+
+front-end-lock: $(UV) ## Pin the environment with other front ends. ARGS=--upgrade takes the newest versions.
+	$(PIN) tests/front_ends.in --output-file tests/front_ends.lock $(ARGS)
+
+front-ends: $(FRONT_ENDS)/.installed ## Run the README's example in Notebook 7, Voilà, marimo, papermill and a terminal.
+	$(FRONT_ENDS)/$(SCRIPTS)/python -m pytest --durations 10 $(ARGS) tests/front_ends/with_*.py
 
 # These tools have their own environment, because schemathesis pins another jsonschema-rs.
 OPENAPI_TOOLS := build/openapi/$(SCRIPTS)

@@ -38,6 +38,7 @@ jobs:
           - make soak NAME=topology
           - make soak NAME=programs
           - make soak NAME=differential
+          - make soak NAME=state-histories
           - sudo apt-get update && sudo apt-get install -y golang-go golang-golang-x-mod-dev && make soak NAME=proofs-interop
           - make soak NAME=leaks
           - make soak NAME=pydantic-ai-kills

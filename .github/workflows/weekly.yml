@@ -1,5 +1,5 @@
 # The other workflows use the lock file. This one tests the versions that users may have: the newest and the lowest
-# allowed dependencies, and the newest versions of other agent libraries.
+# allowed dependencies, and the newest versions of other agent libraries and front ends.
 name: weekly
 on:
   schedule:
@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        name: [newest, lowest, crewai, libraries, library-edits, library-kills, library-examples]
+        name: [newest, lowest, crewai, libraries, library-edits, library-kills, library-examples, front-ends]
     env:
       AGENTBOOK_REQUIRE: browser,node
     steps:
@@ -24,4 +24,6 @@ jobs:
           python-version: "3.11"
       - run: make soak NAME=library-locks ARGS=--upgrade
         if: startsWith(matrix.name, 'librar') || matrix.name == 'crewai'
+      - run: make soak NAME=front-end-lock ARGS=--upgrade
+        if: matrix.name == 'front-ends'
       - run: make soak NAME=${{ matrix.name }}

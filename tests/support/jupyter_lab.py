@@ -1,4 +1,4 @@
-"""A real JupyterLab in a real browser, with nothing of the user's: its own port, token, settings and profile."""
+"""A real front end, such as JupyterLab, in a real browser, with its own port, token, settings and profile."""
 
 from __future__ import annotations
 
@@ -11,13 +11,17 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
+from collections.abc import Generator
+from contextlib import contextmanager
 from pathlib import Path
 
 import nbformat
-from playwright.sync_api import Locator, Page
+from playwright.sync_api import Browser, Locator, Page, sync_playwright
 
+from agentbook.base.settings import Settings
+from agentbook.jetstream.server import embedded
 from support.deadlines import DEADLINE
-from support.prerequisites import require_node
+from support.prerequisites import CHROMIUM, require_browser, require_node
 from support.processes import wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -47,14 +51,25 @@ def choose(button: Locator, clicks: int = 1) -> None:
     button.click(click_count=clicks)
 
 
-class Lab:
-    """``agentbook lab`` on a folder.
+@contextmanager
+def chromium() -> Generator[Browser]:
+    """Start a browser, or skip the test if there is none."""
+    require_browser()
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, headless=True, args=ARGUMENTS)
+        yield browser
+        browser.close()
+
+
+class Workspace:
+    """A folder in which a front end runs.
 
     Attributes:
         folder: everything it writes is below it.
         notebooks: the folder that it opens.
         store: the books' folder.
         environment: of the server and its kernels.
+        port, token: for the command line of the front end's server.
     """
 
     def __init__(self, folder: Path, **environment: str) -> None:
@@ -65,10 +80,11 @@ class Lab:
         configuration = folder / "conf" / "labconfig"
         configuration.mkdir(parents=True)
         (configuration / "default_setting_overrides.json").write_text(json.dumps(_SETTINGS))
-        self._token = secrets.token_hex(16)
+        self._process: subprocess.Popen[bytes] | None = None
+        self.token = secrets.token_hex(16)
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
-            self._port = free.getsockname()[1]
+            self.port = free.getsockname()[1]
         self.environment = {
             **os.environ,
             "AGENTBOOK_DIR": str(self.store),
@@ -83,47 +99,35 @@ class Lab:
             **environment,
         }
 
-    def start(self) -> Lab:
-        """Start it, and wait until it answers."""
-        command = [
-            sys.executable,
-            "-c",
-            "from agentbook.cli import main; main()",
-            "lab",
-            "--no-browser",
-            "--notebooks",
-            str(self.notebooks),
-            "--port",
-            str(self._port),
-            "--",
-            "--ServerApp.port_retries=0",
-            f"--IdentityProvider.token={self._token}",
-            "--LabApp.expose_app_in_browser=True",
-            "--LabApp.extension_manager=readonly",
-        ]
-        with (self.folder / "lab.log").open("ab") as log:
+    def serve(self, command: list[str], folder: Path) -> None:
+        """Start the front end's server in `folder`, and wait until it answers."""
+        with (self.folder / "server.log").open("ab") as log:
             self._process = subprocess.Popen(
-                command, cwd=self.folder, env=self.environment, stdout=log, stderr=log, start_new_session=True
+                command, cwd=folder, env=self.environment, stdout=log, stderr=log, start_new_session=True
             )
         wait_until(self._answers)
-        return self
 
     def _answers(self) -> bool:
-        assert self._process.poll() is None, (self.folder / "lab.log").read_text()
+        assert self._process.poll() is None, (self.folder / "server.log").read_text()
         try:
             urllib.request.urlopen(self.url("api/status"), timeout=1).close()
+        except urllib.error.HTTPError as error:
+            error.close()  # only Jupyter's server has this route, and only without a base URL
         except (urllib.error.URLError, TimeoutError):
             return False
         return True
 
     def url(self, path: str) -> str:
         """An address of it, with the token."""
-        return f"http://127.0.0.1:{self._port}/{path}{'&' if '?' in path else '?'}token={self._token}"
+        return f"http://127.0.0.1:{self.port}/{path}{'&' if '?' in path else '?'}token={self.token}"
 
     def stop(self) -> None:
-        """End it; its kernels end with it."""
-        self._process.send_signal(signal.SIGTERM)
-        self._process.wait(DEADLINE)
+        """End the front end's server with its kernels, and the store's server. Wait until no process is left."""
+        if self._process is not None:
+            self._process.send_signal(signal.SIGTERM)
+            self._process.wait(DEADLINE)
+        embedded.down(Settings(dir=self.store), force=True)
+        wait_until(lambda: not self.left())
 
     def write(self, name: str, cells: list[str]) -> None:
         """A notebook of code cells."""
@@ -146,10 +150,35 @@ class Lab:
         return found
 
 
+class Lab(Workspace):
+    """``agentbook lab`` on a folder."""
+
+    def start(self) -> Lab:
+        """Start it, and wait until it answers."""
+        command = [
+            sys.executable,
+            "-c",
+            "from agentbook.cli import main; main()",
+            "lab",
+            "--no-browser",
+            "--notebooks",
+            str(self.notebooks),
+            "--port",
+            str(self.port),
+            "--",
+            "--ServerApp.port_retries=0",
+            f"--IdentityProvider.token={self.token}",
+            "--LabApp.expose_app_in_browser=True",
+            "--LabApp.extension_manager=readonly",
+        ]
+        self.serve(command, self.folder)
+        return self
+
+
 class NotebookPage:
     """A notebook that is open in the browser. JupyterLab is loaded only if the page does not show it yet."""
 
-    def __init__(self, page: Page, lab: Lab, name: str) -> None:
+    def __init__(self, page: Page, lab: Workspace, name: str) -> None:
         self.page = page
         self.name = name
         if page.url == "about:blank":
