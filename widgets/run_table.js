@@ -151,10 +151,8 @@ class RunRow {
   }
 
   async showCard(id, notice) {
-    const manager = this.table.channel.model.widget_manager;
     try {
-      const model = await manager.get_model(id);
-      const card = await manager.create_view(model);
+      const card = await this.table.channel.model.viewOf(id);
       if (!this.root.contains(notice)) return card.remove(); // the row was shut in the meantime
       this.card = card;
       notice.replaceWith(card.el);

@@ -48,8 +48,10 @@ class Shell {
    * @param {ab.ViewClass<Incoming>} View
    * @param {ab.Model<Incoming>} model
    * @param {HTMLElement} el
+   * @param {ab.WidgetHost} [host]
    */
-  constructor(View, model, el) {
+  constructor(View, model, el, host) {
+    this.host = host;
     this.model = model;
     this.el = el;
     this.listeners = new Set();
@@ -81,7 +83,20 @@ class Shell {
       on: (_, listener) => this.listeners.add(listener),
       off: (_, listener) => this.listeners.delete(listener),
       send: (message) => this.send(message),
+      viewOf: (id) => this.viewOf(id),
     };
+  }
+
+  // Make a view of another widget. Jupyter's front ends have a manager for that, and marimo has anywidget's host.
+  /** @param {string} id */
+  async viewOf(id) {
+    const manager = this.model.widget_manager;
+    if (manager?.create_view) return manager.create_view(await manager.get_model(id));
+    const widget = await this.host.getWidget(`anywidget:${id}`);
+    const el = make("div");
+    const shown = new window.AbortController();
+    await widget.render({ el, signal: shown.signal });
+    return { el, remove: () => shown.abort() };
   }
 
   /** @param {ab.Request} message */
@@ -183,8 +198,13 @@ function freeze(root) {
 }
 
 // Make a widget's `render` function. A view has `root` and `close()`, and optionally `lose(why)`, which returns advice.
-/** @type {<M extends ab.Message>(View: ab.ViewClass<M>) => (view: { model: ab.Model<M>, el: HTMLElement }) => () => void} */
-export const rendering = (View) => ({ model, el }) => {
-  const shell = new Shell(View, model, el);
+/** @type {<M extends ab.Message>(View: ab.ViewClass<M>) => (view: { model: ab.Model<M>, el: HTMLElement, host?: ab.WidgetHost }) => () => void} */
+export const rendering = (View) => ({ model, el, host }) => {
+  // marimo's export has no kernel, and no output beside the widget. The kernel has escaped the copy, like any output.
+  if ("__MARIMO_STATIC__" in window) {
+    el.append(...new DOMParser().parseFromString(model.get("exported"), "text/html").body.childNodes);
+    return () => {};
+  }
+  const shell = new Shell(View, model, el, host);
   return () => shell.close();
 };

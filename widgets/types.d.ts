@@ -11,6 +11,7 @@ declare namespace ab {
   interface State {
     key: string;
     saves: number;
+    exported: string;
     heading: string;
   }
 
@@ -20,13 +21,18 @@ declare namespace ab {
     off(event: string, listener: (message: Incoming) => void): unknown;
     send(message: Request): void;
     widget_manager?: WidgetManager;
+    viewOf?(id: string): Promise<{ el: HTMLElement; remove(): void }>;
+  }
+
+  interface WidgetHost {
+    getWidget(reference: string): Promise<{ render(options: { el: HTMLElement; signal: AbortSignal }): Promise<void> }>;
   }
 
   interface WidgetManager {
     kernel?: Kernel;
     context?: { model?: Notebook };
     get_model(id: string): Promise<InnerModel>;
-    create_view(model: InnerModel): Promise<{ el: HTMLElement; remove(): void }>;
+    create_view?(model: InnerModel): Promise<{ el: HTMLElement; remove(): void }>;
   }
 
   interface InnerModel {

@@ -6,13 +6,21 @@ the program has imported a library, there is no shell and no value of its classe
 
 from __future__ import annotations
 
+import re
 import sys
 from typing import Any
+
+_CELL_PREFIX = re.compile(r"^_cell_[A-Za-z0-9-]+(?=_)")
 
 
 def loaded_class(module: str, name: str) -> type[Any] | tuple[()]:
     """Return a class for `isinstance` or `issubclass`. If its module is not imported, the result matches nothing."""
     return getattr(sys.modules.get(module), name, ())
+
+
+def as_written(name: str) -> str:
+    """Remove the cell id that marimo puts before a ``_private`` name. That id changes between sessions."""
+    return _CELL_PREFIX.sub("", name) if "marimo" in sys.modules else name
 
 
 def ipython_shell() -> Any:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from agentbook import views
 from agentbook.base.errors import AgentbookError, MissingExtra, UsageError
-from agentbook.book.reading.export import live_views
+from agentbook.book.reading.live_display import LiveDisplay, live_widget
 from agentbook.book.reading.outcome import RunFigures, RunInfo, figures_of, info_now, summary
 from agentbook.book.run import timelines_of
 from agentbook.durable.journal.error_locations import warn
@@ -135,7 +135,7 @@ class RunList(list[RunInfo]):
         return self._book
 
 
-class WaitingList(list[Waiting]):
+class WaitingList(LiveDisplay, list[Waiting]):
     """The questions, approvals and halts that need the user, oldest first. In a notebook, each has its buttons."""
 
     _repr_pretty_ = _print_plain
@@ -147,10 +147,10 @@ class WaitingList(list[Waiting]):
     def __reduce__(self) -> tuple[object, ...]:
         return WaitingList, (list(self),)  # a book cannot be copied
 
-    def _ipython_display_(self) -> None:
-        if "pending" not in live_views or self._book is None or self._book.core.service.closing:
-            raise NotImplementedError  # IPython then falls back to `_repr_mimebundle_`
-        live_views["pending"](self._book, self)
+    def _live_widget(self) -> object:
+        if self._book is None or self._book.core.service.closing:
+            return None
+        return live_widget((self._book, self))
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
         headline = f"{len(self):,} pending" if self else views.dashboard.NOTHING_PENDING

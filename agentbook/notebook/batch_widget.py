@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from agentbook.book import Book
 from agentbook.book.batches.batch import Batch, Results
@@ -47,6 +47,9 @@ class BatchWidget(RunTableWidget):
         self.display(self._bundle)
         self.refresh()
         return self.refresh
+
+    def _first_copy(self) -> Mapping[str, object]:
+        return self._bundle
 
     def refresh(self) -> None:
         with self._refreshing:

@@ -9,16 +9,15 @@ from IPython.core.getipython import get_ipython
 
 from agentbook.base.errors import StepMismatch
 from agentbook.book import book, run
-from agentbook.book.reading.export import live_views
+from agentbook.book.reading.live_display import live_views
 from agentbook.notebook import debug_magic
-from agentbook.notebook.batch_widget import BatchWidget
 from agentbook.notebook.cell_requests import note_cell, trail
 from agentbook.notebook.completion import register_completer, unregister_completer
-from agentbook.notebook.loaded_run import LoadedRunWidget
+from agentbook.notebook.live_widgets import widget_of
 from agentbook.notebook.magic_lines import await_magics, keep_question_marks
 from agentbook.notebook.magics import MAGICS
 from agentbook.notebook.tool_output import capture, release
-from agentbook.notebook.widgets import RunCard, settle, show_book, show_pending
+from agentbook.notebook.widgets import RunCard, settle
 
 if TYPE_CHECKING:
     from IPython.core.interactiveshell import ExecutionInfo, ExecutionResult, InteractiveShell
@@ -36,10 +35,7 @@ def load(shell: InteractiveShell) -> None:
     shell.events.register("pre_run_cell", _before_cell)
     shell.events.register("post_run_cell", _after_cell)
     shell.events.register("post_run_cell", _define_book)
-    live_views.update(run=lambda handle: RunCard(handle).show(), book=show_book, settle=settle)
-    live_views["pending"] = show_pending
-    live_views["loaded"] = lambda loaded: LoadedRunWidget(loaded).show()
-    live_views["batch"] = lambda owner, batch: BatchWidget(owner, batch).show()
+    live_views.update(widget=widget_of, settle=settle)
     capture(shell)
     debug_magic.extend(shell)
 

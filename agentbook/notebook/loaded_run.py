@@ -3,6 +3,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import traitlets
 
 from agentbook.book.live.timeline_presenter import TableRequest
@@ -25,8 +27,8 @@ class LoadedRunWidget(LiveWidget):
         self._timeline = run.timeline
         self.heading = self._timeline.head.to_html()
 
-    def show(self) -> None:
-        self.display(self._timeline._repr_mimebundle_())
+    def _first_copy(self) -> Mapping[str, object]:
+        return self._timeline._repr_mimebundle_()
 
     def _on_message(self, _: object, message: dict[str, object], __: object) -> None:
         request = str(message.get("id"))

@@ -8,12 +8,14 @@ because JupyterLab prefers the widget even without a kernel, and then shows "Loa
 from __future__ import annotations
 
 import asyncio
+import threading
 import uuid
-from collections.abc import Coroutine, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
 from dataclasses import KW_ONLY, dataclass, replace
-from typing import Any
+from typing import Any, Self
 from weakref import WeakKeyDictionary
 
 import anywidget
@@ -40,6 +42,7 @@ from agentbook.book.live.presenters import (
 )
 from agentbook.book.reading.export import LoadedRun
 from agentbook.book.runtime.definitions import variables_named
+from agentbook.book.runtime.marimo_cells import CellThread, append_output, in_marimo_page
 from agentbook.book.starting import Starter
 from agentbook.book.tries import CurrentCode, newest_try
 from agentbook.book.waiting import front_end
@@ -69,6 +72,9 @@ _NOT_DRAWN = '<div class="ab-talk ab-dim">The graph is saved once the run waits 
 
 _drawings: dict[asyncio.Task[None], RunViews] = {}
 _live: WeakKeyDictionary[Book, LiveRuns] = WeakKeyDictionary()
+_users = Counter[RunViews | LiveRuns]()
+"""How many open widgets share each follower. The last one closes it."""
+_sharing = threading.Lock()
 
 
 class LiveWidget(anywidget.AnyWidget):
@@ -80,10 +86,12 @@ class LiveWidget(anywidget.AnyWidget):
     run = traitlets.Unicode().tag(sync=True)
     key = traitlets.Unicode().tag(sync=True)
     saves = traitlets.Int().tag(sync=True)
+    exported = traitlets.Unicode().tag(sync=True)  # the static copy in marimo, whose exports hold a widget's state
     # Declared here: anywidget drops a `_css` that is only passed to it.
     _esm = traitlets.Unicode().tag(sync=True)
     _css = traitlets.Unicode().tag(sync=True)
-    _presenter: Any
+    _presenter: Any = None
+    _service: Any = None
 
     def __init__(
         self, handle: Run | LoadedRun | Book, name: str, style: Sequence[str] = (), beside: Sequence[str] = ()
@@ -103,6 +111,55 @@ class LiveWidget(anywidget.AnyWidget):
         self._copies: dict[object, object] = {}
         self.on_msg(lambda _, message, __: self.receive(message))
         front_end.widgets[key] = self
+        self._snapshots: set[Future[None]] = set()
+        self._followers: set[RunViews | LiveRuns] = set()
+        self.comm.on_close(lambda _: self.close())
+        # marimo closes the comm of a replaced cell without calling that function.
+        self._marimo = CellThread(on_end=self.close) if in_marimo_page() else None
+
+    def close(self) -> None:
+        """Stop sending, and release the presenter and the followers that no other widget needs. Thread-safe."""
+        if self.comm is None or self._service is None or self._service.closing or self._service.inherited:
+            super().close()
+        else:
+            self._service.loop.call_soon_threadsafe(self._release)
+
+    def _release(self) -> None:
+        super().close()
+        for snapshot in self._snapshots.copy():
+            snapshot.cancel()  # or it would start to listen
+        if self._presenter is not None:
+            self._presenter.close()
+        with _sharing:
+            while self._followers:
+                _release_follower(self._followers.pop())
+
+    def _share(self, follower: RunViews | LiveRuns) -> None:
+        """Keep a follower open for as long as this widget. The caller holds `_sharing`."""
+        if follower not in self._followers:
+            self._followers.add(follower)
+            _users[follower] += 1
+
+    def _start(self, work: Coroutine[Any, Any, None], message: dict[str, object]) -> None:
+        """Do the work that `message` asks for on the service loop, and report its error to the view."""
+        future = self._service.submit(work)
+        # A command, such as an approval, must finish even if its card closes.
+        if message.get("type", "snapshot") == "snapshot":
+            self._snapshots.add(future)
+            future.add_done_callback(self._snapshots.discard)
+        future.add_done_callback(lambda done: self._failed(message, done))
+
+    def show(self) -> object:
+        """Display the widget in the current cell."""
+        self.display(self._first_copy())
+
+    def as_output(self) -> Self:
+        """Prepare the widget to be the value of a marimo cell."""
+        self.save(self._first_copy())
+        return self
+
+    def _first_copy(self) -> Mapping[str, object]:
+        return self._handle._repr_mimebundle_()
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, object]:
         shown = super()._repr_mimebundle_()
@@ -115,6 +172,10 @@ class LiveWidget(anywidget.AnyWidget):
 
     def display(self, saved: Mapping[str, object]) -> None:
         """Display the widget, followed by `saved`, a static MIME bundle that is hidden while the widget is live."""
+        if self._marimo is not None:
+            self.save(saved)
+            append_output(self)
+            return
         # A viewer without widgets would otherwise show the widget's plain text above the static copy.
         display({**self._repr_mimebundle_(), "text/html": "<span></span>"}, raw=True)
         display(self._marked(saved, self.saves), raw=True, display_id=self.key)
@@ -123,6 +184,11 @@ class LiveWidget(anywidget.AnyWidget):
 
     def save(self, saved: Mapping[str, object]) -> None:
         """Update the static copy of the widget, which is what a saved notebook shows."""
+        if self.comm is None:
+            return
+        if self._marimo is not None:
+            self.exported = str(saved["text/html"])
+            return
         self._saved = self._marked(saved, self.saves + 1)
         self._cell.run(display, self._saved, raw=True, display_id=self.key, update=True)
         self.saves += 1  # a reloaded page ignores the update, and then requests the copy (`keepSaved` in shell.js)
@@ -141,10 +207,9 @@ class LiveWidget(anywidget.AnyWidget):
     def _on_message(self, _: object, message: dict[str, object], __: object) -> None:
         # The kernel may call this on any thread.
         if message.get("type") == "saved":
-            future = self._service.submit(self._send_saved())
+            self._start(self._send_saved(), message)
         else:
-            future = self._service.submit(self._answer(message))
-        future.add_done_callback(lambda done: self._failed(message, done))
+            self._start(self._answer(message), message)
 
     async def _send_saved(self) -> None:
         self.send({"type": "saved", "part": "saved", "data": self._saved})
@@ -190,15 +255,28 @@ class CardWidget(LiveWidget):
             return
         self._present(card)
         self._made = timestamp(card.run.book.core.connection.clock.now())
-        self._service.submit(self._open()).add_done_callback(lambda done: self._failed({}, done))
+        self._start(self._open(), {})
 
     def __repr__(self) -> str:
         return "<live card>"
 
     def show(self) -> Future[None]:
+        return self._show_with(self.display)
+
+    def as_output(self) -> Self:
+        self._show_with(self.save)
+        return self
+
+    def _release(self) -> None:
+        for views in self._followers:
+            if isinstance(views, RunViews):
+                views.live.forget_on_idle(self._save_soon)
+        super()._release()
+
+    def _show_with(self, publish: Callable[[Mapping[str, object]], None]) -> Future[None]:
         with system.collecting_garbage_rarely():  # as in `read_now`
             self._service.call(read_now, self._views.timeline, self._views.chat)
-            self.display(self._static())
+            publish(self._static())
         self._displayed = True
         # Tools that execute notebooks drop the updates of a cell that has ended. But no tab can load until it has.
         is_long = len(self._views.live.records) > _LONG_RUN
@@ -258,7 +336,9 @@ class CardWidget(LiveWidget):
     def _present(self, card: RunCard) -> None:
         self._card = card
         self._messages[card.run.id] = card.message
-        self._views = _views_of(card.run)
+        with _sharing:
+            self._views = _views_of(card.run)
+            self._share(self._views)
         self._views.chat.reread_tries()
         self._presenter = CardPresenter(
             self.send, self._views, self._frame, card.message, typed=card.typed, runs_again=True
@@ -343,6 +423,8 @@ class CardWidget(LiveWidget):
             await self._switch_to(replace(self._card, run=started, found="new"))
 
     async def _switch_to(self, card: RunCard) -> None:
+        if self.comm is None:
+            return
         previous = self._presenter
         if previous is not None:
             previous.close()
@@ -385,8 +467,7 @@ class RunCard:
         self.show()
 
     def _display_(self) -> CardWidget:
-        """Return the card as an anywidget, without a copy for saved notebooks."""
-        return CardWidget(self)
+        return CardWidget(self).as_output()
 
 
 def settle(run: Run) -> Future[None]:
@@ -399,7 +480,8 @@ def settle(run: Run) -> Future[None]:
 
 async def _until_drawn(run: Run, idle: Coroutine[Any, Any, None]) -> None:
     await idle
-    tasks = [task for task, views in _drawings.copy().items() if views is _views_of(run)]
+    shown = _views.get(run.book, {}).get(run.id)
+    tasks = [task for task, views in _drawings.copy().items() if views is shown]
     if tasks:
         await asyncio.wait(tasks)
 
@@ -463,6 +545,18 @@ def _views_of(run: Run) -> RunViews:
     return known[run.id]
 
 
+def _release_follower(follower: RunViews | LiveRuns) -> None:
+    _users[follower] -= 1
+    if _users[follower]:
+        return
+    del _users[follower]
+    follower.close()
+    if isinstance(follower, RunViews):
+        del _views[follower.live.book][follower.live.run]
+    else:
+        del _live[follower.book]
+
+
 class RunTableWidget(LiveWidget):
     """A widget with a table of runs (`run_table.js`), whose rows open to their cards."""
 
@@ -476,17 +570,33 @@ class RunTableWidget(LiveWidget):
         if await storage.load(self._book.core.connection, run) is None:
             raise RunNotFound(f"Run {run!r} not found in this book.")
         if run not in self._opened:
-            self._opened[run] = CardWidget(RunCard(Run(self._book, run)))
+            self._opened[run] = await self._new_card(RunCard(Run(self._book, run)))
         self.send({"type": "opened", "id": message.get("id"), "model": self._opened[run].model_id})
+
+    async def _new_card(self, card: RunCard) -> CardWidget:
+        if self._marimo is None:
+            return CardWidget(card)
+        return await asyncio.wrap_future(self._marimo.submit(lambda: CardWidget(card)))
+
+    def _release(self) -> None:
+        super()._release()
+        for card in self._opened.values():
+            card.close()
 
 
 class DashboardWidget(RunTableWidget):
     """The live dashboard of a book. With `pending`, it lists only the runs that need a decision."""
 
-    def __init__(self, book: Book, *, pending: bool = False) -> None:
+    def __init__(self, book: Book, pending: WaitingList | None = None) -> None:
         super().__init__(book, "dashboard", ["chat"], beside=["chat.css", "run_table.css"])
-        self._live = _live.setdefault(book, LiveRuns(book))
-        self._presenter = DashboardPresenter(self.send, self._live, RunQuery(pending=pending))
+        with _sharing:
+            self._live = _live.setdefault(book, LiveRuns(book))
+            self._share(self._live)
+        self._pending = pending
+        self._presenter = DashboardPresenter(self.send, self._live, RunQuery(pending=pending is not None))
+
+    def _first_copy(self) -> Mapping[str, object]:
+        return super()._first_copy() if self._pending is None else self._pending._repr_mimebundle_()
 
     async def _answer(self, message: dict[str, object]) -> None:
         request = str(message.get("id"))
@@ -503,11 +613,3 @@ class DashboardWidget(RunTableWidget):
             self.send(chat_display.done(request))
         else:
             await self._presenter.answer(message)
-
-
-def show_book(book: Book) -> None:
-    DashboardWidget(book).display(book._repr_mimebundle_())
-
-
-def show_pending(book: Book, items: WaitingList) -> None:
-    DashboardWidget(book, pending=True).display(items._repr_mimebundle_())

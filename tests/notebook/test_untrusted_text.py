@@ -150,7 +150,7 @@ SLIDER = {"type": "table", "part": "timeline", "record": 4}
 # The classes and functions that make a view, the cell that displays it, and the requests of its front end.
 # The gateway's page gets the messages of the card and the dashboard.
 VIEWS = [
-    ("Run CardWidget LiveWidget", "done", [SNAPSHOT, *PANELS, *TABS]),
+    ("LiveDisplay CardWidget LiveWidget", "done", [SNAPSHOT, *PANELS, *TABS]),
     ("", "kept", [SNAPSHOT, PANELS[1], *TABS, SLIDER]),
     ("", "display(forgery, forgery.chat)", [SNAPSHOT, PANELS[1], SLIDER]),
     ("RecordedState", "display(kept.state, forgery.state)", []),
@@ -160,9 +160,9 @@ VIEWS = [
     ("", "second_try('approved', approved=True)", [SNAPSHOT]),
     ("CellRun", "async with book.run(NAME) as block:\n    await block.step(LINE, lambda: EVIL)\nblock", [SNAPSHOT]),
     ("_ShownRun", "%%turn greeter --wait\n{EVIL}", [SNAPSHOT]),
-    ("LoadedRun LoadedRunWidget", "loaded", [SNAPSHOT, *PANELS]),
-    ("Book DashboardWidget RunTableWidget show_book", "book", [SNAPSHOT]),
-    ("WaitingList show_pending", "book.pending()", [SNAPSHOT]),
+    ("LoadedRunWidget", "loaded", [SNAPSHOT, *PANELS]),
+    ("Book DashboardWidget RunTableWidget", "book", [SNAPSHOT]),
+    ("WaitingList", "book.pending()", [SNAPSHOT]),
     ("BatchWidget BatchCard", "_ = book.map(greeter, [EVIL], name=f'map-{NAME}')", []),
     (
         "BatchComparison",

@@ -49,13 +49,17 @@ class Report(EvaluationReport[Any, Any, Any]):
     """The report of pydantic-evals, which a notebook displays as the evaluation's card."""
 
     display: Callable[[], object] | None = None
+    output: Callable[[], object] | None = None
+
+    def _display_(self) -> object:
+        return str(self) if self.output is None else self.output()
 
     def _ipython_display_(self) -> None:
         display = self.display or self.print
         display()
 
     def __getstate__(self) -> dict[str, object]:
-        return {**vars(self), "display": None}  # it refers to the book, which cannot be copied
+        return {**vars(self), "display": None, "output": None}  # they refer to the book, which cannot be copied
 
 
 def name_rows(batch: Batch, dataset: Dataset[Any, Any, Any]) -> None:

@@ -24,7 +24,7 @@ from agentbook.base.wrappers import ForeignAgent
 from agentbook.book.batches.batch import Batch, BatchRow, read_table
 from agentbook.book.batches.row_tries import note_scores, number_of, prepare_run, why_row_is_outdated
 from agentbook.book.batches.rows import read_existing, read_row
-from agentbook.book.reading.export import live_views
+from agentbook.book.reading.live_display import live_widget
 from agentbook.book.reading.outcome import settled, until
 from agentbook.book.runtime.loop_thread import (
     awaited,
@@ -33,6 +33,7 @@ from agentbook.book.runtime.loop_thread import (
     stop_button,
     waited,
 )
+from agentbook.book.runtime.marimo_cells import in_marimo_page
 from agentbook.book.starting import Starter, check_initial_values, check_startable, is_read_only
 from agentbook.book.tries import supersede
 from agentbook.book.waiting.enclosing_runs import wait_for_run
@@ -95,7 +96,7 @@ class BatchRunner:
         self._batch = batch
         self._budget = budget
         self._is_shown = progress
-        batch.is_compared = process_kind() == "kernel" and (progress or batch.is_evaluation)
+        batch.is_compared = _is_in_notebook() and (progress or batch.is_evaluation)
 
     def run(self) -> None:
         with self._showing():
@@ -135,6 +136,7 @@ class BatchRunner:
         if process_kind() == "kernel":
             shown_in = _cell_execution() if self._is_shown else None
             report.display = partial(self._display_again, shown_in)
+        report.output = self._output
         return report
 
     def _display_again(self, shown_in: object) -> None:
@@ -145,9 +147,18 @@ class BatchRunner:
         """Display the batch's card in the current cell, and return the function that refreshes it."""
         from agentbook.book.batches.progress import display_static  # lazy: it loads the views
 
-        if "batch" in live_views and not self._core.service.closing:
-            return live_views["batch"](self._book, self._batch)
-        return display_static(self._batch)
+        widget = self._widget()
+        return display_static(self._batch) if widget is None else widget.show()
+
+    def _output(self) -> object:
+        """Return the batch's card as the output of a marimo cell."""
+        from agentbook.book.batches.progress import static_output  # lazy: it loads the views
+
+        widget = self._widget()
+        return static_output(self._batch) if widget is None else widget.as_output()
+
+    def _widget(self) -> Any:
+        return None if self._core.service.closing else live_widget((self._book, self._batch))
 
     @contextmanager
     def _showing(self) -> Generator[None]:
@@ -159,8 +170,7 @@ class BatchRunner:
         # At Python's default threshold, a batch spends a tenth of its time in collections that find nothing.
         with system.collecting_garbage_rarely(), ExitStack() as displays:
             if self._is_shown:
-                is_kernel = process_kind() == "kernel"
-                displays.enter_context(refreshing(self._display()) if is_kernel else bar(self._batch))
+                displays.enter_context(refreshing(self._display()) if _is_in_notebook() else bar(self._batch))
             try:
                 yield
             finally:
@@ -324,13 +334,17 @@ def case_batch(
     return batch
 
 
+def _is_in_notebook() -> bool:
+    return process_kind() == "kernel" or in_marimo_page()
+
+
 def _cell_execution() -> object:
     """Return the id of the kernel's request to execute the current cell."""
     return ipython_shell().get_parent().get("msg_id", "")
 
 
 def _stopped(batch: Batch) -> str:
-    in_flight = "The rows in flight continue. " if process_kind() == "kernel" else ""
+    in_flight = "The rows in flight continue. " if _is_in_notebook() else ""
     return f"Stopped batch {batch.name!r}. {in_flight}Run it again to continue: no finished row is repeated."
 
 

@@ -8,10 +8,12 @@ import threading
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 from agentbook.base.optional_libraries import ipython_display
 from agentbook.book.batches.batch import Batch
 from agentbook.book.batches.card import BatchCard
+from agentbook.book.runtime.marimo_cells import in_marimo_page
 
 _REFRESH_SECONDS = 0.5
 _SHARE = 20  # refreshing takes at most a twentieth of the time, so that it does not slow down a large batch
@@ -21,9 +23,16 @@ Refresh = Callable[[], object]
 
 def display_static(batch: Batch) -> Refresh:
     """Display a batch's card as plain HTML, which needs no widget, and return the function that refreshes it."""
+    if in_marimo_page():
+        return lambda: None  # its output cannot be updated from the thread that refreshes
     card = BatchCard(batch)
     handle = ipython_display(card.to_bundle(), raw=True, display_id=True)
     return lambda: handle.update(card.to_bundle(), raw=True)
+
+
+def static_output(batch: Batch) -> object:
+    bundle = BatchCard(batch).to_bundle()
+    return SimpleNamespace(_repr_mimebundle_=lambda **_: bundle)
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from agentbook.base.errors import AgentbookError
 from agentbook.base.notices import echo
 from agentbook.base.optional_libraries import ipython_display
 from agentbook.base.usage import Usage
-from agentbook.book.reading.export import live_views
+from agentbook.book.reading.live_display import live_views
 from agentbook.book.run import Run
 from agentbook.book.waiting.front_end import KernelCell, front_end_of_caller
 from agentbook.views.words import joined, plural
@@ -48,8 +48,8 @@ class _CellBlocks:
             if run.id in self._cards or len(self._cards) == _MOST_CARDS:
                 return
             self._cards[run.id] = run
-        if "run" in live_views:
-            live_views["run"](run)
+        if live_views:
+            live_views["widget"](run).show()
 
     def _after_cell(self, _: object) -> None:
         with self._lock:
@@ -71,7 +71,7 @@ show_block = _CellBlocks().add
 
 def _finish_card(run: Run) -> None:
     run.book.core.check_open()
-    if "run" not in live_views:
+    if not live_views:
         ipython_display(run.chat)
     elif run.id not in run.book.core.cells.held:
         # Tools that execute notebooks drop the updates of a cell that has ended.

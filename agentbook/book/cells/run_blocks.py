@@ -132,6 +132,9 @@ class CellRun(_Proxy):
     def _ipython_display_(self) -> None:
         self.handle._ipython_display_()  # pyright: ignore[reportPrivateUsage] - IPython's name for it
 
+    def _display_(self) -> Run:
+        return self.handle
+
     @functools.wraps(WorkflowContext.step)
     def step(
         self, name: str, fn: Callable[..., Any], *args: object, replay: Replay = DEFAULT_REPLAY, **more: Any

@@ -52,7 +52,7 @@ class LiveRuns:
     """
 
     def __init__(self, book: Book) -> None:
-        self._book = book
+        self.book = book
         self._lines: dict[str, RunLine] = {}
         self._runs: dict[str, RunSnapshot] = {}
         self._asks_read: set[str] = set()
@@ -161,7 +161,7 @@ class LiveRuns:
             changed()
 
     async def _read(self) -> None:
-        connection = self._book.core.connection
+        connection = self.book.core.connection
         reached = 0
         while not self._ready.is_set():
             try:
@@ -235,7 +235,7 @@ class LiveRuns:
                 continue
             self._asks_read.add(run)
             try:
-                asks = tuple(await asks_of(self._book.core, snapshot))
+                asks = tuple(await asks_of(self.book.core, snapshot))
             except AgentbookError as error:
                 log.debug("run %s: could not read its pending requests, will retry: %s", run, error)
                 continue
@@ -256,7 +256,7 @@ class LiveRuns:
             else:
                 continue
             try:
-                answer = cast("JsonValue", await read(self._book.core.connection, snapshot, lambda stored: stored))
+                answer = cast("JsonValue", await read(self.book.core.connection, snapshot, lambda stored: stored))
             except (AgentbookError, LookupError) as error:  # a conversation may have continued in the meantime
                 answer = f"(could not be read: {error})"
             if isinstance(answer, str):
@@ -266,7 +266,7 @@ class LiveRuns:
 
     async def _watch_connection(self) -> None:
         while True:
-            trouble = trouble_of(self._book)
+            trouble = trouble_of(self.book)
             if trouble != self._trouble:
                 self._trouble = trouble
                 self._notify()  # `_watch` may be blocked in a read
@@ -292,7 +292,7 @@ class LiveRuns:
 
     async def _count_run(self, run: str, stored: int) -> None:
         _, last, total = self._counted.get(run, _TokenCount())
-        connection = self._book.core.connection
+        connection = self.book.core.connection
         async for entry in connection.read(JOURNAL, connection.names.journal(run, "*"), start=last + 1):
             last = entry.seq
             with storage.unless_unreadable(run):

@@ -131,6 +131,9 @@ class LiveRun:
         self._idle.callbacks.append(callback)
         await self._wait_for_idle()
 
+    def forget_on_idle(self, callback: Callable[[], None]) -> None:
+        self._idle.callbacks = [other for other in self._idle.callbacks if other != callback]
+
     async def over(self) -> None:
         """Wait until the run waits, halts or ends, and the `on_idle` callbacks have run. A lost holder is ignored."""
         self._snapshot.forget()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from operator import countOf
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from pydantic import JsonValue
 from pydantic_core import from_json, to_json
@@ -21,6 +21,7 @@ from agentbook.base.errors import JournalError, MissingExtra, RunNotFound
 from agentbook.base.ids import FORMAT_VERSION, other_format
 from agentbook.base.state.values import Objects, StoredValue, parts_of
 from agentbook.base.usage import read_usage
+from agentbook.book.reading.live_display import LiveDisplay
 from agentbook.book.reading.outcome import RunInfo, info_of
 from agentbook.book.reading.recorded_state import RecordedState
 from agentbook.durable.journal import state_store
@@ -75,10 +76,6 @@ COLUMNS = (
 _INTEGERS = ("iteration", "attempt", "tokens", "replayed", "process")
 _VALUES = ("output", "error", "action", "reason")
 """For a record that belongs to no call, the column `value` shows the first of these fields that is set."""
-
-
-live_views: dict[str, Callable[..., Any]] = {}
-"""The front end's live display functions by subject, such as ``run`` or ``book``. Empty without a notebook."""
 
 
 class Whole(NamedTuple):
@@ -143,7 +140,7 @@ def _as_lines(tree: Iterable[Whole]) -> bytes:
     return b"".join(to_json(line) + b"\n" for line in lines)
 
 
-class Readable(ABC):
+class Readable(LiveDisplay, ABC):
     """The views of a run, shared by `Run` and `LoadedRun`."""
 
     id: str
@@ -311,11 +308,6 @@ class LoadedRun(Readable):
         self.snapshot, self._records, self._blobs = whole
         self.id = self.snapshot.run
         self.below: Mapping[str, LoadedRun] = below if below is not None else {}
-
-    def _ipython_display_(self) -> None:
-        if "loaded" not in live_views:
-            raise NotImplementedError  # IPython then asks for the static view
-        live_views["loaded"](self)
 
     @property
     def status(self) -> str:

@@ -29,6 +29,7 @@ from agentbook.base.ids import root_of
 from agentbook.base.notices import notify
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.runtime.loop_thread import process_kind, refuse_on_our_loops
+from agentbook.book.runtime.marimo_cells import marimo_mode
 from agentbook.book.runtime.notebook_origin import here, name_now, whose
 from agentbook.book.runtime.services import Runtime
 from agentbook.durable.calls.provenance import ChangeWarnings, provenance_of
@@ -425,7 +426,8 @@ class Definitions:
     def as_started(self, what: Runnable) -> Started:
         if what not in self.started:
             names = (name for name, value in variables_named(what.name).items() if value is what)
-            self.started[what] = next(names, None)
+            # In an app of marimo, ``__main__`` is the newest visitor's, whose agent must not replace this one.
+            self.started[what] = None if marimo_mode() == "run" else next(names, None)
         known = self._runtime.worker.known
         variable = self.started[what]
         origin = self.origin()

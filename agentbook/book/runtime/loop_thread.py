@@ -28,6 +28,7 @@ from agentbook.base import system
 from agentbook.base.errors import JournalUnavailable, UsageError
 from agentbook.base.notices import notify
 from agentbook.base.tracebacks import fold
+from agentbook.book.runtime.marimo_cells import in_marimo_page
 from agentbook.durable.calls.replay.code_tasks import UserLoop
 from agentbook.durable.journal.error_locations import remember_user_line
 from agentbook.jetstream.client.refusals import NotConnected
@@ -359,6 +360,8 @@ def interrupted(message: str) -> KeyboardInterrupt:
 
 
 def detached(run: str) -> str:
+    if in_marimo_page():
+        return f"Run {run} continues without this cell."
     if process_kind() != "kernel":
         # The process is about to exit, and it may be this run's worker.
         return f"Stopped waiting for run {run}. If this process was executing it, run the script again to resume it."

@@ -18,6 +18,7 @@ from agentbook.book.reading.outcome import outcome_of
 from agentbook.book.reading.stuck_runs import Reason, why_stuck
 from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.loop_thread import process_kind
+from agentbook.book.runtime.marimo_cells import waiting_cell
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.outages import be_patient
@@ -28,6 +29,7 @@ _PAUSE = 1.0
 _LONGEST_PAUSE = 5.0
 _POLLS_PER_SECOND = 10
 """The total polling rate for all waits in a process, so that many waits do not keep it busy."""
+_BLOCKED_CARD = "A card gets no clicks while this cell waits. To use the card, interrupt the cell: the run continues."
 
 _watched: set[object] = set()
 
@@ -66,7 +68,11 @@ async def watch(core: Core, run: str, known: set[str], *, is_fork: bool = False)
                 reason = found[key]
                 is_unexpected = reason.kind == "held" or (is_fork and reason.kind == "pending")
                 command = f" Run: {for_this_book(core, reason.command)}" if reason.command else ""
-                notify(log, f"run {run} {reason.text}{command}", warning=is_unexpected)
+                cell = waiting_cell.get()
+                if cell is None:
+                    notify(log, f"run {run} {reason.text}{command}", warning=is_unexpected)
+                else:
+                    cell.show_notice(f"Run {run} {reason.text}{command}\n{_BLOCKED_CARD}")
             before = set(found)
             pause = min(pause * 2, _LONGEST_PAUSE) if before and before <= known else _PAUSE
     finally:

@@ -16,6 +16,8 @@ from collections.abc import Iterator
 from types import CodeType
 from typing import Any, NamedTuple, cast
 
+from agentbook.base.optional_libraries import as_written
+
 _IGNORED = frozenset({"NOP", "EXTENDED_ARG", "NOT_TAKEN", "PUSH_NULL"})
 _SYNONYMS = {"LOAD_METHOD": "LOAD_ATTR", "LOAD_FAST_BORROW": "LOAD_FAST", "LOAD_FAST_CHECK": "LOAD_FAST"}
 _PAIR = re.compile(r"(\w+_FAST(?:_BORROW)?)_(\w+_FAST(?:_BORROW)?)")
@@ -87,6 +89,8 @@ def _summary(code: CodeType) -> Compiled:
             mentioned |= inner.mentioned
         elif op.name == "ANNOTATION":
             mentioned.update(op.argument)
+        elif op.name in ("LOAD_GLOBAL", "STORE_GLOBAL", "LOAD_NAME"):
+            argument = as_written(op.argument)
         elif op.is_jump:
             argument = bisect.bisect_left(offsets, op.argument)
         elif isinstance(argument, frozenset):

@@ -19,6 +19,7 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import NamedTuple, cast
 
 from agentbook.base.notices import redacted_by_books
+from agentbook.base.optional_libraries import as_written
 from agentbook.base.wrappers import try_wrap_foreign
 from agentbook.durable.calls.bytecode import compiled
 from agentbook.durable.calls.code_fingerprints import EMPTY_CELL, Declared, captured_values
@@ -278,7 +279,7 @@ class _Walk:
                     if function is root and function.__closure__ and (callable(value) or _constant(value)):
                         self.is_reusable = False  # the next closure of this code may hold something else
         for name in assigned:
-            self._parts.pop(f"variable {name}", None)
+            self._parts.pop(f"variable {as_written(name)}", None)
         stored = _PYTHON + "".join([_digest(name, *items) for name, items in self._parts.items()])
         self.result = Provenance(stored, self._parts, modules)
         self._seen = {}
@@ -311,7 +312,7 @@ class _Walk:
         if constant is not None:
             self._kept.append(value)
             if not is_secret(name):
-                self._parts.setdefault(f"variable {name}", []).append(constant)
+                self._parts.setdefault(f"variable {as_written(name)}", []).append(constant)
             return
         kind = type(value)
         if kind is functools.partial:

@@ -24,6 +24,7 @@ from pydantic import BaseModel
 
 from agentbook.base import codec
 from agentbook.base.errors import ValueNotJournalable
+from agentbook.base.optional_libraries import as_written
 from agentbook.durable.calls.bytecode import compiled
 from agentbook.durable.calls.code_fingerprints import captured_values
 
@@ -196,12 +197,13 @@ def identity(function: Callable[..., object]) -> str:
     """Return a function's qualified name, which all closures of one definition share; for a lambda, also a digest."""
     inner = function if type(function) is types.FunctionType else without_partial(function)
     named: Any = inner if hasattr(inner, "__qualname__") else type(inner)
-    name = f"{getattr(named, '__module__', None) or 'builtins'}.{named.__qualname__}"  # str.upper has no module
+    module = getattr(named, "__module__", None) or "builtins"  # str.upper has no module
+    name = f"{module}.{as_written(named.__qualname__)}"
     code = getattr(inner, "__code__", None)
     if "<lambda>" not in name or code is None:
         return name
     constants = [const for const in code.co_consts if not isinstance(const, types.CodeType)]
-    body = repr((code.co_code, code.co_names, constants))
+    body = repr((code.co_code, tuple(map(as_written, code.co_names)), constants))
     digest = hashlib.sha256(body.encode()).hexdigest()
     return f"{name} {digest[:8]}"
 

@@ -23,6 +23,7 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.ids import outside_key
+from agentbook.base.optional_libraries import as_written
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.call_policy import DEFAULT_REPLAY, HANDLER, CallPolicy
 from agentbook.durable.calls.call_state import CurrentState
@@ -448,4 +449,4 @@ def is_async(function: object) -> bool:
 
 def function_name(function: object) -> str:
     function = without_partial(function)
-    return str(getattr(function, "__name__", type(function).__name__))
+    return as_written(str(getattr(function, "__name__", type(function).__name__)))

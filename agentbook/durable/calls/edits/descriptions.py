@@ -32,7 +32,7 @@ from typing import Any, NamedTuple, cast
 from pydantic import BaseModel
 
 from agentbook.base.credentials import names_credential
-from agentbook.base.optional_libraries import loaded_class
+from agentbook.base.optional_libraries import as_written, loaded_class
 from agentbook.durable.calls.bytecode import compiled
 from agentbook.durable.calls.code_fingerprints import captured_values
 from agentbook.durable.calls.edits.state import SCALARS, State, items_of, name_in
@@ -192,7 +192,7 @@ class Description:
         """Yield the description of a global that holds code. One that holds data becomes a part of its own."""
         if name not in module:
             if not hasattr(builtins, name) and not self._state.includes(name, None):
-                yield f"{name} is undefined"
+                yield f"{as_written(name)} is undefined"
             return
         value = module[name]
         kind = type(value)
@@ -206,7 +206,7 @@ class Description:
                 if attribute in members and not is_special(attribute) and f".{attribute}." not in within:
                     yield from self._global(attribute, members, reader, f"{within}.{attribute}.")
         elif _is_code(value):
-            yield f"{name}={self._whole(value)}"
+            yield f"{as_written(name)}={self._whole(value)}"
         elif not is_secret(name) and (name.isupper() or not is_installed(reader)):
             self._variable(name, value, reader)
 
@@ -214,13 +214,13 @@ class Description:
         if self._state.includes(name, value):
             self._code_in(value)
         elif self._with_data or not _is_collection(value):
-            self._variables[name].add(self._whole(value))
+            self._variables[as_written(name)].add(self._whole(value))
         else:
             self._code_in(value)
             entries = cast("dict[object, object]", value) if type(value) is dict else {}
             for key in _names_in(reader.__code__):
                 if type(entries.get(key)) is str and not is_secret(key):
-                    self._variables[f"{name}.{key}"].add(repr(entries[key]))
+                    self._variables[f"{as_written(name)}.{key}"].add(repr(entries[key]))
 
     def _unless_state(self, name: str, value: object) -> str:
         if self._state.includes(name, None):
@@ -320,7 +320,7 @@ class Description:
                 return self._whole([origin, *typing.get_args(value)])
         if issubclass(kind, type):
             self._uses += [value] if is_users(value) else []
-            return value.__name__
+            return as_written(value.__name__)
         parts = behavior_of(as_definition(value))
         if parts is None:
             return None
@@ -337,7 +337,7 @@ class Description:
             if not (self._is_in_function or wrapped or is_agentbooks(function)):
                 self._installed.add(id(function.__globals__))
             if wrapped or id(function.__globals__) not in self._installed:
-                return " ".join([function.__name__, *map(self._whole, wrapped)])
+                return " ".join([as_written(function.__name__), *map(self._whole, wrapped)])
         self._uses.append(function)
         # The types of a tool's arguments convert and validate them.
         types = "" if self._is_in_function else self._whole(_annotations(function))
@@ -355,7 +355,7 @@ class Description:
         if kind is bytearray:
             return self._value(bytes(value[:: step_for(len(value), _LONG_TEXT)]), limit)
         if self._spent > limit:
-            return kind.__name__
+            return as_written(kind.__name__)
         if _is_record(kind):
             return self._record(value, limit)
         share = (limit - self._spent) / _EFFORT
@@ -367,7 +367,7 @@ class Description:
             return text
         # A library's object, such as a connection or a cache. Its attributes are the library's state.
         held = sorted((name, item) for name, item in attributes_of(value).items() if _is_users_code(item))
-        return " ".join([kind.__name__, *(self._whole(item) for _, item in held)])
+        return " ".join([as_written(kind.__name__), *(self._whole(item) for _, item in held)])
 
     def _record(self, value: object, limit: int) -> str:
         kind = type(value)
@@ -384,7 +384,7 @@ class Description:
         hid_secrets = self._hides_secrets
         self._hides_secrets = hid_secrets and not is_own  # an argument of a scripted call may be named `key`
         try:
-            return kind.__name__ + self._container(fields, limit)
+            return as_written(kind.__name__) + self._container(fields, limit)
         finally:
             self._hides_secrets = hid_secrets
 

@@ -12,6 +12,7 @@ from itertools import islice
 from types import CodeType, FunctionType, MethodType, ModuleType, NoneType, SimpleNamespace
 from typing import Any, cast
 
+from agentbook.base.optional_libraries import as_written
 from agentbook.durable.calls.bytecode import compiled
 from agentbook.durable.calls.code_fingerprints import captured_values
 from agentbook.durable.calls.edits.mutations import (
@@ -65,6 +66,7 @@ class State:
 
     def includes(self, name: str, value: object) -> bool:
         """Return whether a variable is state. The forms of `name` are listed in `mutations.py`."""
+        name = as_written(name)  # the mutations come from the source
         return assignment_of(name) in self._mutations or self.holds(value) or self._is_mutated(name, value)
 
     def holds(self, value: object) -> bool:
@@ -110,10 +112,10 @@ def _combined(sources: frozenset[Mutations], called: frozenset[str]) -> set[Muta
 def _without_source(code: CodeType) -> Mutations:
     """Assume that a function changes every value that it names."""
     summary = compiled(code)
-    names = [*summary.globals, *code.co_freevars, *(f".{name}" for name in code.co_names)]
+    names = [*map(as_written, summary.globals), *code.co_freevars, *(f".{name}" for name in code.co_names)]
     for position, parameter in enumerate(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]):
         names += f"{code.co_name}:{position}", f"{code.co_name}:{parameter}"
-    assigned = set(summary.assigned)
+    assigned = set(map(as_written, summary.assigned))
     if code.co_name not in CONSTRUCTORS:
         assigned.update(f".{name}" for name in summary.attributes)
     changed = [Mutation(name, True) for name in names]
@@ -154,9 +156,9 @@ class _Survey:
             if not is_ordinary(value) or type(value) in SCALARS:
                 continue
             if name:
-                self.named.append((name, value))
+                self.named.append((as_written(name), value))
             if type(value) is FunctionType and (is_reached or not name.isidentifier()):
-                self.held.add(value.__code__.co_name)
+                self.held.add(as_written(value.__code__.co_name))
             if id(value) in self._seen:
                 continue
             self._seen[id(value)] = value
@@ -207,7 +209,7 @@ class _Survey:
 def name_in(function: FunctionType, captured: str) -> str:
     """Return the name under which `State` knows a closure variable or a default of a function."""
     code = function.__code__
-    return captured if captured in code.co_freevars else f"{code.co_name}:{captured}"
+    return captured if captured in code.co_freevars else f"{as_written(code.co_name)}:{captured}"
 
 
 def _in_namespace(holder: type | ModuleType, is_reached: bool) -> list[tuple[str, object]]:

@@ -1,0 +1,45 @@
+"""How a notebook displays a run, a book or a batch: as a live widget if it can, and otherwise as a static view."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib import import_module
+from importlib.util import find_spec
+from types import SimpleNamespace
+from typing import Any
+
+from agentbook.book.runtime.marimo_cells import in_marimo_page
+
+live_views: dict[str, Callable[..., Any]] = {}
+"""What IPython's extension provides: ``widget``, which is `widget_of`, and ``settle``. Empty until it is loaded."""
+
+
+def live_widget(subject: object) -> Any:
+    """Return a new widget for `subject`, or None if the caller's front end shows none."""
+    if in_marimo_page() and find_spec("anywidget"):
+        # marimo loads no extensions. The package `notebook` lies above this one.
+        return import_module("agentbook.notebook.live_widgets").widget_of(subject)
+    if "widget" in live_views:
+        return live_views["widget"](subject)
+    return None
+
+
+class LiveDisplay:
+    """Gives a class the display hooks of IPython and marimo. Its ``_repr_mimebundle_`` is the fallback."""
+
+    __slots__ = ()
+
+    def _live_widget(self) -> Any:
+        return live_widget(self)
+
+    def _ipython_display_(self) -> None:
+        widget = self._live_widget()
+        if widget is None:
+            raise NotImplementedError  # IPython then asks for the static view
+        widget.show()
+
+    def _display_(self: Any) -> object:
+        widget = self._live_widget()
+        if widget is None:
+            return SimpleNamespace(_repr_mimebundle_=self._repr_mimebundle_)
+        return widget.as_output()

@@ -1,0 +1,150 @@
+# pyright: basic
+"""The marimo cell that the calling thread executes (internals/notebook.md, marimo). marimo is never imported here.
+
+marimo keeps its context per thread, because ``marimo run`` serves each visitor in a thread of one process.
+"""
+
+from __future__ import annotations
+
+import queue
+import re
+import sys
+import threading
+from collections.abc import Callable, Generator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from contextvars import ContextVar
+from html import escape
+from pathlib import Path
+from typing import Any, TypeVar
+
+from agentbook.base import codec
+from agentbook.base.errors import UsageError
+from agentbook.base.notices import one_message, redacted
+
+T = TypeVar("T")
+
+_POLL_SECONDS = 0.2
+_LONGEST_NAME = 24  # so that a try's suffix and a visitor's fit in a run id
+
+
+class _Session(threading.local):
+    """By default name, the thread whose ``should_exit`` says that the cell which uses the name has been replaced."""
+
+    def __init__(self) -> None:
+        self.names: dict[str, Any] = {}
+
+
+_session = _Session()
+
+
+def marimo_mode() -> str | None:
+    """Return ``edit``, ``run`` or ``script`` if marimo executes the calling thread, and otherwise None."""
+    app_meta = getattr(sys.modules.get("marimo"), "app_meta", None)
+    mode = None if app_meta is None else app_meta().mode
+    return None if mode == "test" else mode
+
+
+def in_marimo_page() -> bool:
+    """Return True if the calling thread's output goes to a page of marimo."""
+    return marimo_mode() in ("edit", "run")
+
+
+def append_output(value: object) -> None:
+    sys.modules["marimo"].output.append(value)
+
+
+def is_rerun_by_marimo() -> bool:
+    """Return True in the code of a cell. The callback of a button or a chat is called only once for each event."""
+    if not in_marimo_page():
+        return marimo_mode() == "script"
+    context = _context()
+    cell = context.graph.cells.get(context.cell_id)
+    return cell is None or cell.runtime_state == "running"  # the scratchpad is not in the graph
+
+
+def default_cell(agent: str) -> str:
+    """Return the ``cell=`` of a start that has none. marimo's own cell ids change when a notebook is reopened.
+
+    Raises:
+        UsageError: Another start in this notebook has that name, so the two would replace each other.
+    """
+    notebook = Path(_context().filename or "notebook").stem
+    name = f"{notebook}-{agent}"
+    if not re.fullmatch(r"[A-Za-z0-9]+([_-][A-Za-z0-9]+)*", name) or len(name) > _LONGEST_NAME:
+        name = f"notebook-{codec.digest(name)[:8]}"
+    user = _session.names.get(name)
+    if user is not None and not user.should_exit:
+        raise UsageError(
+            f"This notebook already starts `{agent}` elsewhere, and marimo may rerun either cell. Give this start a "
+            f'name of its own, as in book.start({agent}, …, cell="second"), or use book.map() for many inputs.'
+        )
+    _session.names[name] = sys.modules["marimo"].Thread()
+    return name
+
+
+def _context() -> Any:
+    """Return marimo's private context. No public name gives the notebook's file, or tells a cell from a callback."""
+    return sys.modules["marimo._runtime.context"].get_context()
+
+
+class CellThread:
+    """A thread that acts for the calling cell. marimo drops the output and the new widgets of all other threads.
+
+    It ends when the cell is rerun or deleted, when the visitor's session ends, or at `stop`. Then it calls `on_end`.
+    """
+
+    def __init__(self, on_end: Callable[[], object] = tuple) -> None:
+        self._on_end = on_end
+        self._session = threading.current_thread()
+        self._stopped = False
+        self._work = queue.SimpleQueue[tuple[Future[Any], Callable[[], object]]]()
+        self._thread = sys.modules["marimo"].Thread(target=self._serve, name="agentbook-marimo", daemon=True)
+        self._thread.start()
+
+    def submit(self, function: Callable[[], T]) -> Future[T]:
+        future = Future[T]()
+        self._work.put((future, function))
+        return future
+
+    def stop(self) -> None:
+        self._stopped = True
+
+    def _serve(self) -> None:
+        while self._session.is_alive() and not (self._stopped or self._thread.should_exit):
+            try:
+                future, function = self._work.get(timeout=_POLL_SECONDS)
+            except queue.Empty:
+                continue
+            if not future.set_running_or_notify_cancel():
+                continue
+            try:
+                future.set_result(function())
+            except Exception as error:  # noqa: BLE001 - the future holds it
+                future.set_exception(error)
+        self._on_end()
+
+    def show_notice(self, text: str) -> None:
+        """Append plain text, which may be untrusted, to the cell's output."""
+        marimo = sys.modules["marimo"]
+        html = f'<div style="white-space:pre-wrap">{escape(one_message(redacted(text)))}</div>'
+        self.submit(lambda: append_output(marimo.callout(marimo.Html(html), kind="warn")))
+
+
+waiting_cell: ContextVar[CellThread | None] = ContextVar("waiting_cell", default=None)
+"""The cell on whose behalf the current task waits for a run."""
+
+
+@contextmanager
+def waiting_in_marimo() -> Generator[None]:
+    """Set `waiting_cell` during the block, if a cell is calling. marimo does not show what other threads print."""
+    if not in_marimo_page():
+        yield
+        return
+    cell = CellThread()
+    token = waiting_cell.set(cell)
+    try:
+        yield
+    finally:
+        cell.stop()
+        waiting_cell.reset(token)
