@@ -50,7 +50,6 @@ html_theme = "pydata_sphinx_theme"
 html_static_path = ["_static"]
 html_extra_path = ["_root"]
 html_css_files = ["site.css"]
-html_js_files = ["cards.js"]
 html_show_copyright = False
 html_domain_indices = html_use_index = False
 html_sourcelink_suffix = ""

@@ -3,18 +3,19 @@
 A reopened notebook, GitHub and nbconvert show this HTML, so it has no scripts and loads nothing. Text from models and
 tools is untrusted and always escaped, and every view passes through `guarded`.
 
-The rules in `widgets/view_*.css` are scoped to one class. The theme follows JupyterLab and VS Code, which declare
-theirs on `body`, and otherwise the system.
+The rules in `widgets/view_*.css` are scoped to one class. Their colors come from `palette.py`.
 """
 
 from __future__ import annotations
 
 import re
+from base64 import b64encode
 from collections.abc import Sequence
 from functools import cache
 from html import escape
 
 from agentbook.base.notices import NO_TYPESETTING
+from agentbook.views.palette import color_rules
 from agentbook.views.untrusted_text import prose
 from agentbook.views.widget_sources import module
 
@@ -53,6 +54,16 @@ def figure(label: str, shown: str, *sheets: str, classes: Sequence[str] = (), ro
     return guarded(f"<style>{style}</style>{shown}", SCOPE, *classes, attributes=attributes)
 
 
+def drawing(svg: str, label: str, description: str, *, min_width: int = 0) -> str:
+    """Return an SVG document with light colors as an image that follows the theme. It needs the sheet ``graph``.
+
+    Sanitizers would remove inline SVG, as JupyterLab's does in a notebook that it does not trust yet.
+    """
+    source = "data:image/svg+xml;base64," + b64encode(svg.encode()).decode()
+    image = f'<img src="{source}" alt="{escape(description)}" style="min-width:{min_width}px">'
+    return f'<div class="ab-drawing" role="group" aria-label="{escape(label)}" tabindex="0">{image}</div>'
+
+
 @cache
 def css(name: str) -> str:
     """Return the text of ``widgets/view_{name}.css`` without comments, and with each rule on one line."""
@@ -67,31 +78,12 @@ def stylesheet(*more: str, of: str | None = None) -> str:
         of: the HTML to be styled; rules that it does not use are omitted. A page may hold several such subsets in any
             order, so a rule that overrides another must be more specific.
     """
-    scope = f".{SCOPE}"
-    dark_theme = 'body:is([data-jp-theme-light="false"],.vscode-dark,.vscode-high-contrast)'
-    light_theme = 'body:is([data-jp-theme-light="true"],.vscode-light)'
     rules = _scoped("".join(map(css, ("base", *more))), of)
     if "timeline" in more:
         rules += css("timeline_narrow").strip()
     if "lists" in more:
         rules += css("narrow").strip()
-    light, dark = (_colours(theme, rules, of) for theme in re.findall(r"\{(.*)\}", css("colours")))
-    return (
-        f"{scope}{{{light}}}"
-        f"@media (prefers-color-scheme:dark){{:root:not(:has({light_theme})) {scope}{{{dark}}}}}"
-        f"{dark_theme} {scope}{{{dark}}}{rules}"
-    )
-
-
-def _colours(theme: str, rules: str, of: str | None) -> str:
-    if of is None:
-        return theme
-    used: list[str] = []
-    for declaration in theme.split(";"):
-        variable = declaration.partition(":")[0]
-        if f"var({variable})" in rules:
-            used.append(declaration)
-    return ";".join(used)
+    return color_rules(f".{SCOPE}", None if of is None else rules) + rules
 
 
 def _scoped(rules: str, of: str | None) -> str:

@@ -78,7 +78,8 @@ def page(browser):
     require_node()
     page = browser.new_page(viewport={"width": 900, "height": 900}, permissions=["clipboard-read", "clipboard-write"])
     page.set_default_timeout(DEADLINE * 1000)
-    body = f'<!doctype html><style>body{{margin:0}}{stylesheet("graph")}</style><div id="cell" class="agentbook-run">'
+    style = ":root{color-scheme:light dark}body{margin:0}" + stylesheet("graph")
+    body = f'<!doctype html><style>{style}</style><div id="cell" class="agentbook-run">'
     page.route("**/*", lambda route: route.fulfill(body=body, content_type="text/html; charset=utf-8"))
     page.goto("http://localhost/")
     page.add_script_tag(path=ROOT / "widgets/node_modules/mermaid/dist/mermaid.min.js")

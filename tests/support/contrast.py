@@ -12,21 +12,30 @@ READABLE = 4.5
 _CONTRASTS = r"""(views) => {
   // A canvas reads every syntax of a color, and blends the translucent ones.
   const canvas = new OffscreenCanvas(1, 1).getContext("2d", { willReadFrequently: true });
+  const painted = new Map();
   const paint = (below, color) => {
+    const key = `${below} ${color}`;
+    if (painted.has(key)) return painted.get(key);
     for (const layer of [`rgb(${below})`, color]) {
       canvas.fillStyle = layer;
       canvas.fillRect(0, 0, 1, 1);
     }
-    return [...canvas.getImageData(0, 0, 1, 1).data.slice(0, 3)];
+    painted.set(key, [...canvas.getImageData(0, 0, 1, 1).data.slice(0, 3)]);
+    return painted.get(key);
   };
   const parentOf = (node) => node.assignedSlot ?? node.parentElement ?? node.getRootNode().host;
-  const stylesFrom = (node) => (node ? [...stylesFrom(parentOf(node)), getComputedStyle(node)] : []);
+  const layerOf = ({ backgroundColor, opacity }) => ({ backgroundColor, opacity });
+  const stacks = new Map([[undefined, []]]);
+  const layersOf = (node) => {
+    if (!stacks.has(node)) stacks.set(node, [...layersOf(parentOf(node)), layerOf(getComputedStyle(node))]);
+    return stacks.get(node);
+  };
 
-  // Return the pixel that results from the backgrounds of `styles`, outermost first, with `colors` on top.
-  const pixel = (below, [style, ...inner], colors) => {
-    if (!style) return colors.reduce(paint, below);
-    const painted = pixel(paint(below, style.backgroundColor), inner, colors);
-    return paint(below, `rgba(${painted},${style.opacity})`);
+  // Return the pixel that results from the layers, outermost first, with `colors` on top.
+  const pixel = (below, [layer, ...inner], colors) => {
+    if (!layer) return colors.reduce(paint, below);
+    const opaque = pixel(paint(below, layer.backgroundColor), inner, colors);
+    return paint(below, `rgba(${opaque},${layer.opacity})`);
   };
   const luminance = (channels) => {
     const linear = (value) => (value <= 0.04045 ? value / 12.92 : ((value + 0.055) / 1.055) ** 2.4);
@@ -38,13 +47,14 @@ _CONTRASTS = r"""(views) => {
   const page = scheme.includes("dark") && (prefersDark || !scheme.includes("light")) ? [18, 18, 18] : [255, 255, 255];
 
   const contrast = (element, pseudo) => {
-    const styles = [...stylesFrom(element), ...(pseudo ? [getComputedStyle(element, pseudo)] : [])];
+    const style = getComputedStyle(element, pseudo);
+    const layers = [...layersOf(element), ...(pseudo ? [layerOf(style)] : [])];
     const isDrawn = element instanceof SVGElement;
     // Graphviz puts a label in one group with its shape.
     const shape = isDrawn && element.closest(".node")?.querySelector("path, polygon, ellipse");
     const fills = shape ? [getComputedStyle(shape).fill.replace("none", "transparent")] : [];
-    const ink = isDrawn ? styles.at(-1).fill : styles.at(-1).color;
-    const shades = [fills, [...fills, ink]].map((colors) => luminance(pixel(page, styles, colors)) + 0.05);
+    const ink = isDrawn ? style.fill : style.color;
+    const shades = [fills, [...fills, ink]].map((colors) => luminance(pixel(page, layers, colors)) + 0.05);
     return Math.max(...shades) / Math.min(...shades);
   };
   const textsOf = (element) => {

@@ -11,7 +11,6 @@ import ast
 import inspect
 import io
 import json
-from base64 import b64encode
 from collections.abc import Callable
 from contextlib import redirect_stdout
 from dataclasses import dataclass
@@ -25,7 +24,7 @@ from agentbook.base.notices import printable
 from agentbook.crashlab.tutorial.fence_diagram import as_svg, as_text
 from agentbook.crashlab.tutorial.fence_rules import LEVELS, Flaw, ScheduledMove, first_world, successors
 from agentbook.crashlab.tutorial.fence_workers import UNKNOWN, Rejected, Watchdog, next_move
-from agentbook.views.html import guarded
+from agentbook.views.html import drawing, figure, guarded
 
 __all__ = ["UNKNOWN", "Grade", "Rejected", "check", "grade"]
 
@@ -72,10 +71,10 @@ class Grade:
 
     def _repr_html_(self) -> str:
         verdict, detail = map(escape, self._summary())
-        # An image, because JupyterLab strips inline SVG from a notebook that it does not trust yet.
-        source = f"data:image/svg+xml;base64,{b64encode(self.svg().encode()).decode()}"
-        diagram = f'<img src="{source}" alt="{escape(as_text(self.steps))}">' if self.steps else ""
-        return guarded(f"<p><b>{verdict}</b><br>{detail}</p>{diagram}")
+        summary = guarded(f"<p><b>{verdict}</b><br>{detail}</p>")
+        if not self.steps:
+            return summary
+        return summary + figure("Schedule", drawing(self.svg(), "Schedule", as_text(self.steps)), "graph")
 
 
 def check(level: int, work: Callable[..., object], *, crashes: int = 2) -> Grade:

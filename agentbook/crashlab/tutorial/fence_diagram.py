@@ -12,16 +12,13 @@ from agentbook.crashlab.tutorial.fence_rules import ScheduledMove
 from agentbook.crashlab.tutorial.fence_workers import REJECTED
 
 _ENDS = {"crash": "CRASHES", "step down": "steps down", "error": "FAILS"}
-_RED = "#e5484d"  # readable on light and dark backgrounds
+_RED = "#b3261e"
 # In pixels.
 _MARGIN = 70
 _CHARACTER = 7.3
 _ROW = 28
 _SERVICE = 64
-_STYLE = (
-    "svg { font: 12px monospace; color: #1f2328; background: #fff } "
-    "@media (prefers-color-scheme: dark) { svg { color: #f0f6fc; background: #111 } }"
-)
+_STYLE = "svg { font: 12px monospace; color: #1f2328; background: #fff }"
 
 
 class _Arrow(NamedTuple):

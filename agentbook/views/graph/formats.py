@@ -5,13 +5,13 @@ Names come from models and users. They appear only in escaped labels, never in i
 
 from __future__ import annotations
 
-import base64
 import json
 import re
 import shutil
 import subprocess
 import sysconfig
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from html import escape
@@ -21,7 +21,7 @@ from pydantic import JsonValue
 from rich.cells import cell_len, chop_cells
 
 from agentbook.base.errors import ConfigError, MissingExtra
-from agentbook.views.html import figure
+from agentbook.views.html import drawing, figure
 
 Direction = Literal["TB", "LR", "BT", "RL"]
 Format = Literal["mermaid", "graphviz", "dot", "svg", "text"]
@@ -155,14 +155,12 @@ class Graph:
         return writers.get(name, self.to_svg)()
 
     def to_html(self) -> str:
-        """Return the drawing as an HTML image, because sanitizers remove inline SVG. Without Graphviz, return text."""
+        """Return the drawing as an HTML image. Without Graphviz, return text."""
         try:
             svg = self.to_svg()
         except MissingExtra as error:
             return f"<pre>{escape(str(self))}\n\n{escape(str(error))}</pre>"
-        source = "data:image/svg+xml;base64," + base64.b64encode(svg.encode()).decode()
-        image = f'<img src="{source}" alt="{escape(str(self))}" style="min-width:{_readable_width(svg)}px">'
-        return f'<div class="ab-drawing" role="group" aria-label="Graph" tabindex="0">{image}</div>'
+        return drawing(svg, "Graph", str(self), min_width=_readable_width(svg))
 
     def to_message(self, *others: Graph) -> dict[str, JsonValue]:
         """Return the message for `graph.js`, which shows this graph and lets the user switch to `others`."""
@@ -187,7 +185,11 @@ class Graph:
             case None:
                 return {"text/plain": str(self), "text/html": figure("Graph", self.to_html(), "graph")}
             case "mermaid":
-                return dict.fromkeys(["text/plain", "text/vnd.mermaid"], self.to_mermaid())
+                bundle = dict.fromkeys(["text/plain", "text/vnd.mermaid"], self.to_mermaid())
+                # For front ends that cannot draw Mermaid. JupyterLab ranks SVG below Mermaid, but HTML above it.
+                with suppress(MissingExtra):
+                    bundle["image/svg+xml"] = self.to_svg()
+                return bundle
             case "graphviz" | "svg":
                 return {"text/plain": str(self), "image/svg+xml": self.to_svg()}
             case "dot" | "text":

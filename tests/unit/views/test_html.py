@@ -60,16 +60,10 @@ def test_nothing_is_loaded_and_nothing_runs() -> None:
 
 
 def test_every_rule_is_scoped() -> None:
-    css = stylesheet().replace("@media (prefers-color-scheme:dark){", "")
+    css = stylesheet().replace("@supports (color:rgb(from currentColor r g b)){", "")
     selectors = re.findall(r"(?:^|\})([^{}]+)\{", css)
     assert len(selectors) > 20
     assert all(f".{SCOPE}" in part for rule in selectors for part in re.split(r",(?![^(]*\))", rule))
-
-
-def test_theme_of_the_front_end_outranks_the_systems() -> None:
-    css = stylesheet()
-    assert 'body:is([data-jp-theme-light="false"]' in css
-    assert ':root:not(:has(body:is([data-jp-theme-light="true"]' in css
 
 
 def test_a_static_view_carries_the_style_it_uses_and_no_other() -> None:
