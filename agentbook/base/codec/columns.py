@@ -135,10 +135,17 @@ def arrow_texts_from_stored(stored: Any) -> Any:
 def one_chunk(column: Any) -> Any:
     """Return a pyarrow ChunkedArray as one array, which is a copy only if there are several chunks."""
     pa = sys.modules["pyarrow"]
-    chunks = [chunk for chunk in column.chunks if len(chunk)]  # an empty slice can make pyarrow's concatenation fail
+    chunks = [chunk for chunk in column.chunks if len(chunk)]
     if not chunks:
         return pa.nulls(0, column.type)
-    return chunks[0] if len(chunks) == 1 else pa.concat_arrays(chunks)
+    if len(chunks) == 1:
+        return chunks[0]
+    try:
+        joined = pa.concat_arrays(chunks)
+        joined.validate()
+    except (pa.ArrowIndexError, pa.ArrowInvalid):  # pyarrow mishandles a list whose items are an empty slice
+        return pa.concat_arrays([tidy_arrow(chunk) for chunk in chunks])
+    return joined
 
 
 def tidy_arrow(array: Any) -> Any:
@@ -151,41 +158,63 @@ def tidy_arrow(array: Any) -> Any:
     if pa.types.is_dictionary(kind):
         indices = tidy_arrow(array.indices)
         return pa.DictionaryArray.from_arrays(indices, tidy_arrow(array.dictionary), ordered=kind.ordered)
+    if pa.types.is_struct(kind):
+        return _nested(array, [_masked(array.field(n), field, array) for n, field in enumerate(kind)])
+    if isinstance(array, pa.FixedSizeListArray):
+        items = array.values.slice(array.offset * kind.list_size, len(array) * kind.list_size)
+        return _nested(array, [_masked(items, kind.value_field, array)])
+    if isinstance(array, pa.ListArray | pa.LargeListArray):
+        lists = _as_lists(array) if pa.types.is_map(kind) else array
+        lengths = lists.value_lengths().fill_null(0)
+        offsets = compute.cumulative_sum(pa.concat_arrays([pa.array([0], lengths.type), lengths]))
+        return _nested(array, [lists.flatten()], offsets.buffers()[1])
     if kind in (pa.string_view(), pa.binary_view()):
         return pa.array(array.to_pylist(), kind)
+    if kind == pa.float16():
+        return tidy_arrow(array.cast(pa.float32())).cast(kind)
     if kind in (pa.float32(), pa.float64()):
         array = compute.if_else(compute.is_nan(array), pa.scalar(float("nan"), kind), array)
     try:
-        array = array.take(_positions(array))  # this writes zeros under nulls
+        return array.take(_positions(array))  # this writes zeros under nulls
     except pa.ArrowNotImplementedError:
         return pa.concat_arrays([array])
-    if pa.types.is_struct(kind):
-        masked = array.flatten()
-        children = [masked[n] if field.nullable else array.field(n) for n, field in enumerate(kind)]
-    elif isinstance(array, pa.FixedSizeListArray) and array.null_count and kind.value_field.nullable:
-        children = [_masked_items(array)]
-    elif isinstance(array, pa.ListArray | pa.LargeListArray | pa.FixedSizeListArray):
-        children = [array.values]
-    else:
-        return array
-    own = array.buffers()[: kind.num_buffers]
-    return pa.Array.from_buffers(kind, len(array), own, children=[tidy_arrow(child) for child in children])
+
+
+def _nested(array: Any, children: list[Any], *offsets: Any) -> Any:
+    """Build an array with the type and the nulls of `array`, from tidy copies of `children`."""
+    validity = tidy_arrow(array.is_valid()).buffers()[1] if array.null_count else None
+    children = [tidy_arrow(child) for child in children]
+    return sys.modules["pyarrow"].Array.from_buffers(array.type, len(array), [validity, *offsets], children=children)
+
+
+def _as_lists(maps: Any) -> Any:
+    """Return maps as lists of entries. `Array.view` would do that too, but corrupts a slice."""
+    pa = sys.modules["pyarrow"]
+    kind = pa.list_(maps.type.field(0))
+    return pa.Array.from_buffers(kind, len(maps), maps.buffers()[:2], offset=maps.offset, children=[maps.values])
 
 
 def _positions(array: Any) -> Any:
     return import_module("pyarrow.compute").indices_nonzero(sys.modules["pyarrow"].repeat(True, len(array)))
 
 
-def _masked_items(lists: Any) -> Any:
-    """Return the items of lists of a fixed size, with nulls in the slots that a null list still occupies."""
-    compute = import_module("pyarrow.compute")
-    positions = _positions(lists.values)
-    is_present = lists.is_valid().take(compute.divide(positions, lists.type.list_size))
-    return lists.values.take(compute.if_else(is_present, positions, None))
+def _masked(items: Any, field: Any, parent: Any) -> Any:
+    """Return the items of structs or of lists of a fixed size, with nulls in the slots that a null parent occupies."""
+    pa = sys.modules["pyarrow"]
+    storage = getattr(field.type, "storage_type", field.type)
+    lacks_bitmap = pa.types.is_union(storage) or pa.types.is_run_end_encoded(storage)  # pyarrow aborts if it gets one
+    if not parent.null_count or not field.nullable or lacks_bitmap:
+        return items
+    parents = import_module("pyarrow.compute").divide(_positions(items), len(items) // len(parent))
+    # Flattening a struct adds its nulls to a field, also of the types that `take` and `if_else` lack.
+    return pa.StructArray.from_arrays([items], ["item"], mask=parent.is_null().take(parents)).flatten()[0]
 
 
 def tidy_polars(series: Any) -> Any:
-    """Return a copy of a Polars series whose memory depends only on its content."""
+    """Return a copy of a Polars series whose memory depends only on its content, except for the items of lists.
+
+    Equal lists may thus be stored twice. Polars has no way to replace their items that works for every dtype.
+    """
     pl = sys.modules["polars"]
     present = series.drop_nulls()
     if series.dtype.is_float():

@@ -90,6 +90,7 @@ def test_a_pandas_table_is_restored_and_its_history_does_not_matter(column):
 @settings(max_examples=150)
 @given(columns(ARROW))
 @example((pa.list_(pa.int8(), 2), [None, [1, 2]], [[3, 4], [5, 6]], 0))
+@example((pa.list_(pa.int8(), 2), [None], [[0, 0]], 0))
 def test_an_arrow_table_is_restored_and_its_history_does_not_matter(convert, column):
     dtype, cells, others, cut = column
     plain = pa.array(cells, dtype)
@@ -104,6 +105,46 @@ def test_an_arrow_table_is_restored_and_its_history_does_not_matter(convert, col
     assert (type(back), back.schema) == (type(first), first.schema)
     assert repr(pa.table(back).to_pylist()) == repr(pa.table(first).to_pylist())
     assert [digest(each) for each in (back, *equal)] == [digest(first)] * 4
+
+
+HIDING = pa.array([False, True, False])
+"""A mask for three rows. An array that is built with it keeps the second row's data under a null."""
+
+VIEWS = pa.array(["a", "hidden", "c"], pa.string_view())
+NUMBERS_WITH_NULL = pa.array([1, None, 3])
+
+
+def maps_of(items):
+    return pa.MapArray.from_arrays([0, 1, 2, 3], ["a", "b", "c"], items)
+
+
+@pytest.mark.parametrize(
+    "array",
+    [
+        pa.ListArray.from_arrays([0, 1, 2, 3], VIEWS, mask=HIDING),
+        pa.FixedSizeListArray.from_arrays(VIEWS, 1, mask=HIDING),
+        pa.StructArray.from_arrays([VIEWS], ["t"], mask=HIDING),
+        maps_of(pa.StructArray.from_arrays([VIEWS], ["t"], mask=HIDING))[1:],
+        pa.chunked_array([pa.ListArray.from_arrays([0, 0], NUMBERS_WITH_NULL[3:]), [[1, None]]]),
+    ],
+    ids=["list", "fixed-list", "struct", "map", "empty-slice"],
+)
+def test_a_nested_arrow_column_has_the_digest_of_a_new_one(array):
+    pytest.importorskip("pyarrow", "27", reason="old versions cannot measure string views")
+    new = pa.array(array.to_pylist(), array.type)
+    assert digest(pa.table({"a": array})) == digest(pa.table({"a": new}))
+
+
+@pytest.mark.parametrize("dtype", ["f2", "f4", "f8"])
+def test_all_arrow_nans_have_one_digest(dtype):
+    nans = np.array([np.nan], dtype)
+    assert digest(pa.array(-nans)) == digest(pa.array(nans))
+
+
+def test_a_null_struct_may_hold_a_union():
+    union = pa.UnionArray.from_sparse(pa.array([0, 1, 0], pa.int8()), [NUMBERS_WITH_NULL, pa.array("abc")])
+    structs = pa.StructArray.from_arrays([union], ["u"], mask=HIDING)
+    assert restored(structs).equals(structs)
 
 
 def test_an_array_has_one_digest_and_is_a_private_copy():
