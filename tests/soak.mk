@@ -15,6 +15,9 @@ list:
 exhaustive: setup $(NODE_MODULES) ## Both tiers, with five times the examples and seeds, and every cell of each matrix.
 	AGENTBOOK_EXHAUSTIVE=1 $(PYTEST) --hypothesis-profile random --timeout 900 $(ARGS)
 
+random-examples: setup ## Run the property tests of both tiers with random examples.
+	$(PYTEST) -m hypothesis --hypothesis-profile random $(ARGS)
+
 COUNT ?= 250
 PERTURBED ?= 5000
 programs: setup ## Crash COUNT generated programs of each kind at every record, and resume PERTURBED with edited code.

@@ -36,6 +36,7 @@ jobs:
           - make soak NAME=effect-keys CLUSTER=1
           - sudo apt-get update && sudo apt-get install -y spin && make soak NAME=effect-keys-model
           - make soak NAME=topology
+          - make soak NAME=random-examples
           - make soak NAME=programs
           - make soak NAME=differential
           - make soak NAME=state-histories
