@@ -193,7 +193,9 @@ class ServerClock:
 
 
 def _machine_offset() -> float:
-    return time.time() - time.monotonic()
+    # In this order, a thread that is interrupted between the readings errs on the late side, and no wait ends early.
+    before = time.monotonic()
+    return time.time() - before
 
 
 class SettableClock:

@@ -53,7 +53,17 @@ def test_new_attempt_reruns_safe_calls_but_no_unsafe_call(book):
     assert started == {"look": 3, "pay": 1}
 
 
-def test_permanent_failure_ends_the_run_and_retry_after_sets_the_delay(book):
+@pytest.fixture
+def jumped():
+    """Return a function for the seconds by which the machine's clock has jumped forward. Open the book afterwards.
+
+    A jump ends waits early (concepts/time.md), and the clock of a virtual machine jumps whenever its host corrects it.
+    """
+    offset = time.time() - time.monotonic()
+    return lambda: max(0, time.time() - time.monotonic() - offset)
+
+
+def test_permanent_failure_ends_the_run_and_retry_after_sets_the_delay(new_book, jumped):
     begun = []
 
     @handler("asks", retry=RetryPolicy(max_attempts=3, delay=NEVER, max_delay=NEVER))
@@ -66,8 +76,8 @@ def test_permanent_failure_ends_the_run_and_retry_after_sets_the_delay(book):
             await ctx.fail("never", retriable=False)
 
     with pytest.raises(RunFailed, match="never"):
-        book.start(asks).wait()
-    assert begun[1] - begun[0] > 0.39
+        new_book().start(asks).wait()
+    assert begun[1] - begun[0] + jumped() > 0.39
 
 
 def time_out(clock):
@@ -128,14 +138,16 @@ def test_max_iterations_and_max_duration_halt_a_loop_and_are_named(book):
     wait_until(lambda: timers(book) == 0)
 
 
-def test_loop_delay_separates_turns(book):
+def test_loop_delay_separates_turns(new_book, jumped):
+    book = new_book()
     begun = time.monotonic()
     assert book.start(counting(True, loop=LoopBounds(loop_delay=0.3))).wait() == 3
-    assert time.monotonic() - begun > 0.6
+    assert time.monotonic() - begun + jumped() > 0.6
 
 
 @pytest.mark.parametrize("backoff", ["fixed", "linear", "exponential"])
-def test_attempts_follow_the_backoff_of_the_policy(book, backoff):
+def test_attempts_follow_the_backoff_of_the_policy(new_book, jumped, backoff):
+    book = new_book()
     policy, begun = RetryPolicy(max_attempts=4, backoff=backoff, delay=0.2, max_delay=0.5), []
 
     @handler("fails", retry=policy)
@@ -149,7 +161,7 @@ def test_attempts_follow_the_backoff_of_the_policy(book, backoff):
         run.wait()
     assert [attempt for attempt, _ in begun] == [1, 2, 3, 4]
     for (attempt, earlier), (_, later) in itertools.pairwise(begun):
-        assert later - earlier >= policy.pause(attempt, "") - 0.01
+        assert later - earlier + jumped() >= policy.pause(attempt, "") - 0.01
     wait_until(lambda: timers(book) == 0)
 
 
