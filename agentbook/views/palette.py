@@ -11,6 +11,8 @@ colors that are the same in both.
 
 from __future__ import annotations
 
+import re
+
 _COLORS = {  # name: (light, dark)
     "bg": ("#ffffff", "#181818"),
     "fg": ("#1b1f24", "#e8eaed"),
@@ -50,10 +52,33 @@ def color_rules(selector: str, used_in: str | None = None) -> str:
     names = [name for name in _COLORS if used_in is None or f"var(--ab-{name})" in used_in]
     light = ";".join(f"--ab-{name}:{_COLORS[name][0]}" for name in names)
     themed = ";".join(f"--ab-{name}:{_themed(*_COLORS[name])}" for name in names)
-    return (
-        f"{selector}{{{light}}}"
-        f"@supports (color:rgb(from currentColor r g b)){{{selector}{{--ab-dark:{_IS_DARK};{themed}}}}}"
-    )
+    return f"{selector}{{{light}}}" + _if_supported(selector, themed)
+
+
+def following_theme(svg: str) -> str:
+    """Add rules to a drawing by Graphviz that invert its colors if it is part of a dark page.
+
+    VS Code inserts an SVG output into its page. JupyterLab makes it an image, which inherits nothing and stays light.
+    """
+    svg = svg.replace('<polygon fill="white"', '<polygon fill="#ffffff"')
+    rules: list[str] = []
+    for paint, color in sorted(set(re.findall(r'(fill|stroke)="(#[0-9a-f]{6})"', svg))):
+        rules.append(f'[{paint}="{color}"]{{{paint}:{_themed(color, _inverted(color))}}}')
+    style = _if_supported(".ab-svg", "".join(rules))
+    start, _, content = svg.partition(">")
+    return f'{start} class="ab-svg"><style>{style}</style>{content}'
+
+
+def _if_supported(selector: str, body: str) -> str:
+    return f"@supports (color:rgb(from currentColor r g b)){{{selector}{{--ab-dark:{_IS_DARK};{body}}}}}"
+
+
+def _inverted(color: str) -> str:
+    """Invert the brightness and keep the hue, as the filter in view_graph.css does."""
+    red, green, blue = bytes.fromhex(color[1:])
+    shift = 255 - 2 * (0.213 * red + 0.715 * green + 0.072 * blue)
+    channels = [round(24 + 0.812 * (channel + shift)) for channel in (red, green, blue)]
+    return "#" + bytes(min(max(channel, 0), 255) for channel in channels).hex()
 
 
 def _themed(light: str, dark: str) -> str:

@@ -70,6 +70,7 @@ CELLS = {
     '%crash run billing "Refund it." --pause inside_tool:refund': "Paused for you",
     "_ = book.map(billing, ['Refund it.'], name='refunds')": "Done.",
     "book": "mailer",
+    "drawn = %graph first --format mermaid\ndisplay(drawn)": "",
     "display(agentbook.compare(first, second), first.calls(), first.costs(), book.runs(), first.graph(), mailer)": "",
 }
 
@@ -185,11 +186,11 @@ def page(browser, tmp_path_factory):
 def show(page, kernel, code, text):
     cell = kernel.execute(code)
     assert not cell.errors, cell.errors[0]
-    for output in cell.displays:
-        if WIDGET in output["data"]:
-            show_live(page, kernel, output["data"][WIDGET]["model_id"], text)
+    for bundle in (output["data"] for output in cell.displays):
+        if WIDGET in bundle:
+            show_live(page, kernel, bundle[WIDGET]["model_id"], text)
         else:
-            page.evaluate(_SHOW_SAVED, output["data"]["text/html"])
+            page.evaluate(_SHOW_SAVED, bundle.get("text/html") or bundle["image/svg+xml"])
 
 
 def show_live(page, kernel, comm, text):
@@ -229,11 +230,13 @@ def test_all_text_is_readable_and_every_view_has_the_theme_of_its_page(page, sho
 
 
 @pytest.mark.rule("readable-colors")
-@pytest.mark.parametrize("picture", ["svg", "img"], ids=["live", "saved"])
+@pytest.mark.parametrize(
+    "picture", [".ab-drawing:has(>svg)", ".ab-drawing:has(>img)", ".output>svg"], ids=["live", "saved", "Mermaid"]
+)
 def test_a_graph_has_the_theme_of_its_page(page, picture):
     for name, paper, ink in (("VS Code dark", 24, range(160, 256)), ("VS Code light", 255, range(90))):
         enter(page, HOSTS[name])
-        shot = page.locator(f".ab-drawing:has(>{picture})").first.screenshot()
+        shot = page.locator(picture).first.screenshot()
         counts = Image.open(BytesIO(shot)).convert("L").histogram()
         assert counts.index(max(counts)) == pytest.approx(paper, abs=2), name
         assert any(counts[shade] for shade in ink), name

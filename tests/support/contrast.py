@@ -50,9 +50,10 @@ _CONTRASTS = r"""(views) => {
     const style = getComputedStyle(element, pseudo);
     const layers = [...layersOf(element), ...(pseudo ? [layerOf(style)] : [])];
     const isDrawn = element instanceof SVGElement;
-    // Graphviz puts a label in one group with its shape.
-    const shape = isDrawn && element.closest(".node")?.querySelector("path, polygon, ellipse");
-    const fills = shape ? [getComputedStyle(shape).fill.replace("none", "transparent")] : [];
+    // Graphviz starts a graph with its background, and a node with its shape.
+    const groups = isDrawn ? [element.closest(".graph"), element.closest(".node")] : [];
+    const shapes = groups.map((group) => group?.querySelector(":scope > :is(path, polygon, ellipse)")).filter(Boolean);
+    const fills = shapes.map((shape) => getComputedStyle(shape).fill.replace("none", "transparent"));
     const ink = isDrawn ? style.fill : style.color;
     const shades = [fills, [...fills, ink]].map((colors) => luminance(pixel(page, layers, colors)) + 0.05);
     return Math.max(...shades) / Math.min(...shades);

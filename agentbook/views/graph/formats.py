@@ -22,6 +22,7 @@ from rich.cells import cell_len, chop_cells
 
 from agentbook.base.errors import ConfigError, MissingExtra
 from agentbook.views.html import drawing, figure
+from agentbook.views.palette import following_theme
 
 Direction = Literal["TB", "LR", "BT", "RL"]
 Format = Literal["mermaid", "graphviz", "dot", "svg", "text"]
@@ -188,10 +189,10 @@ class Graph:
                 bundle = dict.fromkeys(["text/plain", "text/vnd.mermaid"], self.to_mermaid())
                 # For front ends that cannot draw Mermaid. JupyterLab ranks SVG below Mermaid, but HTML above it.
                 with suppress(MissingExtra):
-                    bundle["image/svg+xml"] = self.to_svg()
+                    bundle["image/svg+xml"] = following_theme(self.to_svg())
                 return bundle
             case "graphviz" | "svg":
-                return {"text/plain": str(self), "image/svg+xml": self.to_svg()}
+                return {"text/plain": str(self), "image/svg+xml": following_theme(self.to_svg())}
             case "dot" | "text":
                 return {"text/plain": self.to_format(self.shown_as)}
 
