@@ -20,5 +20,9 @@ def text(page: str) -> str:
     return (ROOT / page).read_text("utf-8")
 
 
-def blocks(page: str, language: str) -> list[Block]:
-    return [block for block in map(Block._make, BLOCK.findall(text(page))) if block.language == language]
+def blocks(page: str, language: str, section: str | None = None) -> list[Block]:
+    """Return the blocks of a page, or only those below the second-level heading `section`."""
+    source = text(page)
+    if section is not None:
+        source = source.split(f"\n## {section}\n")[1].partition("\n## ")[0]
+    return [block for block in map(Block._make, BLOCK.findall(source)) if block.language == language]

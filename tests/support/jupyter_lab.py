@@ -181,12 +181,17 @@ class NotebookPage:
     def __init__(self, page: Page, lab: Workspace, name: str) -> None:
         self.page = page
         self.name = name
-        if page.url == "about:blank":
-            page.goto(lab.url(f"lab/workspaces/{name.partition('.')[0]}/tree/{name}?reset"))
-        else:
-            page.evaluate("async (path) => void (await jupyterapp.commands.execute('docmanager:open', { path }))", name)
+        self.open(lab)
         page.wait_for_selector(".jp-Notebook .jp-CodeCell", timeout=DEADLINE * 1000)
         self.await_kernel()
+
+    def open(self, lab: Workspace) -> None:
+        """Bring the notebook into the page."""
+        if self.page.url == "about:blank":
+            self.page.goto(lab.url(f"lab/workspaces/{self.name.partition('.')[0]}/tree/{self.name}?reset"))
+        else:
+            script = "async (path) => void (await jupyterapp.commands.execute('docmanager:open', { path }))"
+            self.page.evaluate(script, self.name)
 
     def await_kernel(self) -> None:
         """Wait until the kernel is idle."""
