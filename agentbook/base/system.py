@@ -291,16 +291,87 @@ def start_child(command: Sequence[str], *, locks: Sequence[int] = (), **options:
         import ctypes
 
         options["preexec_fn"] = functools.partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, signal.SIGTERM)
-    child: subprocess.Popen[Any] = subprocess.Popen(command, start_new_session=True, pass_fds=locks, **options)  # noqa: S603 - the caller vouches for the command
+    # A stand-in would hide the pid that the caller signals. A Python child keeps the interrupt blocked instead.
+    with _kernel_interrupt_blocked():
+        child: subprocess.Popen[Any] = subprocess.Popen(command, start_new_session=True, pass_fds=locks, **options)  # noqa: S603 - the caller vouches for the command
     return child
 
 
 def start_apart(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
-    """Start a child that does not receive Ctrl-C or a kernel's interrupt, and that can outlive this process."""
+    """Start a child that does not receive Ctrl-C or a kernel's interrupt, and that can outlive this process.
+
+    In a kernel, the result is a stand-in for the program: see `shielded`.
+    """
     if sys.platform == "win32":
         options["creationflags"] = subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP
-    child: subprocess.Popen[Any] = subprocess.Popen(command, start_new_session=True, **options)  # noqa: S603 - the caller vouches for the command
+    with shielded(command) as arguments:
+        child: subprocess.Popen[Any] = subprocess.Popen(arguments, start_new_session=True, **options)  # noqa: S603 - the caller vouches for the command
     return child
+
+
+def run_apart(
+    command: Sequence[str], *, timeout: float, stdin: bytes = b"", env: Mapping[str, str] | None = None
+) -> subprocess.CompletedProcess[bytes]:
+    """Like `subprocess.run` with captured output, for a child as from `start_apart`."""
+    pipe = subprocess.PIPE
+    with start_apart(command, stdin=pipe, stdout=pipe, stderr=pipe, env=env) as child:
+        try:
+            stdout, stderr = child.communicate(stdin, timeout)
+        except BaseException:
+            child.kill()
+            raise
+    return subprocess.CompletedProcess(command, child.returncode, stdout, stderr)
+
+
+def request_exit(child: subprocess.Popen[bytes]) -> None:
+    """Send SIGTERM to a child, where it can handle that."""
+    if sys.platform != "win32":
+        child.terminate()
+
+
+def is_kernel() -> bool:
+    # A script, or pytest, may have loaded ipykernel without being a kernel.
+    kernels = sys.modules.get("ipykernel.kernelapp")
+    return kernels is not None and kernels.IPKernelApp.initialized()
+
+
+@contextlib.contextmanager
+def shielded(command: Sequence[str]) -> Generator[list[str]]:
+    """Yield a command whose program a kernel's interrupt cannot reach. Start it in the block, in a new session.
+
+    VS Code sends SIGINT to every descendant of a kernel, except on Windows. Ignoring or blocking the signal is not
+    enough, because programs such as Node.js and nats-server undo that. So the program runs outside the process tree,
+    behind `stand_in.py`. Other processes keep ordinary children: in a container, nobody may collect an orphan.
+    """
+    if sys.platform == "win32" or not is_kernel():
+        yield [*command]
+        return
+    with _kernel_interrupt_blocked():
+        yield [sys.executable, "-IS", str(Path(__file__).with_name("stand_in.py")), *command]
+
+
+class _Blocks(threading.local):
+    count = 0
+    """A thread's open `_kernel_interrupt_blocked` blocks. Those of different tasks can end in any order."""
+
+
+_blocks = _Blocks()
+
+
+@contextlib.contextmanager
+def _kernel_interrupt_blocked() -> Generator[None]:
+    """Block SIGINT in this thread of a kernel. A child inherits that, so it is safe from its first instruction."""
+    if sys.platform == "win32" or not is_kernel():
+        yield
+        return
+    _blocks.count += 1
+    try:
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+        yield
+    finally:
+        _blocks.count -= 1
+        if not _blocks.count:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
 
 class ProcessTree:
@@ -487,6 +558,8 @@ def end_with_stdin() -> None:
     if os.fork():
         os.close(read_end)
         return
+    # VS Code terminates a kernel's descendants, but a suspended process does not act on that.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     os.close(write_end)
     poller = select.poll()
     poller.register(0, select.POLLHUP)

@@ -127,11 +127,10 @@ def _channel() -> socket.socket:
     if server is None or server[0].poll() is not None:
         ours, theirs = socket.socketpair()
         with theirs:
-            process = subprocess.Popen(  # noqa: S603 - the current interpreter
+            process = system.start_apart(
                 [sys.executable, "-c", _MAIN, str(theirs.fileno()), *_preloaded],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
-                start_new_session=True,  # a notebook's stop button signals the kernel's whole process group
             )
         server = _servers[os.getpid()] = (process, ours)
     return server[1]

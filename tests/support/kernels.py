@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
 import zmq
 from jupyter_client.session import Session
 
@@ -162,6 +163,16 @@ class Kernel:
     def interrupt(self) -> None:
         """The stop button."""
         os.killpg(self.pid, signal.SIGINT)
+
+    def signal_tree(self, number: int) -> None:
+        """Signal each descendant and then the kernel. VS Code interrupts with SIGINT, and restarts with SIGTERM."""
+        self.signal_descendants(number)
+        os.kill(self.pid, number)
+
+    def signal_descendants(self, number: int) -> None:
+        for process in psutil.Process(self.pid).children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
 
     def died(self, seconds: float = DEADLINE) -> int:
         """Wait until the kernel's process has ended by itself; its return code."""
@@ -324,6 +335,11 @@ class Cell:
     def chat(self) -> str:
         """The comm of the chat that it shows."""
         return self._comm("<live card>")
+
+    @property
+    def laboratory(self) -> str:
+        """The comm of the crash laboratory's bar that it shows."""
+        return f"{self._comm('<crash laboratory>')}/laboratory"
 
     def _comm(self, begins: str) -> str:
         widgets = [each["data"] for each in self.displays if WIDGET in each["data"]]

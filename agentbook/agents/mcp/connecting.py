@@ -31,6 +31,7 @@ from mcp_types import (
 )
 from pydantic_core import ValidationError, from_json
 
+from agentbook.base import system
 from agentbook.base.errors import ToolError
 from agentbook.models import Image
 from agentbook.models.plain_values import as_text
@@ -109,11 +110,18 @@ async def connected(server: McpServer) -> AsyncGenerator[Client]:
 
 async def _client(server: McpServer, stderr: IO[str], stack: AsyncExitStack) -> Client:
     if server.command:
-        command, *arguments = server.command
-        started = StdioServerParameters(command=command, args=arguments, env=dict(server.env), cwd=server.cwd)
-        return Client(stdio_client(started, errlog=stderr))  # pyright: ignore[reportArgumentType] - a text file
+        return Client(_stdio_transport(server, stderr))
     requests = await stack.enter_async_context(AsyncClient(headers=dict(server.headers), timeout=_TIMEOUT))
     return Client(streamable_http_client(server.url, http_client=requests))
+
+
+@asynccontextmanager
+async def _stdio_transport(server: McpServer, stderr: IO[str]) -> AsyncGenerator[Any]:
+    async with AsyncExitStack() as stack:
+        with system.shielded(server.command) as (command, *arguments):
+            started = StdioServerParameters(command=command, args=arguments, env=dict(server.env), cwd=server.cwd)
+            streams = await stack.enter_async_context(stdio_client(started, errlog=stderr))  # pyright: ignore[reportArgumentType] - a text file
+        yield streams
 
 
 class Link:

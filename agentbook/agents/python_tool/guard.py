@@ -10,7 +10,6 @@ import os
 import signal
 import sys
 import threading
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -56,5 +55,5 @@ def _watch(worker: int, must_end: threading.Event, tree: system.ProcessTree) -> 
     with contextlib.suppress(psutil.Error):
         process = psutil.Process(worker)
         while process.is_running() and process.status() != psutil.STATUS_ZOMBIE and not must_end.is_set():
-            time.sleep(_POLL_SECONDS)
+            must_end.wait(_POLL_SECONDS)
     tree.root.kill()

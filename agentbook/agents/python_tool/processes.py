@@ -175,6 +175,7 @@ class Process:
 
 def _end(child: subprocess.Popen[bytes]) -> None:
     """Kill a guard's interpreter, after which the guard cleans up. It may not have started the interpreter yet."""
+    system.request_exit(child)  # in a kernel, the child is only the guard's stand-in
     for _ in range(_END_ATTEMPTS):
         if child.poll() is not None:
             break

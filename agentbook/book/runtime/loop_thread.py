@@ -369,6 +369,4 @@ def detached(run: str) -> str:
 
 
 def process_kind() -> str:
-    # A script, or pytest, may have loaded ipykernel without being a kernel.
-    kernels = sys.modules.get("ipykernel.kernelapp")
-    return "kernel" if kernels is not None and kernels.IPKernelApp.initialized() else "process"
+    return "kernel" if system.is_kernel() else "process"

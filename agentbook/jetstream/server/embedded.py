@@ -341,13 +341,8 @@ def _spawn(settings: Settings, folder: Folder) -> None:
         str(find_server()),
     ]
     try:
-        started = subprocess.run(  # noqa: S603 - our own module
-            [*command, settings.durability, str(settings.server_grace)],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            env=environment,
-            timeout=_START_SECONDS,
-            check=False,
+        started = system.run_apart(
+            [*command, settings.durability, str(settings.server_grace)], env=environment, timeout=_START_SECONDS
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ServerError(f"The supervisor failed to start: {error}") from None

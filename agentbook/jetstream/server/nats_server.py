@@ -418,10 +418,10 @@ def find_server() -> Path:
 def server_version(binary: Path) -> str:
     """Return the binary's version, such as ``2.15.1``, or an empty string if it cannot be run."""
     try:
-        result = subprocess.run([binary, "--version"], capture_output=True, text=True, timeout=10, check=False)  # noqa: S603 - the server's own binary
+        result = system.run_apart([str(binary), "--version"], timeout=10)
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    found = re.search(r"v?(\d+\.\d+\.\d+\S*)", result.stdout)
+    found = re.search(r"v?(\d+\.\d+\.\d+\S*)", result.stdout.decode(errors="replace"))
     return found[1] if found else ""
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import subprocess
 import sysconfig
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -20,6 +19,7 @@ from typing import Literal, NamedTuple, get_args
 from pydantic import JsonValue
 from rich.cells import cell_len, chop_cells
 
+from agentbook.base import system
 from agentbook.base.errors import ConfigError, MissingExtra
 from agentbook.views.html import drawing, figure
 from agentbook.views.palette import following_theme
@@ -224,9 +224,8 @@ def _graphviz() -> str:
 
 @lru_cache(maxsize=16)
 def _draw(program: str, source: str) -> str:
-    done = subprocess.run(  # noqa: S603 - the program comes from PATH or our environment, and its arguments are fixed
-        [program, "-Tsvg"], input=source.encode(), capture_output=True, timeout=_LAYOUT_SECONDS, check=True
-    )
+    done = system.run_apart([program, "-Tsvg"], stdin=source.encode(), timeout=_LAYOUT_SECONDS)
+    done.check_returncode()
     svg = done.stdout.decode()
     svg = svg[svg.index("<svg") :]
     # Titles would show generated ids as tooltips, and the ids of two graphs on one page would collide.
